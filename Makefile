@@ -4,10 +4,10 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab plug-test scenario-test partition-test fuzz properties scale crash-rounds crash-test damage hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test damage hostile-clients bench failover completion apps
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 up: ## Install hostd and start a one-node cluster (root, idempotent)
 	@$(PROVISION) up
@@ -45,8 +45,8 @@ apps: images ## Deploy about thirty sample apps and check that each serves (root
 lab: images ## Start a multi-node cluster in namespaces, for fault injection (root; N=3)
 	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
 
-plug-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
-	@$(VENV)/bin/python -m tests.lab.plug --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
+fault-injection-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
+	@$(VENV)/bin/python -m tests.lab.fault_injection --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
 scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
@@ -68,8 +68,8 @@ properties: deps ## Compare the store with a simple model on random commands (EX
 scale: deps ## Measure memory, idle CPU and restart time of a store with 100,000 keys (several minutes)
 	@$(VENV)/bin/python -m tests.discovery.scale
 
-crash-rounds: images ## Kill hostd and the spawner at random moments (root; ROUNDS=1000 SEED=1)
-	.venv/bin/python -m tests.hostd.rounds --rounds $(or $(ROUNDS),1000) --spawner $(or $(SPAWNER),200) --both $(or $(BOTH),50) --seed $(or $(SEED),1)
+crash-recovery-test: images ## Kill hostd and the spawner at random moments (root; ROUNDS=1000 SEED=1)
+	.venv/bin/python -m tests.hostd.crash_recovery --rounds $(or $(ROUNDS),1000) --spawner-rounds $(or $(SPAWNER_ROUNDS),200) --combined-rounds $(or $(COMBINED_ROUNDS),50) --seed $(or $(SEED),1)
 
 failover: deps ## Measure how long writes are unavailable after the store's leader is killed (RUNS=50)
 	@$(VENV)/bin/python -m tests.discovery.failover --runs $(or $(RUNS),50)

@@ -170,7 +170,7 @@ class HostClient:
         """Return the host's wall-clock time, in seconds since the epoch."""
         return await self._http.request("GET", "/time", into=float, timeout_s=timeout_s)
 
-    async def forget(self, job_id: str) -> None:
+    async def remove_job(self, job_id: str) -> None:
         """Remove an ended job and its log. Raises `Conflict` if it has not ended."""
         await self._http.request("DELETE", _job_path(job_id), timeout_s=5.0)
 

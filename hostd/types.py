@@ -365,7 +365,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
         can_bind_mount: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
-        reaches_metadata: Allow connections to cloud metadata addresses. A job on the host's network can always connect.
+        allow_metadata_access: Allow connections to cloud metadata addresses. The host's network always allows them.
         store_prefixes: Key prefixes in the cluster store that the job may read and write. `/app` also matches `/apple`.
             The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
         user_namespace: `host` is privileged. Root in the job is then the host's root, confined only by capabilities
@@ -401,7 +401,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
     capabilities_add: tuple[str, ...] = ()
     can_bind_mount: bool = False
     has_host_network: bool = False
-    reaches_metadata: bool = False
+    allow_metadata_access: bool = False
     store_prefixes: tuple[str, ...] = ()
     user_namespace: Literal["job", "host"] = "job"
     inherits_proxy: bool = False

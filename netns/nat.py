@@ -50,15 +50,15 @@ class AddressPolicy:
     """Firewall rules that apply to one job's address.
 
     Attributes:
-        reads_metadata: Allow connections to `METADATA_NETWORKS`.
-        reaches_store: Allow connections to this host's store.
+        allow_metadata_access: Allow connections to `METADATA_NETWORKS`.
+        allow_store_access: Allow connections to this host's store.
         mac: If set, drop frames from this MAC address that have another source IP address. This is for jobs that can
             forge packets. The bridge prevents them from forging the MAC address (see `netns.links`).
     """
 
     address: IPv4Address
-    reads_metadata: bool = False
-    reaches_store: bool = False
+    allow_metadata_access: bool = False
+    allow_store_access: bool = False
     mac: str = ""
 
 
@@ -72,7 +72,7 @@ class NatConfig:
     Attributes:
         name: Identifies the rules. `hostd` gives the table `hostd` or the chains `HOSTD-*`.
         gateway_ports: TCP and UDP ports on the gateway that all jobs can reach.
-        store: The local address and port of the store, for jobs with `AddressPolicy.reaches_store`.
+        store: The local address and port of the store, for jobs with `AddressPolicy.allow_store_access`.
         ports_closed_to_jobs: TCP ports of other members that are closed to jobs.
         member_ports: TCP ports of this host that are open only to members.
         blocked_networks: Networks that jobs cannot connect to. Members' addresses are exempt.
@@ -104,7 +104,7 @@ class Nat(Protocol):
     @property
     def backend(self) -> NatBackend: ...
 
-    async def ensure_base(self) -> None:
+    async def ensure_base_rules(self) -> None:
         """Install or repair the base ruleset, preserving existing port mappings and members."""
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:

@@ -76,7 +76,7 @@ class LegacyNat:
         self._worker = ThreadPoolExecutor(max_workers=1, thread_name_prefix="iptables")
         self._iptc = self._worker.submit(_import_iptc).result()
 
-    async def ensure_base(self) -> None:
+    async def ensure_base_rules(self) -> None:
         """Rebuild the static chains and insert any missing jumps to them, preserving port mappings and members."""
         await self._change_table("filter", self._base_installer(_filter_base(self._config)))
         await self._change_table("nat", self._base_installer(_nat_base(self._config)))
@@ -135,7 +135,9 @@ class LegacyNat:
         rules = []
         for policy in sorted_policies:
             accept = Rule(source=f"{policy.address}/32", target="ACCEPT")
-            rules += [("METADATA", accept)] * policy.reads_metadata + [("STORE", accept)] * policy.reaches_store
+            rules += [("METADATA", accept)] * policy.allow_metadata_access + [
+                ("STORE", accept)
+            ] * policy.allow_store_access
             if policy.mac:
                 sender = (("mac", "mac-source", policy.mac),)
                 rules.append(("ANTISPOOF", Rule(source=f"!{policy.address}/32", matches=sender, target="DROP")))

@@ -118,7 +118,7 @@ class NftNat:
         self._nft = Nftables()
         self._mappings_by_job: dict[str, tuple[PortMapping, ...]] = {}
 
-    async def ensure_base(self) -> None:
+    async def ensure_base_rules(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
         name, store, ports_closed_to_jobs = self._config.name, self._config.store, self._config.ports_closed_to_jobs
         member_ports = self._config.member_ports
@@ -224,8 +224,8 @@ class NftNat:
         sorted_policies = sorted(set(policies), key=lambda policy: policy.address)
         antispoof_policies = [policy for policy in sorted_policies if policy.mac]
         contents = {
-            "metadata_readers": [str(policy.address) for policy in sorted_policies if policy.reads_metadata],
-            "store_clients": [str(policy.address) for policy in sorted_policies if policy.reaches_store],
+            "metadata_readers": [str(policy.address) for policy in sorted_policies if policy.allow_metadata_access],
+            "store_clients": [str(policy.address) for policy in sorted_policies if policy.allow_store_access],
             "antispoof_macs": [policy.mac for policy in antispoof_policies],
             "antispoof_pairs": [f"{policy.mac} . {policy.address}" for policy in antispoof_policies],
         }

@@ -43,19 +43,19 @@ def read(data: bytes, tokens: str) -> tuple[str, bytes] | None:
     signature, command, family, body_bytes = _FIXED_HEADER.unpack_from(data)
     address_bytes = _ADDRESS_BYTES.get(family, 0)
     fields_offset_bytes = 2 * address_bytes + _PORTS_BYTES
-    end = _FIXED_HEADER.size + body_bytes
+    header_bytes = _FIXED_HEADER.size + body_bytes
     if signature != SIGNATURE or command != _VERSION_2_PROXY or not address_bytes:
         raise ProxyHeaderRefused("not a PROXY version 2 header for a TCP connection")
-    if body_bytes < fields_offset_bytes or end > HEADER_MAX_BYTES:
-        raise ProxyHeaderRefused(f"invalid header length: {end} bytes")
-    if len(data) < end:
+    if body_bytes < fields_offset_bytes or header_bytes > HEADER_MAX_BYTES:
+        raise ProxyHeaderRefused(f"invalid header length: {header_bytes} bytes")
+    if len(data) < header_bytes:
         return None
-    body = data[_FIXED_HEADER.size : end]
+    body = data[_FIXED_HEADER.size : header_bytes]
     unique_id = dict(_fields(body[fields_offset_bytes:])).get(_PP2_TYPE_UNIQUE_ID, b"")
     address = body[:address_bytes]
     if not any(hmac.compare_digest(unique_id, signature_of(address, token)) for token in tokens.split(",") if token):
         raise ProxyHeaderRefused("the header is not signed with the router's token")
-    return str(ip_address(address)), data[end:]
+    return str(ip_address(address)), data[header_bytes:]
 
 
 def _fields(data: bytes) -> Iterator[tuple[int, bytes]]:

@@ -50,10 +50,12 @@ class BlobLocation:
         blob_count, bucket_sizes_bytes = len(await blobs.locate_all()), await blobs.list_bucket()
         if access is None:
             return f"Blobs are on the nodes' disks: {blob_count} blobs."
-        size = f"{len(bucket_sizes_bytes)} blobs, {sum(bucket_sizes_bytes.values()) / MIB:.1f} MiB"
+        size_text = f"{len(bucket_sizes_bytes)} blobs, {sum(bucket_sizes_bytes.values()) / MIB:.1f} MiB"
         if access.is_draining:
-            return f"Blobs are being moved out of {access.url}: {size} remain. Resume with `hostd blobstore disks`."
-        text = f"Blobs are stored in {access.url}, prefix {access.prefix}: {size}."
+            return (
+                f"Blobs are being moved out of {access.url}: {size_text} remain. Resume with `hostd blobstore disks`."
+            )
+        text = f"Blobs are stored in {access.url}, prefix {access.prefix}: {size_text}."
         disk_blob_count = blob_count - len(bucket_sizes_bytes)
         return text + (
             f" Another {disk_blob_count} on the nodes' disks will be moved automatically." if disk_blob_count else ""

@@ -26,7 +26,7 @@ from controller.scheduler.loop import Scheduler
 from controller.scheduler.observed import fixed_ports
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
-from controller.state.validation import check_base, process_count_max
+from controller.state.validation import check_base_release, process_count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
@@ -86,7 +86,7 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
     deployments, id = DeploymentStore(store), new_id()
     for _ in range(PLAN_ATTEMPTS_MAX):
         app, formations, preconditions = await deployments.read_for_planning(app.id, release.id)
-        check_base(new, app)
+        check_base_release(new, app)
         deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
         if is_noop(deployment, new):
             deployment = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)

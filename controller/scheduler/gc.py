@@ -97,7 +97,7 @@ class GarbageCollector:
                     continue
                 try:
                     if await self._store.raw.get(keyspace.app(labels["app"])) is None:  # the watch may lag
-                        await host.client.forget(job.spec.id)
+                        await host.client.remove_job(job.spec.id)
                 except ServiceError as error:
                     log.warning("failed to remove the log of %s from %s: %s", job.spec.id, host.id, error.message)
                     break

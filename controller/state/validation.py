@@ -175,7 +175,7 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
         raise Invalid(
-            f"process type {name}: grants, store prefixes, added capabilities, and the host's network and users are "
+            f"process type {name}: grants, store prefixes, added capabilities, and the host's namespaces are "
             "reserved for system apps"
         )
     if unknown := sorted(set(process.grants) - {"discovery", "hostd", "tls"}):
@@ -202,7 +202,7 @@ def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
     return Release(**fields, app_id=owner.id, number=0, created_at=now_s)
 
 
-def check_base(ref: ReleaseRef, app: App) -> None:
+def check_base_release(ref: ReleaseRef, app: App) -> None:
     """Raise `ReleaseOutdated` if the release would undo a change that was made after its base."""
     if ref.base_id is not msgspec.UNSET and app.release_id not in (ref.base_id, ref.release_id):
         raise ReleaseOutdated(f"{app.name} was modified concurrently, so this change was not applied", hint="try again")
@@ -308,9 +308,9 @@ def _split_strings(blob: bytes) -> list[bytes]:
     """Split an SSH key blob into its length-prefixed strings (RFC 4253, 6.6). Return `[]` if it is truncated."""
     strings: list[bytes] = []
     while blob:
-        size = int.from_bytes(blob[:4], "big")
-        if len(blob) < 4 + size:
+        size_bytes = int.from_bytes(blob[:4], "big")
+        if len(blob) < 4 + size_bytes:
             return []
-        strings.append(blob[4 : 4 + size])
-        blob = blob[4 + size :]
+        strings.append(blob[4 : 4 + size_bytes])
+        blob = blob[4 + size_bytes :]
     return strings

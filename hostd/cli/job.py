@@ -142,7 +142,7 @@ def _send_signal(target: DaemonTarget, job_ids: Sequence[str], signum: int) -> N
 @click.command("forget", cls=CliCommand, example="hostd forget")
 @click.argument("job_ids", nargs=-1, metavar="[JOB]...", shell_complete=complete_job_id)
 @click.pass_obj
-def forget_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
+def remove_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:
     """Remove ended jobs and their logs.
 
     Without arguments, removes all jobs that have ended.

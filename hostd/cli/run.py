@@ -307,7 +307,7 @@ def _job_spec(options: _JobOptions, resources: Resources, image: HostImage, user
         hostname=options.hostname,
         directories=imagejob.unmounted_volumes(image.config, [volume.path for volume in volumes]),
         store_prefixes=tuple(options.store_prefixes),
-        reaches_metadata=options.metadata,
+        allow_metadata_access=options.metadata,
         has_log=not options.no_log,
         has_host_network=options.host_network,
         user_namespace="host" if options.host_users else "job",

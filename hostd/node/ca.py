@@ -225,7 +225,7 @@ class Authority:
         ).pem
 
 
-def ensure_node(directory: Path, host_id: str, names: Sequence[str]) -> bool:
+def ensure_node_certificates(directory: Path, host_id: str, names: Sequence[str]) -> bool:
     """Ensure that the node has certificates from the signing CA, and return whether any was issued."""
     Authority.ensure(directory)
     with _locked(directory):
@@ -292,7 +292,7 @@ def generate(directory: Path) -> dict[str, str]:
 
 
 def rotate(directory: Path, step: str, certificate: bytes, key: bytes = b"") -> None:
-    """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node` afterwards.
+    """Run the step `trust`, `switch` or `drop` for a new CA (PEM). Call `ensure_node_certificates` afterwards.
 
     Each step replaces one file atomically and is safe to retry. Only `switch` needs the key.
 
@@ -346,8 +346,8 @@ def main(arguments: Sequence[str]) -> int:
         except Conflict as error:
             sys.stderr.write(error.message)
             return error.exit_code
-        ensure_node(Path(directory), command_args[1], command_args[2:])
-    elif ensure_node(Path(directory), command_args[0], command_args[1:]):
+        ensure_node_certificates(Path(directory), command_args[1], command_args[2:])
+    elif ensure_node_certificates(Path(directory), command_args[0], command_args[1:]):
         sys.stdout.write("certificates for " + ", ".join(command_args) + "\n")
     return 0
 

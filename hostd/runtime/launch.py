@@ -129,8 +129,8 @@ class Launcher:
                     spec.id,
                     spec.ports,
                     spec.has_host_network,
-                    reaches_metadata=spec.reaches_metadata,
-                    reaches_store=bool(spec.store_prefixes),
+                    allow_metadata_access=spec.allow_metadata_access,
+                    allow_store_access=bool(spec.store_prefixes),
                     has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(policy_capabilities),
                     uid_base=uid_base,
                 )

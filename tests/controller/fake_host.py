@@ -46,7 +46,7 @@ from discovery.wire.http.server import (
 )
 from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
 from hostd.fencing import Fence
-from hostd.node.ca import ensure_node
+from hostd.node.ca import ensure_node_certificates
 from hostd.types import (
     API_VERSION,
     TERMINAL_JOB_STATUSES,
@@ -94,7 +94,7 @@ class FakeHost:
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
         if programs:  # Real daemons need certificates.
-            ensure_node(run_dir / "tls", id, ["127.0.0.1"])
+            ensure_node_certificates(run_dir / "tls", id, ["127.0.0.1"])
         self._group = asyncio.TaskGroup()
         self._tasks: list[asyncio.Task[None]] = []
         self._queues: set[asyncio.Queue[JobEvent]] = set()

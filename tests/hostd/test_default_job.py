@@ -99,7 +99,7 @@ def test_cloud_metadata_is_unreachable(node: LabNode) -> None:
 
 def test_cloud_metadata_is_reachable_only_for_a_job_that_requests_it(node: LabNode) -> None:
     addresses = [f"{address}:80" for address in METADATA_IPS]
-    results = run_probe(node, "reader", "connect", *addresses, reaches_metadata=True)
+    results = run_probe(node, "reader", "connect", *addresses, allow_metadata_access=True)
     assert set(results.values()) == {"ECONNREFUSED"}, results
     assert set(run_probe(node, "no-reader", "connect", *addresses).values()) == {"timeout"}
 

@@ -14,8 +14,8 @@ import pytest
 from discovery.wire.errors import ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job, JobSpec, Port, VolumeMount
 from tests.hostd import faulty_daemon
+from tests.hostd.crash_recovery import CrashTest
 from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
-from tests.hostd.rounds import CrashTest
 from tests.support.waiting import wait_until
 from vagrant.lab.node import kernel_state, node
 
@@ -106,9 +106,9 @@ def faulty_node() -> Iterator[FaultyNode]:
         assert kernel_state(test_node) == before
 
 
-def check_nothing_left(faulty_node: FaultyNode) -> None:
+def check_for_leaks(faulty_node: FaultyNode) -> None:
     file_counts_before = {"hostd": 10**6, "spawner": 10**6}
-    faulty_node.check_nothing_left(file_counts_before)
+    faulty_node.check_for_leaks(file_counts_before)
     failures, faulty_node.failures = faulty_node.failures, []
     assert failures == []
 
@@ -130,7 +130,7 @@ def test_interrupted_launch_runs_the_job_exactly_once(faulty_node: FaultyNode, p
     else:
         assert (job.exit_status, job.end_reason) == (3, "exited")
         assert sorted(lines) == [f"{letter} {number}" for letter in "eo" for number in range(1, 6)]
-    check_nothing_left(faulty_node)
+    check_for_leaks(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
@@ -146,7 +146,7 @@ def test_job_that_ends_before_its_start_is_durable_is_not_run_again(faulty_node:
     job = faulty_node.wait_ended(spec.id)
     assert faulty_node.run_count(spec.id) == 1
     assert (job.exit_status, job.end_reason) == (0, "exited") or (victim, job.end_reason) == ("both", "unknown")
-    check_nothing_left(faulty_node)
+    check_for_leaks(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
@@ -160,7 +160,7 @@ def test_failed_launch_is_undone(faulty_node: FaultyNode, point: str, victim: st
     faulty_node.node.start(spec)
     job = faulty_node.wait_ended(spec.id)
     assert (job.status, job.exit_status, job.end_reason) == ("failed", None, "start-failed")
-    check_nothing_left(faulty_node)
+    check_for_leaks(faulty_node)
 
 
 @pytest.mark.parametrize("victim", VICTIMS)
@@ -185,4 +185,4 @@ def test_interrupted_stop_still_ends_the_job(faulty_node: FaultyNode, point: str
     status = 137 if ignores_sigterm else 0
     assert job.exit_status in ((status, None) if victim == "both" else (status,)), job
     assert [job.spec.id for job in faulty_node.node.jobs(active="")] == []
-    check_nothing_left(faulty_node)
+    check_for_leaks(faulty_node)

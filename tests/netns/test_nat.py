@@ -91,7 +91,7 @@ class BridgedJobs:
 async def jobs(nat: Nat) -> AsyncIterator[BridgedJobs]:
     jobs = BridgedJobs()
     await jobs.connect()
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.set_members([IPv4Address(topology.NODE_IP), IPv4Address(topology.MEMBER_IP)])
     yield jobs
     jobs.close()
@@ -103,7 +103,7 @@ def port_mapping(job_id: str, number: int, *, is_public: bool = False, last_octe
 
 async def test_remove_all_leaves_no_rules(nat: Nat) -> None:
     before = list_rules()
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.publish([port_mapping("job-a", 55000, is_public=True)])
     await nat.set_members([IPv4Address(topology.MEMBER_IP)])
     assert list_rules() != before
@@ -119,19 +119,19 @@ async def test_mappings_can_be_read_back_and_survive_ensure_base(nat: Nat) -> No
         PortMapping(job_id="job-b", port=53, protocol="udp", address=IPv4Address("100.100.0.3")),
         PortMapping(job_id="router", port=80, is_public=True),
     )
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.publish(mappings)
     await nat.publish(mappings[:1])
     await nat.set_members([IPv4Address(topology.MEMBER_IP)])
     rules_before = list_rules()
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     assert list_rules() == rules_before
     assert await nat.mappings() == mappings
     assert await nat.members() == {IPv4Address(topology.MEMBER_IP)}
 
 
 async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> None:
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.publish([port_mapping("job-a", 55000, is_public=True), port_mapping("job-b", 55001)])
     await nat.unpublish("job-a")
     await nat.unpublish("job-a")
@@ -140,10 +140,10 @@ async def test_unpublish_is_idempotent_and_affects_only_one_job(nat: Nat) -> Non
 
 
 async def test_reopened_backend_can_unpublish_after_a_crash(nat: Nat, backend: NatBackend) -> None:
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.publish([port_mapping("job-a", 55000)])
     reopened_nat = open_nat(CONFIG, backend)
-    await reopened_nat.ensure_base()
+    await reopened_nat.ensure_base_rules()
     await reopened_nat.unpublish("job-a")
     assert await nat.mappings() == ()
     await nat.unpublish("job-a")
@@ -151,7 +151,7 @@ async def test_reopened_backend_can_unpublish_after_a_crash(nat: Nat, backend: N
 
 
 async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat, backend: NatBackend) -> None:
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     if backend == "nft":
         run_command("nft add table ip foreign")
         run_command("nft flush chain ip testnat forwarding")
@@ -159,7 +159,7 @@ async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat,
         run_command("iptables-legacy -w -A FORWARD -s 198.51.100.1 -j DROP")
         run_command("iptables-legacy -w -F TESTNAT-FORWARD")
     remaining_rules = list_rules()
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     assert len(list_rules()) > len(remaining_rules)
     await nat.remove_all()
     assert ("table ip foreign" if backend == "nft" else "198.51.100.1") in list_rules()
@@ -168,7 +168,7 @@ async def test_ensure_base_repairs_a_flush_and_preserves_foreign_rules(nat: Nat,
 async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: NatBackend) -> None:
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     with pytest.raises(NatUnavailable, match="active"):
         open_nat(CONFIG, "legacy" if backend == "nft" else "nft")
 
@@ -176,7 +176,7 @@ async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: N
 async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: NatBackend) -> None:
     if backend == "legacy":
         pytest.skip("legacy rules have no unique keys; the port allocator prevents duplicates")
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     await nat.publish([port_mapping("job-a", 55000)])
     with pytest.raises(KernelError) as caught:
         await nat.publish([port_mapping("job-b", 55001, last_octet=3), port_mapping("job-b", 55000, last_octet=3)])
@@ -285,11 +285,11 @@ async def test_metadata_service_requires_permission(
     with namespaces.enter(external_network.netns_fd):
         for address in addresses:
             topology.ip("addr", "add", f"{address}/32", "dev", "out0")
-    metadata_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), reads_metadata=True)
+    metadata_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), allow_metadata_access=True)
     with topology.serve(80, external_network.netns_fd):
         for policies in ([metadata_policy], []):
             await nat.set_policies(policies)
-            await nat.ensure_base()  # must preserve the policies
+            await nat.ensure_base_rules()  # must preserve the policies
             for address in addresses:
                 for name in "ab":
                     if policies and name == "a":
@@ -304,13 +304,13 @@ async def test_store_requires_permission(
 ) -> None:
     config = replace(CONFIG, store=(IPv4Address(GATEWAY_IP), 1111))
     nat = open_nat(config, backend)
-    store_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), reaches_store=True)
+    store_policy = AddressPolicy(address=IPv4Address("100.100.0.2"), allow_store_access=True)
     try:
-        await nat.ensure_base()
+        await nat.ensure_base_rules()
         with topology.serve(1111), topology.serve(1112):
             for policies in ([store_policy], []):
                 await nat.set_policies(policies)
-                await nat.ensure_base()  # must preserve the policies
+                await nat.ensure_base_rules()  # must preserve the policies
                 for name in "ab":
                     for address, port in ((GATEWAY_IP, 1111), (topology.NODE_IP, 1111), (GATEWAY_IP, 1112)):
                         if policies and name == "a" and (address, port) == (GATEWAY_IP, 1111):
@@ -340,7 +340,7 @@ async def test_jobs_cannot_reach_closed_ports_of_members(
 ) -> None:
     nat = open_nat(replace(CONFIG, ports_closed_to_jobs=(1111, 1113)), backend)
     try:
-        await nat.ensure_base()
+        await nat.ensure_base_rules()
         with (
             topology.serve(1111, external_network.netns_fd),
             topology.serve(1113, external_network.netns_fd),
@@ -348,7 +348,7 @@ async def test_jobs_cannot_reach_closed_ports_of_members(
         ):
             for members in ([IPv4Address(topology.MEMBER_IP)], []):
                 await nat.set_members(members)
-                await nat.ensure_base()  # must preserve the members
+                await nat.ensure_base_rules()  # must preserve the members
                 topology.connect(topology.MEMBER_IP, 80, jobs.netns_fd("a")).close()
                 topology.connect(topology.MEMBER_IP, 1111).close()  # the host itself is not restricted
                 for port in (1111, 1113):
@@ -371,7 +371,7 @@ async def test_jobs_reach_only_the_published_ports_of_another_member(
 ) -> None:
     with namespaces.enter(external_network.netns_fd):
         member_nat = open_nat(replace(CONFIG, subnet=IPv4Network("100.100.1.0/24")), backend)
-        await member_nat.ensure_base()
+        await member_nat.ensure_base_rules()
         await member_nat.set_members([IPv4Address(topology.NODE_IP), IPv4Address(topology.MEMBER_IP)])
         await member_nat.publish([PortMapping(job_id="router", port=80)])
         member_nat.close()
@@ -474,7 +474,7 @@ async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
     if not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
     nat = open_nat(CONFIG, "legacy")
-    await nat.ensure_base()
+    await nat.ensure_base_rules()
     script = "for i in $(seq 40); do iptables-legacy -w -t nat -A INPUT -s 198.51.100.$i -j ACCEPT || exit 1; done"
     iptables_process = await asyncio.create_subprocess_exec("sh", "-c", script)
     mappings = tuple(port_mapping("job-a", 55000 + index) for index in range(40))

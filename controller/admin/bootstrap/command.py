@@ -235,7 +235,7 @@ def bootstrap_command(
     logging.basicConfig(level=logging.ERROR)
     manifest = load_manifest(manifest_file)
     domain = parse_domain(domain) if domain else ""
-    ports.check_free(router_ports(manifest), os.environ)
+    ports.check_ports_free(router_ports(manifest), os.environ)
     if not check:
         asyncio.run(
             bootstrap(

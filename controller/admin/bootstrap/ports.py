@@ -46,7 +46,7 @@ def find_owner(port: int) -> PortOwner | None:
         return PortOwner(port)
 
 
-def check_free(ports: Sequence[int], environment: Mapping[str, str]) -> None:
+def check_ports_free(ports: Sequence[int], environment: Mapping[str, str]) -> None:
     """Raise `HostPortTaken` if another program holds one of the ports."""
     cgroup_parent = environment.get("HOSTD_CGROUP_PARENT", "hostd")
     for port in ports:

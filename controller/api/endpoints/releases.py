@@ -64,7 +64,7 @@ async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
     release = await prepare_release(request.backend, request.app, request.body)
 
     def set_release_id(app: App) -> App:
-        validation.check_base(request.body, app)
+        validation.check_base_release(request.body, app)
         return replace(app, release_id=release.id)
 
     await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
@@ -96,7 +96,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
         # Check again, because a volume may have received data since the release was created.
         await backend.volumes.check_release(app, release)
         return release
-    validation.check_base(ref, app)
+    validation.check_base_release(ref, app)
     for entry in await store.history(app.id):
         if entry.id == release.id and entry.outcome == "failed":
             raise Conflict(

@@ -63,18 +63,23 @@ class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
     ip: str
     host_ports: tuple[int, ...]
     ports: tuple[Port, ...] = ()
-    reaches_metadata: bool = False
+    allow_metadata_access: bool = False
     needs_anti_spoofing: bool = False
-    reaches_store: bool = False
+    allow_store_access: bool = False
 
     def policy(self) -> AddressPolicy | None:
         """Return the firewall policy for this job's address, or None if the default rules apply."""
-        if not self.netns_name or not (self.reaches_metadata or self.needs_anti_spoofing or self.reaches_store):
+        if not self.netns_name or not (
+            self.allow_metadata_access or self.needs_anti_spoofing or self.allow_store_access
+        ):
             return None
         address = IPv4Address(self.ip)
         mac = mac_address(address) if self.needs_anti_spoofing else ""
         return AddressPolicy(
-            address=address, reads_metadata=self.reaches_metadata, reaches_store=self.reaches_store, mac=mac
+            address=address,
+            allow_metadata_access=self.allow_metadata_access,
+            allow_store_access=self.allow_store_access,
+            mac=mac,
         )
 
     def mappings(self, job_id: str) -> tuple[PortMapping, ...]:
@@ -160,7 +165,7 @@ class NetworkStep:
     async def _ensure_kernel_state(self) -> None:
         """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
         links, nat = self._connections
-        await nat.ensure_base()
+        await nat.ensure_base_rules()
         if await nat.members() != self._members:
             await nat.set_members(self._members)
         await self._ensure_port_mappings(nat)
@@ -360,8 +365,8 @@ class NetworkStep:
         ports: tuple[Port, ...],
         has_host_network: bool,
         *,
-        reaches_metadata: bool = False,
-        reaches_store: bool = False,
+        allow_metadata_access: bool = False,
+        allow_store_access: bool = False,
         has_network_capabilities: bool = False,
         uid_base: int = 0,
     ) -> NetworkState:
@@ -388,8 +393,8 @@ class NetworkStep:
                 ip=str(namespace.address if namespace else self._host_ip),
                 host_ports=numbers,
                 ports=ports,
-                reaches_metadata=reaches_metadata,
-                reaches_store=reaches_store,
+                allow_metadata_access=allow_metadata_access,
+                allow_store_access=allow_store_access,
                 needs_anti_spoofing=has_network_capabilities,
             )
             self._jobs[job_id] = state

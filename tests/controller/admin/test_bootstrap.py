@@ -271,8 +271,8 @@ def test_port_in_use_is_refused_with_the_name_of_its_process() -> None:
         listener.listen()
         port = listener.getsockname()[1]
         with pytest.raises(HostPortTaken, match=rf"port {port} is in use by \S.* \(pid {os.getpid()}\)"):
-            ports.check_free([port], {})
-    ports.check_free([port], {})
+            ports.check_ports_free([port], {})
+    ports.check_ports_free([port], {})
 
 
 def test_router_of_this_node_is_recognized_by_its_cgroup() -> None:

@@ -14,7 +14,7 @@ from cryptography import x509
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.tls.contexts import client_context, server_context
-from hostd.node.ca import Authority, authority_file, ensure_node, expiry, member_file, server_file
+from hostd.node.ca import Authority, authority_file, ensure_node_certificates, expiry, member_file, server_file
 from tests.hostd.node.test_tls_listener import handshake
 
 
@@ -55,17 +55,17 @@ def test_mismatched_or_corrupt_ca_files_are_refused(tmp_path: Path) -> None:
 
 def test_valid_server_certificate_is_kept(tmp_path: Path) -> None:
     names = ["192.0.2.1", "host.example"]
-    assert ensure_node(tmp_path, "a", names)
+    assert ensure_node_certificates(tmp_path, "a", names)
     original_pem = server_file(tmp_path).read_bytes()
-    assert not ensure_node(tmp_path, "a", names)
+    assert not ensure_node_certificates(tmp_path, "a", names)
     assert server_file(tmp_path).read_bytes() == original_pem
     assert b"PRIVATE KEY" in original_pem
 
 
 def test_renamed_node_gets_a_new_member_certificate(tmp_path: Path) -> None:
-    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
     server_pem, original_pem = server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes()
-    assert ensure_node(tmp_path, "b", ["192.0.2.1"])
+    assert ensure_node_certificates(tmp_path, "b", ["192.0.2.1"])
     assert (server_file(tmp_path).read_bytes(), member_file(tmp_path).read_bytes() == original_pem) == (
         server_pem,
         False,
@@ -74,7 +74,7 @@ def test_renamed_node_gets_a_new_member_certificate(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("reason", ["old", "other names", "truncated", "missing", "other CA", "not yet valid"])
 def test_unusable_server_certificate_is_reissued(tmp_path: Path, reason: str) -> None:
-    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
     authority, path = Authority.open(tmp_path), server_file(tmp_path)
     names, now = ["192.0.2.1"], datetime.now(UTC)
     match reason:
@@ -90,7 +90,7 @@ def test_unusable_server_certificate_is_reissued(tmp_path: Path, reason: str) ->
             path.write_bytes(Authority.create().issue_server(names))
         case _:
             path.write_bytes(authority.issue_server(names, not_before=now + timedelta(days=1)))
-    assert ensure_node(tmp_path, "a", names)
+    assert ensure_node_certificates(tmp_path, "a", names)
     assert expiry(path) > now + timedelta(days=80)
 
 
@@ -124,9 +124,9 @@ def test_subprocess_reports_only_newly_issued_certificates(tmp_path: Path) -> No
 
 
 def test_member_certificate_is_reissued_for_another_node_id(tmp_path: Path) -> None:
-    ensure_node(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
-    assert not ensure_node(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
-    assert ensure_node(tmp_path, "a", ["192.0.2.1", "2222.node.hostd"])
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
+    assert not ensure_node_certificates(tmp_path, "a", ["192.0.2.1", "1111.node.hostd"])
+    assert ensure_node_certificates(tmp_path, "a", ["192.0.2.1", "2222.node.hostd"])
     extensions = x509.load_pem_x509_certificate(member_file(tmp_path).read_bytes()).extensions
     assert list(extensions.get_extension_for_class(x509.SubjectAlternativeName).value) == [
         x509.DNSName("2222.node.hostd")
@@ -144,9 +144,9 @@ def shift_clock(monkeypatch: pytest.MonkeyPatch, days: int) -> None:
 
 @pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_wrong_clock_replaces_no_certificate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int) -> None:
-    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
     shift_clock(monkeypatch, days)
-    assert not ensure_node(tmp_path, "a", ["192.0.2.1"])
+    assert not ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
 
 
 @pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
@@ -154,7 +154,7 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: int
 ) -> None:
     shift_clock(monkeypatch, days)
-    ensure_node(tmp_path, "a", ["192.0.2.1"])
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
     job_file, ca_file = tmp_path / "job.pem", authority_file(tmp_path)
     job_file.write_bytes(Authority.open(tmp_path).issue_job("a", "job-1", 1, ["/app/"]))
     for client_file in map(str, (member_file(tmp_path), job_file)):
@@ -166,14 +166,14 @@ def test_certificates_issued_under_a_wrong_clock_are_valid(
 
 @pytest.mark.parametrize("days", CLOCK_SKEWS_DAYS)
 def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) -> None:
-    ensure_node(tmp_path, "a", ["192.0.2.1"])
-    timestamp = str(int(clock.now_s()) + days * 86400)
+    ensure_node_certificates(tmp_path, "a", ["192.0.2.1"])
+    verify_at_s = str(int(clock.now_s()) + days * 86400)
     verify_command = [
         "openssl",
         "verify",
         "-x509_strict",
         "-attime",
-        timestamp,
+        verify_at_s,
         "-CAfile",
         str(authority_file(tmp_path)),
     ]

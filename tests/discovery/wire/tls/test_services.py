@@ -18,13 +18,13 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.jobs.health import probe
-from hostd.node.ca import Authority, ensure_node
+from hostd.node.ca import Authority, ensure_node_certificates
 from hostd.types import HealthCheck
 
 
 def ensure_tls_dir(directory: Path) -> Path:
     """Create or refresh a node's TLS directory as hostd does."""
-    ensure_node(directory, "a", ["127.0.0.1"])
+    ensure_node_certificates(directory, "a", ["127.0.0.1"])
     return directory
 
 

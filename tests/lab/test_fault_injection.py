@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.lab import plug
-from tests.lab.plug import FaultRound
+from tests.lab import fault_injection
+from tests.lab.fault_injection import FaultRound
 from vagrant.lab.cluster import Lab
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
@@ -17,10 +17,10 @@ ROUNDS = (
 
 
 def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
-    assert plug.run(lab, ROUNDS, seed=1, node_count=3) == []
+    assert fault_injection.run(lab, ROUNDS, seed=1, node_count=3) == []
 
 
 @pytest.mark.scenario
 def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
-    rounds = [FaultRound(fault, "the controller leader", "deploy") for fault in plug.FAULTS]
-    assert plug.run(lab, rounds, seed=1, node_count=3) == []
+    rounds = [FaultRound(fault, "the controller leader", "deploy") for fault in fault_injection.FAULTS]
+    assert fault_injection.run(lab, rounds, seed=1, node_count=3) == []

@@ -1,4 +1,4 @@
-"""The short version of `make crash-rounds`."""
+"""The short version of `make crash-recovery-test`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import os
 
 import pytest
 
-from tests.hostd import rounds
+from tests.hostd import crash_recovery
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 
 def test_random_kills_lose_no_jobs_and_leak_nothing() -> None:
-    assert rounds.run(hostd_rounds=15, spawner_rounds=15, combined_rounds=5, seed=1) == []
+    assert crash_recovery.run(hostd_rounds=15, spawner_rounds=15, combined_rounds=5, seed=1) == []

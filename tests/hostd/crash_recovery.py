@@ -1,6 +1,6 @@
 """A crash test: SIGKILL hostd, the spawner or both at random moments, and verify that no job or output is lost.
 
-Run it with `make crash-rounds`, or `python -m tests.hostd.rounds --rounds 1000 --spawner 200 --both 50 --seed 1`.
+Run it with `make crash-recovery-test`, or see `python -m tests.hostd.crash_recovery --help`.
 Each round submits some jobs, kills a process, restarts hostd and resubmits the unacknowledged jobs. A job records each
 of its starts in a volume and prints numbered lines on both streams. Every job must run exactly once, log every line
 once and in order, report its own exit status, and leave nothing behind.
@@ -39,7 +39,7 @@ CHECK_INTERVAL_ROUNDS = 25
 _JOB_SCRIPT = """
 echo run >> /runs/$NAME
 i=0
-while [ $i -lt $LINES ]; do i=$((i+1)); echo o $i; echo e $i >&2; [ $PAUSE = 0 ] || sleep $PAUSE; done
+while [ $i -lt $LINES ]; do i=$((i+1)); echo o $i; echo e $i >&2; [ $PAUSE_S = 0 ] || sleep $PAUSE_S; done
 exit $STATUS
 """
 
@@ -120,7 +120,7 @@ class CrashTest:
         status = self.rng.choice([0, 0, 1, 42])
         spec = self.node.spec(
             name, "/bin/sh", "-c", _JOB_SCRIPT,
-            env={"NAME": name, "LINES": str(line_count), "PAUSE": pause_s, "STATUS": str(status)},
+            env={"NAME": name, "LINES": str(line_count), "PAUSE_S": pause_s, "STATUS": str(status)},
             volumes=(VolumeMount(name="runs", path="/runs"),),
             ports=(Port(),) if self.rng.random() < 0.3 else (),
             resources=Resources(memory_bytes=64 * 2**20),
@@ -241,7 +241,7 @@ class CrashTest:
         self.failures.append(f"round {self.round_count}: {text}")
         print("FAILED", self.failures[-1][:2000], flush=True)
 
-    def check_nothing_left(self, file_counts_before: dict[str, int]) -> None:
+    def check_for_leaks(self, file_counts_before: dict[str, int]) -> None:
         """Verify that ended jobs leave nothing behind except their logs and records."""
         try:
             wait_until("no leftovers remain", lambda: not self.leftovers(file_counts_before))
@@ -330,7 +330,7 @@ def run(
             test.check_ended_jobs()
             if test.round_count % CHECK_INTERVAL_ROUNDS == 0:
                 test.check_ended_jobs(waits_for_all=True)
-                test.check_nothing_left(file_counts_before)
+                test.check_for_leaks(file_counts_before)
                 print(
                     f"{test.round_count} rounds, {time.monotonic() - started_s:.0f} s, kills {dict(test.kills)}, "
                     f"end reasons {dict(test.end_reasons)}, "
@@ -338,7 +338,7 @@ def run(
                     flush=True,
                 )
         test.check_ended_jobs(waits_for_all=True)
-        test.check_nothing_left(file_counts_before)
+        test.check_for_leaks(file_counts_before)
         lab_node.down()
         if test.daemon is not None:
             test.daemon.wait()
@@ -356,15 +356,15 @@ def run(
 def main() -> int:
     parser = argparse.ArgumentParser(description="Kill hostd and the spawner at random moments, and verify jobs.")
     parser.add_argument("--rounds", type=int, default=1000, help="rounds that kill hostd")
-    parser.add_argument("--spawner", type=int, default=200, help="rounds that kill the spawner")
-    parser.add_argument("--both", type=int, default=50, help="rounds that kill both")
+    parser.add_argument("--spawner-rounds", type=int, default=200, help="rounds that kill the spawner")
+    parser.add_argument("--combined-rounds", type=int, default=50, help="rounds that kill both")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--discovery", action="store_true", help="also run the discovery daemon")
     options = parser.parse_args()
     failures = run(
         hostd_rounds=options.rounds,
-        spawner_rounds=options.spawner,
-        combined_rounds=options.both,
+        spawner_rounds=options.spawner_rounds,
+        combined_rounds=options.combined_rounds,
         seed=options.seed,
         has_discovery=options.discovery,
     )

@@ -1,4 +1,4 @@
-"""Inject faults into a cluster at random moments, in rounds: `make plug-test ROUNDS=20 SEED=1 NODES=3`.
+"""Inject faults into a cluster at random moments, in rounds: `make fault-injection-test ROUNDS=20 SEED=1 NODES=3`.
 
 Clients request pages and append to a journal on a volume, while an operator sets variables, scales, deploys and pushes.
 Each round injects one of `FAULTS`, at a random moment or in the middle of one of those commands. A round passes if:
@@ -650,7 +650,7 @@ def run(
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.lab.plug", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.fault_injection", description=__doc__)
     for name, default in (("rounds", 20), ("seed", 1), ("nodes", 3)):
         parser.add_argument(f"--{name}", type=int, default=default)
     parser.add_argument(
