@@ -4,7 +4,7 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test damage hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -23,7 +23,7 @@ deps: ## Install the test dependencies
 	@$(PROVISION) venv $(VENV) test,legacy
 
 check: deps ## Check lint, types, imports and documents (part of make test)
-	@$(PYTEST) -q tests/test_gate.py tests/test_style.py tests/test_documents.py
+	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
 
 test-fast: deps ## Run the tests that do not need root
 	@$(PYTEST) -q -m "not needs_root and not e2e and not scenario"
@@ -77,8 +77,8 @@ failover: deps ## Measure how long writes are unavailable after the store's lead
 crash-test: deps ## Check linearizability under kills, power cuts and packet loss (root, 45 minutes; ROUNDS=500 SEED=1)
 	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),daemon)
 
-damage: deps ## Start a store member on corrupt files and failing disks (45 minutes; FLIPS=1000 SEED=1)
-	@$(VENV)/bin/python -m tests.discovery.crash.damage --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)
+corruption-test: deps ## Start a store member on corrupt files and failing disks (45 minutes; FLIPS=1000 SEED=1)
+	@$(VENV)/bin/python -m tests.discovery.crash.corruption --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)
 
 hostile-clients: deps ## Measure a store member's latency and memory under attack (root; SECONDS=120 KINDS=noise)
 	@$(VENV)/bin/python -m tests.discovery.crash.hostile_clients --seconds $(or $(SECONDS),120) --idle 2000 $(if $(KINDS),--kinds $(KINDS))

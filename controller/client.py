@@ -25,7 +25,7 @@ from controller.types import (
     NewDeployment,
     NewJob,
     NewRelease,
-    NewReview,
+    NewReviewApp,
     Release,
     SshKey,
 )
@@ -137,13 +137,13 @@ class ControllerClient:
         query = "?volumes" if with_volumes else ""
         return await self._request("DELETE", f"/apps/{_quote_segment(app)}{query}", AppDeleted)
 
-    async def reviews(self, app: str) -> list[App]:
+    async def review_apps(self, app: str) -> list[App]:
         """List an app's review apps."""
-        return await self._request("GET", f"/apps/{_quote_segment(app)}/reviews", list[App])
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/review-apps", list[App])
 
-    async def ensure_review(self, app: str, branch: str) -> App:
+    async def ensure_review_app(self, app: str, branch: str) -> App:
         """Return the review app of a branch, creating it if necessary. Raises `Conflict`."""
-        return await self._request("PUT", f"/apps/{_quote_segment(app)}/reviews", App, NewReview(branch=branch))
+        return await self._request("PUT", f"/apps/{_quote_segment(app)}/review-apps", App, NewReviewApp(branch=branch))
 
     async def create_artifact(self, new: NewArtifact) -> Artifact:
         return await self._request("POST", "/artifacts", Artifact, new)

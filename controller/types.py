@@ -94,7 +94,7 @@ class NewApp(StrictStruct, frozen=True, kw_only=True):
     meta: dict[str, str] = {}
 
 
-class NewReview(StrictStruct, frozen=True, kw_only=True):
+class NewReviewApp(StrictStruct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
     branch: str

@@ -47,7 +47,7 @@ class LfsQuota:
         ]
         if len(sizes_bytes) > APP_OBJECTS_MAX or sum(sizes_bytes) > APP_MAX_BYTES:
             raise BlobTooLarge(
-                f"the app's Git LFS quota of {APP_MAX_BYTES // MIB} MiB in {APP_OBJECTS_MAX} files is exhausted;",
+                f"the app's Git LFS quota of {APP_MAX_BYTES // MIB} MiB in {APP_OBJECTS_MAX} files is exhausted",
                 hint="files that the last push does not need are removed about two hours after their upload",
             )
         self._pending_sizes_bytes.append(size_bytes)

@@ -152,7 +152,7 @@ def branches(updates: Sequence[str]) -> dict[str, str]:
     return {ref.removeprefix(_BRANCH_REF_PREFIX): new for _, new, ref in fields if ref.startswith(_BRANCH_REF_PREFIX)}
 
 
-def select_target(updates: Sequence[str], *, has_reviews: bool = False) -> PushTarget | None:
+def select_target(updates: Sequence[str], *, has_review_apps: bool = False) -> PushTarget | None:
     """Return the commit to deploy, or `None` if the push only deletes branches. Raises `PushRefused`.
 
     If the push includes main or master, that is deployed and other refs are only stored. Otherwise, with review apps
@@ -169,10 +169,10 @@ def select_target(updates: Sequence[str], *, has_reviews: bool = False) -> PushT
                 "main and master point to different commits; push only one of them", hint=_OTHER_BRANCH_HINT
             )
         return main_targets[0]
-    if not (has_reviews and pushed_branches):
+    if not (has_review_apps and pushed_branches):
         hint = (
             _OTHER_BRANCH_HINT
-            if has_reviews
+            if has_review_apps
             else f"{_OTHER_BRANCH_HINT}\nto give each branch its own app: flynn review enable"
         )
         raise PushRefused("The push must include a change to the main or master branch to be deployed.", hint=hint)
@@ -284,8 +284,8 @@ class HookServer:
     async def _process_push(self, push: Push, request: HookRequest, report: ProgressCallback) -> None:
         """Validate, deploy and record a push. Raises `ServiceError` if git must refuse it."""
         assert push.stored_chain is not None
-        quarantine, has_reviews = request.quarantine, REVIEW_TEMPLATE_META_KEY in push.app.meta
-        target = select_target(request.updates, has_reviews=has_reviews)
+        quarantine, has_review_apps = request.quarantine, REVIEW_TEMPLATE_META_KEY in push.app.meta
+        target = select_target(request.updates, has_review_apps=has_review_apps)
         await self._repositories.check_size(push.repository)
         if target:
             await self._repositories.check_commit(push.repository, target.commit, request.updates, quarantine)
@@ -294,7 +294,7 @@ class HookServer:
         if target is None:
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
         elif target.is_review:
-            app = await self._controller.ensure_review(push.app.id, target.branch)
+            app = await self._controller.ensure_review_app(push.app.id, target.branch)
             await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
             chain = await self._build_and_deploy(push, app, target, refs, request, report)
@@ -302,7 +302,7 @@ class HookServer:
         else:
             refs["HEAD"] = target.ref
             chain = await self._build_and_deploy(push, push.app, target, refs, request, report)
-        if has_reviews:
+        if has_review_apps:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         await self._bundles.record(push.app.id, push.stored_chain, chain)
         with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
@@ -312,7 +312,7 @@ class HookServer:
         self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
-        for app in await self._controller.reviews(parent.id):
+        for app in await self._controller.review_apps(parent.id):
             branch = app.meta.get(REVIEW_BRANCH_META_KEY, "")
             if pushed_branches.get(branch) == _ZERO_ID:
                 await self._controller.delete_app(app.id, with_volumes=True)

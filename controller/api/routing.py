@@ -22,7 +22,7 @@ from starlette.responses import Response
 from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
-from controller.apps.reviews import ReviewApps
+from controller.apps.review_apps import ReviewApps
 from controller.auth.permissions import Permission, Principal
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
@@ -56,7 +56,7 @@ class ApiBackend:
         self.git_address = git_address
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
-        self.reviews = ReviewApps(store, self.provisioner.create_app)
+        self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
         self.volumes = AppVolumes(store, hosts)
 

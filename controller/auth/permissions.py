@@ -71,8 +71,8 @@ class Permission(StrEnum):
     RELEASE_CREATE = auto()
     RELEASE_SET_CURRENT = auto()
     REPOSITORY_RESET = auto()
-    REVIEW_READ = auto()
-    REVIEW_CREATE = auto()
+    REVIEW_APP_READ = auto()
+    REVIEW_APP_CREATE = auto()
     ROUTE_READ = auto()
     ROUTE_WRITE = auto()
     SCHEDULE_READ = auto()
@@ -98,8 +98,8 @@ _PUSH_PERMISSIONS = frozenset(
         Permission.LOG_READ,
         Permission.RELEASE_READ_CURRENT,
         Permission.RELEASE_CREATE,
-        Permission.REVIEW_READ,
-        Permission.REVIEW_CREATE,
+        Permission.REVIEW_APP_READ,
+        Permission.REVIEW_APP_CREATE,
     }
 )
 """The permissions of git-receive. `controller.api.push_access` narrows some of them by the content of the request."""
@@ -118,7 +118,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.LOG_READ,
         Permission.RELEASE_READ,
         Permission.RELEASE_READ_CURRENT,
-        Permission.REVIEW_READ,
+        Permission.REVIEW_APP_READ,
         Permission.ROUTE_READ,
         Permission.SCHEDULE_READ,
         Permission.VOLUME_READ,

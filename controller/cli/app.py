@@ -125,8 +125,8 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
     contents = "its git repository, releases and routes"
     if volume_names:
         contents += f", and the data of its volumes {volume_names}"
-    if reviews := session.request("GET", session.app_path("reviews"), list[App]):
-        contents += f", and its review apps {', '.join(review.name for review in reviews)}"
+    if review_apps := session.request("GET", session.app_path("review-apps"), list[App]):
+        contents += f", and its review apps {', '.join(review.name for review in review_apps)}"
     if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
         raise CommandFailed("cancelled; the app was not deleted")
     deletion = session.request(

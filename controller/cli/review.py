@@ -23,9 +23,9 @@ group = CliGroup("review", help="Deploy branches as review apps.", default_comma
 @group.command("list", example="flynn review")
 @json_option
 @with_app
-def list_reviews(session: Session, is_json: bool) -> None:
+def list_review_apps(session: Session, is_json: bool) -> None:
     """List the app's review apps. Manage them like any app, with -a NAME."""
-    apps = session.request("GET", session.app_path("reviews"), list[App])
+    apps = session.request("GET", session.app_path("review-apps"), list[App])
     if is_json:
         output.print_json(apps)
         return

@@ -39,9 +39,9 @@ from discovery.store.operations import (
     PERMISSION_DENIED,
     UNAVAILABLE,
     UNIMPLEMENTED,
+    ApplyResult,
     Compact,
     DeleteRequest,
-    Outcome,
     PutRequest,
     PutResult,
     RequestRefused,
@@ -185,7 +185,7 @@ class Gateway:
             await self._member.propose(Compact(revision=revision))
         return self._encode_reply({})
 
-    async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> Outcome:
+    async def _propose(self, operation: PutRequest | DeleteRequest | TxnRequest, role: Role) -> ApplyResult:
         if role is not CONTROLLER_ROLE:
             role.check_operation(operation)
         return await self._member.propose(operation)

@@ -17,6 +17,7 @@ import msgspec
 
 from discovery.store.operations import (
     INVALID_ARGUMENT,
+    ApplyResult,
     CompareClause,
     CompareResult,
     CompareTarget,
@@ -24,7 +25,6 @@ from discovery.store.operations import (
     DeleteResult,
     KeyEvent,
     KeyVersion,
-    Outcome,
     PutRequest,
     PutResult,
     RangeRequest,
@@ -313,7 +313,7 @@ def encode_range(result: RangeResult) -> Json:
     return encoded
 
 
-def encode_outcome(outcome: Outcome) -> Json:
+def encode_outcome(outcome: ApplyResult) -> Json:
     """Encode the result of a range, put, delete or transaction."""
     assert isinstance(outcome.result, (RangeResult, PutResult, DeleteResult, TxnResult))
     if isinstance(outcome.result, TxnResult):
@@ -338,7 +338,7 @@ def _encode_result(result: RangeResult | PutResult | DeleteResult) -> tuple[str,
 class _TxnEncoder:
     """Encodes a transaction's replies. Their revision advances at the transaction's first write."""
 
-    def __init__(self, outcome: Outcome) -> None:
+    def __init__(self, outcome: ApplyResult) -> None:
         self._new_revision = outcome.revision
         self._revision = outcome.revision - 1 if outcome.events else outcome.revision
 

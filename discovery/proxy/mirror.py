@@ -28,12 +28,12 @@ from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import (
     OUT_OF_RANGE,
+    ApplyResult,
     Compact,
     DeleteRequest,
     KeyEvent,
     KeyVersion,
     Operation,
-    Outcome,
     PutRequest,
     RangeRequest,
     RangeResult,
@@ -132,7 +132,7 @@ class Mirror:
         reply = replies.decode(await self._upstream.request(path, body, is_write=False), Reply)
         return encode.range_result(reply)
 
-    async def propose(self, body: Operation) -> Outcome:
+    async def propose(self, body: Operation) -> ApplyResult:
         """Forward a write to a member and wait briefly for it to appear in the mirror. The outcome has no events.
 
         Raises:
@@ -145,7 +145,7 @@ class Mirror:
         reply = replies.decode(await self._upstream.request(path, request_body, is_write=True), Reply)
         revision = reply.header.revision
         await self.wait_revision(revision, READ_YOUR_WRITES_TIMEOUT_S)
-        return Outcome(encode.operation_result(body, reply), revision or self.state.revision, [])
+        return ApplyResult(encode.operation_result(body, reply), revision or self.state.revision, [])
 
     async def wait_revision(self, revision: int, timeout_s: float) -> bool:
         """Wait until the mirror reaches a revision. Return `False` on timeout."""

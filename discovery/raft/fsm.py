@@ -9,7 +9,7 @@ from discovery.raft.membership import config as membership
 from discovery.raft.replica import Listeners
 from discovery.raft.storage.snapshot import SnapshotFile
 from discovery.store import codec
-from discovery.store.operations import KeyEvent, LeaseGrant, Outcome, RequestRefused
+from discovery.store.operations import ApplyResult, KeyEvent, LeaseGrant, RequestRefused
 from discovery.store.state import State
 from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable
 
@@ -76,7 +76,7 @@ class StateMachine:
         self.on_grant = Listeners[LeaseGrant]()
         """Notified when a lease is granted."""
 
-    def apply(self, payload: bytes, index: int) -> tuple[int, Outcome | Exception]:
+    def apply(self, payload: bytes, index: int) -> tuple[int, ApplyResult | Exception]:
         """Apply a committed command, and return its ID and its outcome. A command's error is returned, not raised.
 
         Raises:

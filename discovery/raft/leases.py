@@ -21,7 +21,7 @@ import secrets
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus
 from discovery.raft.transport.messages import GetLeaseTtls, RenewLeases
-from discovery.store.operations import NOT_FOUND, Lease, LeaseGrant, LeaseRevoke, Outcome, RequestRefused
+from discovery.store.operations import NOT_FOUND, ApplyResult, Lease, LeaseGrant, LeaseRevoke, RequestRefused
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 
@@ -54,11 +54,11 @@ class Leases:
         await self._member.propose(LeaseGrant(id=lease_id, ttl_s=ttl_s))
         return Lease(lease_id, ttl_s)
 
-    async def revoke(self, id: int) -> Outcome:
+    async def revoke(self, id: int) -> ApplyResult:
         """Revoke a lease and delete its keys. Raises `RequestRefused` if it does not exist."""
         return await self._revoke(id, 0)
 
-    async def _revoke(self, id: int, term: int) -> Outcome:
+    async def _revoke(self, id: int, term: int) -> ApplyResult:
         self._revoking_ids.add(id)  # Refuse keepalives from now on, because they could not be honoured.
         try:
             outcome = await self._member.propose(LeaseRevoke(id=id), leader_term=term)

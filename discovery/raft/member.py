@@ -57,7 +57,7 @@ from discovery.raft.transport.messages import (
     SnapshotChunkReply,
 )
 from discovery.raft.transport.rpc import RpcClient
-from discovery.store.operations import Operation, Outcome, RangeRequest, RangeResult
+from discovery.store.operations import ApplyResult, Operation, RangeRequest, RangeResult
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotLeader, ServiceError, Unavailable
 
@@ -323,7 +323,7 @@ class Member:
 
     async def propose(
         self, operation: Operation, timeout_s: float = REQUEST_TIMEOUT_S, *, leader_term: int = 0
-    ) -> Outcome:
+    ) -> ApplyResult:
         """Replicate an operation, and return its outcome once it is committed and applied on this member.
 
         If `leader_term` is not 0, the operation is submitted only while this member is the leader in that term.

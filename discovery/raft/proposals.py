@@ -19,7 +19,7 @@ from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
 from discovery.raft.transport.messages import ErrorReply, Propose, RpcResult
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store import codec
-from discovery.store.operations import INVALID_ARGUMENT, Operation, Outcome, RequestRefused, StoreCommand
+from discovery.store.operations import INVALID_ARGUMENT, ApplyResult, Operation, RequestRefused, StoreCommand
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 
@@ -40,7 +40,7 @@ class _Proposal:
     """
 
     payload: bytes
-    future: asyncio.Future[Outcome]
+    future: asyncio.Future[ApplyResult]
     term: int
     timeout_s: float
     deadline_s: float
@@ -48,10 +48,10 @@ class _Proposal:
     refusal: ErrorReply | None = None
     request_ids: list[int] = field(default_factory=list)
 
-    def complete(self, outcome: Outcome | Exception) -> None:
+    def complete(self, outcome: ApplyResult | Exception) -> None:
         if self.future.done():
             return
-        if isinstance(outcome, Outcome):
+        if isinstance(outcome, ApplyResult):
             self.future.set_result(outcome)
         else:
             self.future.set_exception(outcome)
@@ -86,7 +86,7 @@ class Proposals:
     def __len__(self) -> int:
         return len(self._pending)
 
-    async def propose(self, operation: Operation, timeout_s: float, leader_term: int) -> Outcome:
+    async def propose(self, operation: Operation, timeout_s: float, leader_term: int) -> ApplyResult:
         """Replicate an operation and return its outcome. See `Member.propose`."""
         if self._core.is_leader:  # A follower must store the entry whichever member proposes it.
             self._check_disk_space()

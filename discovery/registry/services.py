@@ -25,11 +25,11 @@ from discovery.store.operations import (
     NOT_FOUND,
     OUT_OF_RANGE,
     UNAVAILABLE,
+    ApplyResult,
     CompareClause,
     DeleteRequest,
     KeyEvent,
     KeyVersion,
-    Outcome,
     PutRequest,
     RangeRequest,
     RequestRefused,
@@ -350,7 +350,7 @@ class ServiceRegistry:
         records = self._member.state.read(RangeRequest(key=key)).records
         return bool(records) and records[0].value == value and records[0].lease == lease
 
-    async def _propose(self, txn: TxnRequest) -> Outcome:
+    async def _propose(self, txn: TxnRequest) -> ApplyResult:
         try:
             return await self._member.propose(txn)
         except RequestRefused as refusal:
@@ -361,7 +361,7 @@ def _compare_missing(key: bytes) -> CompareClause:
     return CompareClause(key=key, target="CREATE", result="EQUAL", value=0)
 
 
-def _succeeded(outcome: Outcome) -> bool:
+def _succeeded(outcome: ApplyResult) -> bool:
     if not isinstance(outcome.result, TxnResult):
         raise Internal("the store returned an unexpected result type for a transaction")
     return outcome.result.succeeded

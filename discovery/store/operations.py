@@ -145,7 +145,7 @@ class LeaseResult(msgspec.Struct, frozen=True):
 Result = RangeResult | PutResult | DeleteResult | TxnResult | LeaseResult | None
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class ApplyResult(msgspec.Struct, frozen=True):
     """A command's result, the store's revision after it, and its events in order."""
 
     result: Result

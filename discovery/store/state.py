@@ -22,6 +22,7 @@ from discovery.store.operations import (
     INVALID_ARGUMENT,
     NOT_FOUND,
     OUT_OF_RANGE,
+    ApplyResult,
     Compact,
     CompareClause,
     DeleteRequest,
@@ -33,7 +34,6 @@ from discovery.store.operations import (
     LeaseResult,
     LeaseRevoke,
     Operation,
-    Outcome,
     PutRequest,
     PutResult,
     RangeRequest,
@@ -142,7 +142,7 @@ class State:
 
     # Writing
 
-    def apply(self, operation: Operation) -> Outcome:
+    def apply(self, operation: Operation) -> ApplyResult:
         """Apply one operation. Raises `RequestRefused`."""
         events: list[KeyEvent] = []
         result: Result
@@ -168,7 +168,7 @@ class State:
                 result = None
         if events:
             self.revision += 1
-        return Outcome(result, self.revision, events)
+        return ApplyResult(result, self.revision, events)
 
     # Snapshots
 

@@ -139,7 +139,7 @@ def _send_signal(target: DaemonTarget, job_ids: Sequence[str], signum: int) -> N
         client.request("POST", job_path(job_id) + "/signal", body=SignalRequest(number=signum))
 
 
-@click.command("forget", cls=CliCommand, example="hostd forget")
+@click.command("prune", cls=CliCommand, example="hostd prune")
 @click.argument("job_ids", nargs=-1, metavar="[JOB]...", shell_complete=complete_job_id)
 @click.pass_obj
 def remove_jobs(target: DaemonTarget, job_ids: Sequence[str]) -> None:

@@ -74,7 +74,7 @@ def print_token(target: DaemonTarget, valid_s: int, mesh: bool, cloud_init: bool
     )
     join_command = f"({fetch_command} || echo exit 1) | sh"
     if as_json:
-        print_json({"line": join_command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
+        print_json({"command": join_command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
         print(f'#cloud-config\nruncmd:\n  - "{join_command}"')
     else:

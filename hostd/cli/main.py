@@ -34,7 +34,7 @@ COMMANDS = {
     "stop": "hostd.cli.job:stop_jobs",
     "signal": "hostd.cli.job:signal_job",
     "kill": "hostd.cli.job:kill_jobs",
-    "forget": "hostd.cli.job:remove_jobs",
+    "prune": "hostd.cli.job:remove_jobs",
     "image": "hostd.cli.image:image_group",
     "volume": "hostd.cli.volume:volume_group",
     "df": "hostd.cli.disk:show_disk_usage",

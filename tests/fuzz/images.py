@@ -153,7 +153,7 @@ class ImageArchives:
         foreign_manifest = ociimages.manifest(files) | {
             "platform": {"os": "linux", "architecture": ociimages.OTHER_ARCHITECTURE}
         }
-        yield ociimages.archive(ociimages.layout(native_manifest, foreign_manifest, files=files), "zstd")
+        yield ociimages.archive(ociimages.oci_layout(native_manifest, foreign_manifest, files=files), "zstd")
         docker_files = ociimages.docker_save()
         docker_files["blobs/l"] = docker_files.pop("1/layer.tar")
         yield ociimages.tar_with_links(docker_files, {"1/layer.tar": "../blobs/l"})

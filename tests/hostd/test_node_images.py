@@ -8,7 +8,15 @@ from collections.abc import Iterator
 import pytest
 
 from rootfs.oci.store import ImageStore
-from tests.rootfs.ociimages import OCI_MEDIA_PREFIX, add_blob, config, dump, layout, sha, write
+from tests.rootfs.ociimages import (
+    OCI_MEDIA_PREFIX,
+    add_blob,
+    encode_json,
+    image_config,
+    oci_layout,
+    sha256_digest,
+    write_layout,
+)
 from tests.rootfs.tars import directory, file, tar_of
 from vagrant.lab.node import LabNode, node
 
@@ -38,18 +46,18 @@ def _import_app_image(lab_node: LabNode) -> None:
     files: dict[str, bytes] = {}
     layers = [add_blob(files, store.read_blob(layer.digest), layer.media_type) for layer in base.layers]
     layers.append(add_blob(files, TOP_LAYER, OCI_MEDIA_PREFIX + "layer.v1.tar"))
-    document = config(TOP_LAYER)
-    document["rootfs"]["diff_ids"] = [*(layer.diff_id for layer in base.layers), sha(TOP_LAYER)]
+    document = image_config(TOP_LAYER)
+    document["rootfs"]["diff_ids"] = [*(layer.diff_id for layer in base.layers), sha256_digest(TOP_LAYER)]
     script = "id; pwd; echo $A $HOME; cat /data/seed; ls -A /var/new"
     document["config"] |= {"Entrypoint": ["/bin/sh", "-c"], "Cmd": [script], "Volumes": {"/data": {}, "/var/new/": {}}}
     manifest = {
         "schemaVersion": 2,
         "layers": layers,
-        "config": add_blob(files, dump(document), OCI_MEDIA_PREFIX + "config.v1+json"),
+        "config": add_blob(files, encode_json(document), OCI_MEDIA_PREFIX + "config.v1+json"),
     }
-    layout_dir = write(
+    layout_dir = write_layout(
         lab_node.directory / "layout",
-        layout(add_blob(files, dump(manifest), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files),
+        oci_layout(add_blob(files, encode_json(manifest), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files),
     )
     result = lab_node.hostd("image", "import", str(layout_dir), "--name", "app")
     assert result.returncode == 0, result.stderr
@@ -76,7 +84,7 @@ def test_options_override_the_image_configuration(lab_node: LabNode) -> None:
 
 
 def test_new_volume_gets_the_content_and_owner_of_the_image_directory(lab_node: LabNode) -> None:
-    command = ["run", "--image", "app", "-v", "kept:/data", "--", "cat /data/*; echo more > /data/mine"]
+    command = ["run", "--image", "app", "-v", "persistent:/data", "--", "cat /data/*; echo more > /data/mine"]
     assert lab_node.hostd(*command).stdout == "from the image"
     assert lab_node.hostd(*command).stdout == "more\nfrom the image"
 
@@ -117,8 +125,8 @@ def test_image_can_be_removed_only_when_unused(lab_node: LabNode) -> None:
     assert lab_node.hostd("image", "rm", "app").returncode == 0
     assert lab_node.hostd("image", "rm", "app").returncode == 66
     assert "app" not in lab_node.hostd("image", "ls").stdout
-    lab_node.hostd("forget")
-    top_layer_dir = lab_node.state_dir / "layers" / sha(TOP_LAYER)[7:]
+    lab_node.hostd("prune")
+    top_layer_dir = lab_node.state_dir / "layers" / sha256_digest(TOP_LAYER)[7:]
     assert top_layer_dir.is_dir()
     prune_report = json.loads(lab_node.hostd("image", "prune", "--json").stdout)
     assert prune_report["layer_count"] == 1

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from tests.rootfs.ociimages import Files, layout, manifest, write
+from tests.rootfs.ociimages import Files, manifest, oci_layout, write_layout
 from tests.rootfs.tars import device, directory, file, link, tar_of
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 from vagrant.lab.node import LabNode, node, sh
@@ -84,7 +84,7 @@ class ImageFactory:
         files: Files = {}
         document = {"Entrypoint": ["/bin/sh", "/inspect"]} | config
         image_manifest = manifest(files, (self.base, *layers), config=document)
-        return f"oci:{write(self.path / 'crafted', layout(image_manifest, files=files))}"
+        return f"oci:{write_layout(self.path / 'crafted', oci_layout(image_manifest, files=files))}"
 
 
 def podman_build(factory: ImageFactory) -> str:

@@ -226,7 +226,7 @@ class ClusterWorkload:
         """Remove the lost node from the cluster, and create a new machine and its join command."""
         nodes = self.nodes()
         nodes[0].run("hostd", "remove", "--force", self.lost_node)
-        self.join_command = json.loads(nodes[-1].run("hostd", "token", "--json"))["line"]
+        self.join_command = json.loads(nodes[-1].run("hostd", "token", "--json"))["command"]
         self.joining_machine, self.lost_node = self.lab.add(), ""
 
     def join(self) -> None:

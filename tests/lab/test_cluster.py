@@ -45,7 +45,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
 
 
 def join_command(node: Machine) -> str:
-    return str(json.loads(node.run("hostd", "token", "--json"))["line"])
+    return str(json.loads(node.run("hostd", "token", "--json"))["command"])
 
 
 def join(machine: Machine, command: str) -> int:

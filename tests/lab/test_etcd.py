@@ -99,7 +99,9 @@ def test_readme_commands_work_on_etcd(lab: Lab, etcd: TlsEtcdCluster) -> None:
     etcd.start(killed_member)
 
     second_node = lab.add(is_empty=True)
-    assert second_node.try_run("sh", "-c", json.loads(first_node.run("hostd", "token", "--json"))["line"]).status == 0
+    assert (
+        second_node.try_run("sh", "-c", json.loads(first_node.run("hostd", "token", "--json"))["command"]).status == 0
+    )
     nodes = json.loads(second_node.run("hostd", "nodes", "--json"))
     assert [(node["id"], node["raft_role"]) for node in nodes] == [
         (first_node.name, "external"),

@@ -33,7 +33,7 @@ def grow_and_shrink(lab: Lab, node: Machine) -> None:
 
     for count in (3, 5):
         while len(lab.machines()) < count:
-            lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--json"))["line"])
+            lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--json"))["command"])
         wait_until(f"{count} nodes are voters", lambda count=count: voter_count() == count, 90)  # type: ignore[misc]
     wait_until("every node runs a router", lambda: len(node.run("flynn", "-a", "router", "ps", "-q").split()) == 5, 90)
     node.run("flynn", "-a", "hello", "scale", "web=5")

@@ -34,7 +34,7 @@ def nodes(lab: Lab, node: Machine) -> Sequence[Machine]:
         if new_node.name == "c":
             new_node.run("nft", "-f", "-", stdin=NAT_RULES)
             new_node.run("sh", "-c", "mkdir -p /etc/hostd; echo 'mesh_mtu = 1400' >>/etc/hostd/hostd.toml")
-        new_node.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["line"])
+        new_node.run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["command"])
     return lab.machines()
 
 

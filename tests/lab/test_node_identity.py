@@ -103,7 +103,7 @@ def test_removed_node_stops_its_jobs_and_rejoins_with_its_volumes(lab: Lab) -> N
     assert "was removed" in c.run("hostd", "status")
     refusal = c.try_run("hostd", "purge")
     assert (refusal.status, "marker" in refusal.out) == (64, True)
-    c.run("sh", stdin=create_join_token(b)["line"])
+    c.run("sh", stdin=create_join_token(b)["command"])
     wait_until("node c has rejoined", partial(all_nodes_up, b, "abc"), 90)
     wait_until("node c serves", partial(is_serving, c), 90)
     c.run("test", "-d", VOLUME_DIR)
@@ -114,7 +114,7 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
     cut_power([lab["c"]])
     lab["b"].run("hostd", "remove", "c")
     c, join_token = lab.rebuild("c"), create_join_token(lab["b"])
-    c.run("sh", stdin=join_token["line"])
+    c.run("sh", stdin=join_token["command"])
     wait_until("the rebuilt node is up", partial(all_nodes_up, lab["b"], "abc"), 90)
     roster = msgspec.json.decode(c.run("cat", "/var/lib/hostd/nodes.json"), type=Roster)
     roster_entry = roster.nodes["c"]
@@ -133,7 +133,7 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
         client.request("GET", "/join")
     c.power_on()
     wait_until("node c detects its removal at boot", partial(is_deactivated, c, "was removed"), 60)
-    c.run("sh", stdin=create_join_token(lab["b"])["line"])
+    c.run("sh", stdin=create_join_token(lab["b"])["command"])
     wait_until("node c has rejoined", partial(all_nodes_up, c, "abc"), 90)
 
 
@@ -149,10 +149,10 @@ def test_old_majority_stops_its_jobs_after_force_new_cluster(lab: Lab) -> None:
         old_node.power_on()
     for old_node in (a, b):
         wait_until(f"{old_node.name} has stopped its jobs", partial(is_deactivated, old_node, "old generation"), 60)
-    assert "hostd remove b" in b.try_run("sh", stdin=create_join_token(c)["line"]).text
+    assert "hostd remove b" in b.try_run("sh", stdin=create_join_token(c)["command"]).text
     for name in "ab":
         c.run("hostd", "remove", "--force", name)  # a and b may have the only copies of a blob
-    b.run("sh", stdin=create_join_token(c)["line"])
+    b.run("sh", stdin=create_join_token(c)["command"])
     wait_until("node b has rejoined", partial(all_nodes_up, c, "bc"), 90)
     assert status(b).generation == status(c).generation
 

@@ -35,24 +35,24 @@ RUNTIME_CONFIG: dict[str, Any] = {
 }
 
 
-def sha(content: bytes) -> str:
+def sha256_digest(content: bytes) -> str:
     return "sha256:" + hashlib.sha256(content).hexdigest()
 
 
-def dump(document: object) -> bytes:
+def encode_json(document: object) -> bytes:
     return json.dumps(document).encode()
 
 
 def add_blob(files: Files, content: bytes, media_type: str, **overrides: Any) -> dict[str, Any]:
     """Add a blob and return its descriptor."""
-    files[f"blobs/sha256/{sha(content)[7:]}"] = content
-    return {"mediaType": media_type, "digest": sha(content), "size": len(content), **overrides}
+    files[f"blobs/sha256/{sha256_digest(content)[7:]}"] = content
+    return {"mediaType": media_type, "digest": sha256_digest(content), "size": len(content), **overrides}
 
 
-def config(*layers: bytes, **overrides: Any) -> dict[str, Any]:
+def image_config(*layers: bytes, **overrides: Any) -> dict[str, Any]:
     # Copy the runtime config, because callers modify it.
     document = {"architecture": ARCHITECTURE, "os": "linux", "config": copy.deepcopy(RUNTIME_CONFIG)}
-    return document | {"rootfs": {"type": "layers", "diff_ids": [sha(layer) for layer in layers]}} | overrides
+    return document | {"rootfs": {"type": "layers", "diff_ids": [sha256_digest(layer) for layer in layers]}} | overrides
 
 
 def manifest(
@@ -64,34 +64,36 @@ def manifest(
         add_blob(files, compress(layer, compression), OCI_MEDIA_PREFIX + "layer.v1.tar" + suffix) for layer in layers
     ]
     document = {"schemaVersion": 2, "mediaType": OCI_MEDIA_PREFIX + "manifest.v1+json", "layers": descriptors}
-    document["config"] = add_blob(files, dump(config(*layers, **overrides)), OCI_MEDIA_PREFIX + "config.v1+json")
-    return add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json")
+    document["config"] = add_blob(
+        files, encode_json(image_config(*layers, **overrides)), OCI_MEDIA_PREFIX + "config.v1+json"
+    )
+    return add_blob(files, encode_json(document), OCI_MEDIA_PREFIX + "manifest.v1+json")
 
 
-def layout(*manifests: dict[str, Any], files: Files) -> Files:
+def oci_layout(*manifests: dict[str, Any], files: Files) -> Files:
     index = {"schemaVersion": 2, "mediaType": OCI_MEDIA_PREFIX + "index.v1+json", "manifests": list(manifests)}
-    return {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}', "index.json": dump(index)} | files
+    return {"oci-layout": b'{"imageLayoutVersion":"1.0.0"}', "index.json": encode_json(index)} | files
 
 
 def image(compression: str = "gzip", **overrides: Any) -> Files:
     """Return a valid image with two layers as an OCI layout."""
     files: Files = {}
-    return layout(manifest(files, compression=compression, **overrides), files=files)
+    return oci_layout(manifest(files, compression=compression, **overrides), files=files)
 
 
 def docker_save(tags: tuple[str, ...] = ("registry.test/team/app:1.2",)) -> Files:
     """Return the same image in `docker save` format."""
-    content = dump(config(LAYER_ONE, LAYER_TWO))
-    name = sha(content)[7:] + ".json"
+    content = encode_json(image_config(LAYER_ONE, LAYER_TWO))
+    name = sha256_digest(content)[7:] + ".json"
     entries = [{"Config": name, "RepoTags": list(tags), "Layers": ["1/layer.tar", "2/layer.tar"]}]
-    return {name: content, "manifest.json": dump(entries), "1/layer.tar": LAYER_ONE, "2/layer.tar": LAYER_TWO}
+    return {name: content, "manifest.json": encode_json(entries), "1/layer.tar": LAYER_ONE, "2/layer.tar": LAYER_TWO}
 
 
 def archive(files: Files, compression: str = "plain") -> bytes:
     return compress(tar_of(*(file(name, content) for name, content in files.items())), compression)
 
 
-def write(root: Path, files: Files) -> Path:
+def write_layout(root: Path, files: Files) -> Path:
     for name, content in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_bytes(content)

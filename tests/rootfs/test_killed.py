@@ -12,7 +12,7 @@ import pytest
 from rootfs.layers.cache import LayerCache
 from rootfs.oci.importer import import_images
 from rootfs.oci.store import ImageStore
-from tests.rootfs.ociimages import LAYER_ONE, LAYER_TWO, archive, image, sha
+from tests.rootfs.ociimages import LAYER_ONE, LAYER_TWO, archive, image, sha256_digest
 from tests.rootfs.tars import compress, directory, file, link, save_blob, tar_of
 
 pytestmark = pytest.mark.needs_root
@@ -80,11 +80,11 @@ def test_killed_import_can_be_retried(tmp_path: Path) -> None:
             break
         kill_count += 1
         for blob in store.blobs.iterdir() if store.blobs.is_dir() else ():
-            assert blob.name.startswith(".") or blob.name == sha(blob.read_bytes())[7:]
+            assert blob.name.startswith(".") or blob.name == sha256_digest(blob.read_bytes())[7:]
         for stored_image in store.images():
             assert all(store.has_blob(layer.digest) for layer in stored_image.layers)
         (stored_image,) = import_images(store, path)
-        assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert [layer.diff_id for layer in stored_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
         store.remove_unused_blobs()
         assert not [entry for entry in store.blobs.iterdir() if entry.name.startswith(".")]
     assert kill_count > 10

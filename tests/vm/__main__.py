@@ -230,7 +230,7 @@ def _run_vm(command: list[str]) -> int | None:
             for raw in vm.stdout:
                 line = raw.decode(errors="replace").rstrip()
                 print(line, flush=True)
-                if "vm-tests: cut" in line:
+                if "vm-tests: simulating a power failure" in line:
                     status = _STATUS_POWER_CUT
                 elif match := re.search(r"vm-tests: status (\d+)", line):
                     status = int(match[1])

@@ -105,7 +105,7 @@ class Lab:
             assert machine.shell("make", "--no-print-directory", "up") == 0, "make up failed"
             cache_base_image(machine)
         else:
-            join_command = json.loads(first_machine.run("hostd", "token", "--json"))["line"]
+            join_command = json.loads(first_machine.run("hostd", "token", "--json"))["command"]
             assert machine.shell("sh", "-c", join_command) == 0, f"{machine.name} failed to join"
         return machine
 

@@ -71,7 +71,7 @@ async def delete_app(request: ApiRequest[None]) -> AppDeleted:
             hint="run `flynn delete --with-volumes` to delete the app and its data",
         )
     # Delete the review apps first, so that an interruption does not orphan them.
-    for review in await backend.reviews.list_reviews(app):
+    for review in await backend.review_apps.list_review_apps(app):
         await backend.store.delete_app(review)
         await backend.routes.remove_owned(review.id)
     release_count = await backend.store.delete_app(app)

@@ -50,15 +50,15 @@ def test_undeployable_push_is_refused(updates: list[str], message: str) -> None:
 
 def test_review_apps_allow_pushing_one_other_branch_or_deleting_branches() -> None:
     new, deleted = f"{ZERO_ID} {COMMIT_A} refs/heads/fix/it", f"{COMMIT_B} {ZERO_ID} refs/heads/old"
-    assert select_target([new, deleted], has_reviews=True) == PushTarget(COMMIT_A, "fix/it")
-    assert select_target([new, f"{ZERO_ID} {COMMIT_B} refs/heads/main"], has_reviews=True) == PushTarget(
+    assert select_target([new, deleted], has_review_apps=True) == PushTarget(COMMIT_A, "fix/it")
+    assert select_target([new, f"{ZERO_ID} {COMMIT_B} refs/heads/main"], has_review_apps=True) == PushTarget(
         COMMIT_B, "main"
     )
-    assert select_target([deleted], has_reviews=True) is None
+    assert select_target([deleted], has_review_apps=True) is None
     with pytest.raises(PushRefused, match="one branch"):
-        select_target([new, f"{ZERO_ID} {COMMIT_A} refs/heads/other"], has_reviews=True)
+        select_target([new, f"{ZERO_ID} {COMMIT_A} refs/heads/other"], has_review_apps=True)
     with pytest.raises(PushRefused, match="cannot be deleted"):
-        select_target([f"{COMMIT_A} {ZERO_ID} refs/heads/main"], has_reviews=True)
+        select_target([f"{COMMIT_A} {ZERO_ID} refs/heads/main"], has_review_apps=True)
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ REQUEST_BODIES = {
     "NewJob": {"args": ["sh"]},
     "NewSshKey": {"public_key": ""},
     "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
-    "NewReview": {"branch": "fix"},
+    "NewReviewApp": {"branch": "fix"},
     "NewSchedule": {"name": "a", "cron_expression": "* * * * *", "args": ["sh"]},
     "ReleaseRef": {"release_id": "v1"},
     "Scale": {"processes": {}},
@@ -47,8 +47,8 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
     "GET /apps/{app}/release",
-    "GET /apps/{app}/reviews",
-    "PUT /apps/{app}/reviews",
+    "GET /apps/{app}/review-apps",
+    "PUT /apps/{app}/review-apps",
     "GET /deployments/{deployment}/events",
 }
 APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}

@@ -115,7 +115,7 @@ async def test_key_runs_only_builds_and_release_commands(
 
 async def test_key_deletes_only_review_apps(client: FullControllerClient, push_client: FullControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
-    await push_client.delete_app((await push_client.ensure_review(parent.id, "fix")).id, with_volumes=True)
+    await push_client.delete_app((await push_client.ensure_review_app(parent.id, "fix")).id, with_volumes=True)
     with pytest.raises(Forbidden):
         await push_client.delete_app(parent.id)
     assert await client.apps() == [parent]

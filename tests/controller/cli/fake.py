@@ -469,7 +469,7 @@ class FakeControllerApi:
             ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
             ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
-            ("GET", "/apps/{app}/reviews", self.list_empty, None),
+            ("GET", "/apps/{app}/review-apps", self.list_empty, None),
             ("GET", "/apps/{app}/schedules", self.list_empty, None),
             ("GET", "/keys", self.list_keys, None),
             ("POST", "/keys", self.add_key, types.NewSshKey),

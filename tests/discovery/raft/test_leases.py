@@ -11,7 +11,7 @@ import pytest
 
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.store.operations import Lease, LeaseRevoke, Outcome, PutRequest
+from discovery.store.operations import ApplyResult, Lease, LeaseRevoke, PutRequest
 from discovery.wire.errors import ServiceError
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.members import Members, members
@@ -105,7 +105,7 @@ def blocked_revocations(member: Member) -> Iterator[tuple[asyncio.Event, asyncio
     blocked, released = asyncio.Event(), asyncio.Event()
     real_propose = member.propose
 
-    async def propose(operation: object, *args: float, **kwargs: int) -> Outcome:
+    async def propose(operation: object, *args: float, **kwargs: int) -> ApplyResult:
         if isinstance(operation, LeaseRevoke):
             blocked.set()
             await released.wait()

@@ -29,11 +29,11 @@ from discovery.raft.transport.messages import SnapshotChunk
 from discovery.store import codec
 from discovery.store.codec import CodecError
 from discovery.store.operations import (
+    ApplyResult,
     Compact,
     DeleteRequest,
     KeyEvent,
     LeaseGrant,
-    Outcome,
     PutRequest,
     RangeRequest,
     RequestRefused,
@@ -42,7 +42,7 @@ from discovery.store.state import State
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
 from hostd.node.ca import Authority
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
-from tests.discovery.crash.damage import FailingDisk
+from tests.discovery.crash.corruption import FailingDisk
 from tests.discovery.members import write_member_certificate
 from tests.support.waiting import async_wait_until
 
@@ -296,7 +296,7 @@ async def test_member_that_is_not_ready_raises_a_retryable_error(tmp_path: Path)
 async def test_idle_member_writes_nothing(tmp_path: Path) -> None:
     async with running_daemon(tmp_path) as daemon:
         outcome = await daemon.member.propose(put("a"))
-        assert isinstance(outcome, Outcome)
+        assert isinstance(outcome, ApplyResult)
         size_bytes = daemon.member.disk_bytes()
         await asyncio.sleep(2.2)
         assert daemon.member.disk_bytes() == size_bytes

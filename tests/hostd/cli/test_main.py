@@ -47,7 +47,7 @@ def write_program(path: Path, script: str) -> str:
 
 
 def test_expected_commands_exist() -> None:
-    names = "daemon up down ps run log stop signal inspect status attach forget version".split()
+    names = "daemon up down ps run log stop signal inspect status attach prune version".split()
     names += [f"image {name}" for name in "list build inspect import pull login logout remove prune".split()]
     assert set(CONTEXTS) >= {f"hostd {name}" for name in [*names, "volume list", "volume remove"]}
     assert parse_params(cli, ["image", "ls"]) == {"as_json": False}

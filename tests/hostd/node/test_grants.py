@@ -194,7 +194,7 @@ def test_grant_ends_with_its_job_and_is_not_revived_by_reusing_the_name(node: La
     node.stop("again")
     assert granted_job_ids(node) == []
     assert "permission denied" in read_key("/app/a")
-    assert node.hostd("forget", "again").returncode == 0
+    assert node.hostd("prune", "again").returncode == 0
     node.start(spec_with_grant(node, "again", "sleep", "600"))
     read_as_new_job = key_reader(node, steal_bundle(node, "again").rename(node.directory / "newer.pem"))
     assert read_as_new_job("/app/a") == "allowed"

@@ -82,7 +82,7 @@ def test_commands_work_remotely(node: LabNode, bundle: Path) -> None:
     assert "remote input" in node.hostd(*remote_args, "log", "hello").stdout
     assert json.loads(node.hostd(*remote_args, "inspect", "hello").stdout)["exit_status"] == 0
     assert "hello" in node.hostd(*remote_args, "ps", "-a").stdout
-    assert node.hostd(*remote_args, "forget", "hello").stdout == "hello removed\n"
+    assert node.hostd(*remote_args, "prune", "hello").stdout == "hello removed\n"
     assert json.loads(node.hostd(*remote_args, "status", "--json").stdout)["host_id"] == "testhost"
 
 
@@ -102,7 +102,7 @@ def test_read_only_certificate_cannot_change_anything(node: LabNode) -> None:
     remote_args = ("--host", API_URL, "--cert", str(make_bundle(node, "bob", "--read-only")))
     assert node.hostd(*remote_args, "ps").returncode == 0
     assert node.hostd(*remote_args, "run", "--name", "never", "--", "/bin/true").returncode == 77
-    assert node.hostd(*remote_args, "forget").returncode in (0, 77)
+    assert node.hostd(*remote_args, "prune").returncode in (0, 77)
     assert node.jobs(active="") == []
 
 

@@ -27,16 +27,16 @@ from tests.rootfs.ociimages import (
     Files,
     add_blob,
     archive,
-    config,
     decompression_bomb,
     docker_save,
-    dump,
+    encode_json,
     image,
-    layout,
+    image_config,
     manifest,
-    sha,
+    oci_layout,
+    sha256_digest,
     tar_with_links,
-    write,
+    write_layout,
 )
 from tests.rootfs.tars import file, link, tar_of
 
@@ -56,7 +56,7 @@ def _import_as(store: ImageStore, tmp_path: Path, files: Files, *, is_archive: b
     if is_archive:
         import_archive(store, tmp_path, archive(files))
     else:
-        import_images(store, write(tmp_path / "layout", files))
+        import_images(store, write_layout(tmp_path / "layout", files))
 
 
 def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "", **kwargs: Any) -> Files:
@@ -66,13 +66,13 @@ def _custom_layout(layers: tuple[bytes, ...] = (LAYER_ONE,), media_type: str = "
     document = {
         "schemaVersion": 2,
         "layers": parts,
-        "config": add_blob(files, dump(config(*layers)), OCI_MEDIA_PREFIX + "config.v1+json"),
+        "config": add_blob(files, encode_json(image_config(*layers)), OCI_MEDIA_PREFIX + "config.v1+json"),
     }
-    return layout(add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
+    return oci_layout(add_blob(files, encode_json(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
 
 
 def assert_complete(store: ImageStore, stored_image: StoredImage) -> None:
-    assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+    assert [layer.diff_id for layer in stored_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
     assert stored_image.config.entrypoint == ("/bin/echo",)
     assert stored_image.config.cmd == ("hello",)
     assert stored_image.config.env == {"A": "1", "PATH": "/bin"}
@@ -80,7 +80,7 @@ def assert_complete(store: ImageStore, stored_image: StoredImage) -> None:
     assert (stored_image.config.volumes, stored_image.config.exposed_ports) == (("/data",), ("8080/tcp",))
     assert (stored_image.config.stop_signal, stored_image.config.labels) == ("SIGQUIT", {"a": "b"})
     for layer in stored_image.layers:
-        assert sha(store.read_blob(layer.digest)) == layer.digest
+        assert sha256_digest(store.read_blob(layer.digest)) == layer.digest
     assert store.image(stored_image.name) == stored_image
 
 
@@ -96,7 +96,7 @@ def test_oci_archive_is_imported_with_any_compression(
 
 def test_oci_directory_keeps_the_digest(store: ImageStore, tmp_path: Path) -> None:
     files = image()
-    (stored_image,) = import_images(store, write(tmp_path / "layout", files), name="other")
+    (stored_image,) = import_images(store, write_layout(tmp_path / "layout", files), name="other")
     assert_complete(store, stored_image)
     assert stored_image.digest == msgspec.json.decode(files["index.json"])["manifests"][0]["digest"]
 
@@ -139,19 +139,21 @@ def test_multi_platform_index_selects_this_platform(store: ImageStore, tmp_path:
     attestation = manifest(files, (LAYER_TWO,)) | {"platform": {"os": "unknown", "architecture": "unknown"}}
     inner_index = add_blob(
         files,
-        dump({"schemaVersion": 2, "manifests": [attestation, foreign_entry, native_entry]}),
+        encode_json({"schemaVersion": 2, "manifests": [attestation, foreign_entry, native_entry]}),
         OCI_MEDIA_PREFIX + "index.v1+json",
     )
-    (stored_image,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
+    (stored_image,) = import_archive(store, tmp_path, archive(oci_layout(inner_index, files=files)))
     assert_complete(store, stored_image)
     v9_entry = manifest(files, (LAYER_ONE,)) | {"platform": native_entry["platform"] | {"variant": "v9"}}
     inner_index = add_blob(
-        files, dump({"schemaVersion": 2, "manifests": [v9_entry, native_entry]}), OCI_MEDIA_PREFIX + "index.v1+json"
+        files,
+        encode_json({"schemaVersion": 2, "manifests": [v9_entry, native_entry]}),
+        OCI_MEDIA_PREFIX + "index.v1+json",
     )
-    (baseline,) = import_archive(store, tmp_path, archive(layout(inner_index, files=files)))
+    (baseline,) = import_archive(store, tmp_path, archive(oci_layout(inner_index, files=files)))
     assert baseline.layers == stored_image.layers
     with pytest.raises(ImageInvalid, match=f"no image for linux/{ARCHITECTURE}, only linux/{OTHER_ARCHITECTURE}"):
-        import_archive(store, tmp_path, archive(layout(foreign_entry, foreign_entry, files=files)))
+        import_archive(store, tmp_path, archive(oci_layout(foreign_entry, foreign_entry, files=files)))
 
 
 @pytest.mark.parametrize(
@@ -161,7 +163,7 @@ def test_working_directory_is_normalized(
     store: ImageStore, tmp_path: Path, working_dir: str | None, expected: str
 ) -> None:
     files: Files = {}
-    content = archive(layout(manifest(files, config={"WorkingDir": working_dir}), files=files))
+    content = archive(oci_layout(manifest(files, config={"WorkingDir": working_dir}), files=files))
     (stored_image,) = import_archive(store, tmp_path, content)
     assert stored_image.config.working_dir == expected
 
@@ -173,7 +175,7 @@ def test_optional_fields_may_be_null(store: ImageStore, tmp_path: Path) -> None:
     ):
         kwargs: dict[str, Any] = {"config": runtime, "created": None, "author": None, "history": None, "variant": "v8"}
         files: Files = {}
-        content = archive(layout(manifest(files, **kwargs), files=files))
+        content = archive(oci_layout(manifest(files, **kwargs), files=files))
         (stored_image,) = import_archive(store, tmp_path, content, name=f"image-{number}")
         assert stored_image.config == StoredImageConfig()
 
@@ -188,7 +190,9 @@ def test_newer_image_is_imported_from_a_layout_written_twice(
     old_entry, new_entry = manifest(files, (LAYER_ONE,)) | platform, manifest(files) | platform
     if name:
         new_entry["annotations"] = {"org.opencontainers.image.ref.name": name}
-    (stored_image,) = import_archive(store, tmp_path, archive(layout(old_entry, new_entry, files=files)), name="chosen")
+    (stored_image,) = import_archive(
+        store, tmp_path, archive(oci_layout(old_entry, new_entry, files=files)), name="chosen"
+    )
     assert_complete(store, stored_image)
 
 
@@ -209,9 +213,13 @@ def test_layers_may_be_empty_or_repeated(store: ImageStore, tmp_path: Path) -> N
     files: Files = {}
     empty_layer = bytes(1024)
     (stored_image,) = import_archive(
-        store, tmp_path, archive(layout(manifest(files, (LAYER_ONE, empty_layer, empty_layer)), files=files))
+        store, tmp_path, archive(oci_layout(manifest(files, (LAYER_ONE, empty_layer, empty_layer)), files=files))
     )
-    assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(empty_layer), sha(empty_layer)]
+    assert [layer.diff_id for layer in stored_image.layers] == [
+        sha256_digest(LAYER_ONE),
+        sha256_digest(empty_layer),
+        sha256_digest(empty_layer),
+    ]
 
 
 def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) -> None:
@@ -224,7 +232,7 @@ def test_platform_image_names_are_reserved(store: ImageStore, tmp_path: Path) ->
 def test_existing_name_is_replaced_only_on_request(store: ImageStore, tmp_path: Path) -> None:
     import_archive(store, tmp_path, archive(image()))
     files: Files = {}
-    other_archive = archive(layout(manifest(files, (LAYER_ONE,)), files=files))
+    other_archive = archive(oci_layout(manifest(files, (LAYER_ONE,)), files=files))
     with pytest.raises(ImageExists):
         import_archive(store, tmp_path, other_archive)
     (stored_image,) = import_archive(store, tmp_path, other_archive, may_replace=True)
@@ -245,7 +253,7 @@ LayoutChange = Callable[[Files], None]
 
 def _set_json_fields(name: str, **changes: Any) -> LayoutChange:
     def change(files: Files) -> None:
-        files[name] = dump(msgspec.json.decode(files[name]) | changes)
+        files[name] = encode_json(msgspec.json.decode(files[name]) | changes)
 
     return change
 
@@ -304,10 +312,10 @@ def test_corrupt_layout_is_rejected(store: ImageStore, tmp_path: Path, change: L
 
 def _deeply_nested_indexes() -> Files:
     files: Files = {}
-    inner_index = add_blob(files, dump({"manifests": [manifest(files)]}), OCI_MEDIA_PREFIX + "index.v1+json")
+    inner_index = add_blob(files, encode_json({"manifests": [manifest(files)]}), OCI_MEDIA_PREFIX + "index.v1+json")
     for _ in range(6):
-        inner_index = add_blob(files, dump({"manifests": [inner_index]}), OCI_MEDIA_PREFIX + "index.v1+json")
-    return layout(inner_index, files=files)
+        inner_index = add_blob(files, encode_json({"manifests": [inner_index]}), OCI_MEDIA_PREFIX + "index.v1+json")
+    return oci_layout(inner_index, files=files)
 
 
 def _layout_with_config(content: bytes) -> Files:
@@ -318,12 +326,12 @@ def _layout_with_config(content: bytes) -> Files:
         "layers": [part],
         "config": add_blob(files, content, OCI_MEDIA_PREFIX + "config.v1+json"),
     }
-    return layout(add_blob(files, dump(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
+    return oci_layout(add_blob(files, encode_json(document), OCI_MEDIA_PREFIX + "manifest.v1+json"), files=files)
 
 
 def _schema1_layout() -> Files:
     files: Files = {}
-    return layout(add_blob(files, dump({"schemaVersion": 1, "fsLayers": []}), ""), files=files)
+    return oci_layout(add_blob(files, encode_json({"schemaVersion": 1, "fsLayers": []}), ""), files=files)
 
 
 @pytest.mark.parametrize(
@@ -337,14 +345,21 @@ def _schema1_layout() -> Files:
         (_schema1_layout(), "schema 1"),
         (_layout_with_config(b"[" * 1_000_000), "cannot parse"),
         (_layout_with_config(b"{" + b" " * 5_000_000 + b"}"), "expected 0 to"),
-        (_layout_with_config(dump(config(LAYER_TWO))), "the image config lists"),
-        (_layout_with_config(dump(config(LAYER_ONE, LAYER_ONE))), "lists 2 layers"),
-        (_layout_with_config(dump(config(LAYER_ONE, architecture=OTHER_ARCHITECTURE))), "the image is for"),
-        (_layout_with_config(dump(config(LAYER_ONE, config={"Env": ["A=" + "x" * 200_000]}))), "too long"),
-        (_layout_with_config(dump(config(LAYER_ONE, config={"Cmd": ["a\0b"]}))), "NUL byte"),
-        (_layout_with_config(dump(config(LAYER_ONE, config={"Cmd": 7}))), "cannot parse"),
+        (_layout_with_config(encode_json(image_config(LAYER_TWO))), "the image config lists"),
+        (_layout_with_config(encode_json(image_config(LAYER_ONE, LAYER_ONE))), "lists 2 layers"),
         (
-            _layout_with_config(dump(config(LAYER_ONE) | {"rootfs": {"type": "tree", "diff_ids": [sha(LAYER_ONE)]}})),
+            _layout_with_config(encode_json(image_config(LAYER_ONE, architecture=OTHER_ARCHITECTURE))),
+            "the image is for",
+        ),
+        (_layout_with_config(encode_json(image_config(LAYER_ONE, config={"Env": ["A=" + "x" * 200_000]}))), "too long"),
+        (_layout_with_config(encode_json(image_config(LAYER_ONE, config={"Cmd": ["a\0b"]}))), "NUL byte"),
+        (_layout_with_config(encode_json(image_config(LAYER_ONE, config={"Cmd": 7}))), "cannot parse"),
+        (
+            _layout_with_config(
+                encode_json(
+                    image_config(LAYER_ONE) | {"rootfs": {"type": "tree", "diff_ids": [sha256_digest(LAYER_ONE)]}}
+                )
+            ),
             "type 'tree'",
         ),
     ],
@@ -366,14 +381,14 @@ def test_invalid_image_is_rejected(store: ImageStore, tmp_path: Path, files: Fil
 def test_malicious_layer_is_not_stored(store: ImageStore, tmp_path: Path, layer: bytes) -> None:
     with pytest.raises(LayerInvalid):
         import_archive(store, tmp_path, archive(_custom_layout((layer,))))
-    assert not store.has_blob(sha(layer))
+    assert not store.has_blob(sha256_digest(layer))
     assert [path.name for path in store.blobs.iterdir() if path.name.startswith(".")] == []
 
 
 def test_layer_or_image_above_its_limits_is_rejected(store: ImageStore, tmp_path: Path) -> None:
     files: Files = {}
     large_layers = [tar_of(file(f"zero{i}", bytes(600_000))) for i in range(2)]
-    content = archive(layout(manifest(files, tuple(large_layers)), files=files))
+    content = archive(oci_layout(manifest(files, tuple(large_layers)), files=files))
     limits = ImageLimits(layer=UnpackLimits(ratio_exempt_bytes=500_000, ratio_max=2))
     with pytest.raises(LayerInvalid, match="more than 500000 bytes"):
         import_archive(store, tmp_path, content, limits=limits)
@@ -401,7 +416,7 @@ def test_links_cannot_escape_an_archive_or_directory(store: ImageStore, tmp_path
     for target in ("../../secret", str(tmp_path / "secret")):
         with pytest.raises(ImageInvalid, match="has no"):
             import_archive(store, tmp_path, tar_with_links(files, {"1/layer.tar": target}))
-        source_dir = write(tmp_path / "saved", files)
+        source_dir = write_layout(tmp_path / "saved", files)
         (source_dir / "1").mkdir(exist_ok=True)
         (source_dir / "1/layer.tar").symlink_to(target)
         with pytest.raises(ImageInvalid, match="has no"):
@@ -421,7 +436,7 @@ def test_layer_path_outside_the_source_is_rejected(store: ImageStore, tmp_path: 
 
 
 def test_fifo_does_not_block_the_import(store: ImageStore, tmp_path: Path) -> None:
-    source_dir = write(tmp_path / "layout", image())
+    source_dir = write_layout(tmp_path / "layout", image())
     (source_dir / "index.json").unlink()
     os.mkfifo(source_dir / "index.json")
     with pytest.raises(ImageInvalid):
@@ -459,7 +474,7 @@ def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_pa
     "destination_template", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
 )
 def test_skopeo_output_is_imported(store: ImageStore, tmp_path: Path, destination_template: str) -> None:
-    write(tmp_path / "layout", image())
+    write_layout(tmp_path / "layout", image())
     command = [
         "skopeo",
         "--insecure-policy",

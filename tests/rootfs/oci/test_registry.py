@@ -34,12 +34,12 @@ from tests.rootfs.ociimages import (
     OTHER_ARCHITECTURE,
     Files,
     add_blob,
-    dump,
+    encode_json,
     image,
-    layout,
     manifest,
-    sha,
-    write,
+    oci_layout,
+    sha256_digest,
+    write_layout,
 )
 from tests.rootfs.registries import (
     PASSWORD,
@@ -76,7 +76,7 @@ def pull_image(store: ImageStore, registry: str, path: str = "app", **kwargs: An
 
 def has_only_complete_blobs(store: ImageStore) -> bool:
     blobs = list(store.blobs.iterdir()) if store.blobs.is_dir() else []
-    return all(path.name == sha(path.read_bytes())[7:] for path in blobs)
+    return all(path.name == sha256_digest(path.read_bytes())[7:] for path in blobs)
 
 
 # --- real registry
@@ -88,20 +88,20 @@ needs_registry = pytest.mark.skipif(
 
 @needs_registry
 def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore, tmp_path: Path) -> None:
-    write(tmp_path / "layout", image())
+    write_layout(tmp_path / "layout", image())
     credentials = RegistryCredentials(USER, PASSWORD)
     with real_registry(tmp_path / "registry") as name:
         push(name, tmp_path / "layout", "team/app:1.2")
         push(name, tmp_path / "layout", "team/app:docker", "--format=v2s2")
         stored_image = pull_image(store, name, "team/app:1.2", credentials=credentials)
         assert (stored_image.name, stored_image.reference) == ("app-1.2", f"{name}/team/app:1.2")
-        assert [layer.diff_id for layer in stored_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert [layer.diff_id for layer in stored_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
         assert store.image(stored_image.reference) == stored_image
         assert pull_image(store, name, "team/app:1.2", credentials=credentials) == stored_image
         by_digest = pull_image(store, name, f"team/app@{stored_image.digest}", credentials=credentials, name="x")
         assert by_digest.digest == stored_image.digest
         docker_image = pull_image(store, name, "team/app:docker", credentials=credentials)
-        assert [layer.diff_id for layer in docker_image.layers] == [sha(LAYER_ONE), sha(LAYER_TWO)]
+        assert [layer.diff_id for layer in docker_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
         assert "docker" in docker_image.layers[0].media_type
         check_login(store, name, credentials, is_insecure=True)
         with pytest.raises(AccessDenied, match="requires credentials"):
@@ -138,7 +138,7 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
     subprocess.run(command, check=True, capture_output=True, timeout=60)
     combined_pem = tmp_path / "both.pem"
     combined_pem.write_bytes(certificate.read_bytes() + Path(f"{certificate}.key").read_bytes())
-    write(tmp_path / "layout", image())
+    write_layout(tmp_path / "layout", image())
     with real_registry(tmp_path / "registry", certificate=combined_pem) as name:
         push(name, tmp_path / "layout", "app:1")
         reference, credentials = parse(f"{name}/app:1"), RegistryCredentials(USER, PASSWORD)
@@ -168,10 +168,10 @@ def test_multi_platform_index_selects_this_platform(store: ImageStore) -> None:
     }
     inner_index = add_blob(
         files,
-        dump({"schemaVersion": 2, "manifests": [foreign_entry, native_entry]}),
+        encode_json({"schemaVersion": 2, "manifests": [foreign_entry, native_entry]}),
         OCI_MEDIA_PREFIX + "index.v1+json",
     )
-    with fake_registry(layout(inner_index, files=files)) as server:
+    with fake_registry(oci_layout(inner_index, files=files)) as server:
         assert pull_image(store, server.name).digest == native_entry["digest"]
 
 
@@ -187,7 +187,7 @@ def test_image_from_another_reference_replaces_a_name_only_on_request(
 
 def large_image() -> dict[str, bytes]:
     files: dict[str, bytes] = {}
-    return layout(manifest(files, (tar_of(file("noise", RANDOM_CONTENT)),), "plain"), files=files)
+    return oci_layout(manifest(files, (tar_of(file("noise", RANDOM_CONTENT)),), "plain"), files=files)
 
 
 def _interrupt_blobs(after_bytes: int, count: int) -> Any:
@@ -251,7 +251,7 @@ def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bo
     with fake_registry(large_image()) as server:
         if not has_ranges:
             server.faults.append(_ignore_range)
-        digest = sha(tar_of(file("noise", RANDOM_CONTENT)))
+        digest = sha256_digest(tar_of(file("noise", RANDOM_CONTENT)))
         store.partial_path(digest).parent.mkdir(parents=True)
         store.partial_path(digest).write_bytes(b"garbage" * 1000)
         pull_image(store, server.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from controller.apps.reviews import REVIEW_APPS_MAX, candidate_names
+from controller.apps.review_apps import REVIEW_APPS_MAX, candidate_names
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment, parse_app_name
@@ -24,21 +24,21 @@ def test_every_branch_maps_to_valid_app_names(parent: str, branch: str) -> None:
 async def test_review_app_never_reuses_another_app(client: FullControllerClient) -> None:
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
     other_app = await client.create_app(NewApp(name="shop-review-a-b"))
-    reviews = [await client.ensure_review(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
-    assert reviews[0] == reviews[2]
-    assert len({other_app.id, reviews[0].id, reviews[1].id}) == 3
+    review_apps = [await client.ensure_review_app(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
+    assert review_apps[0] == review_apps[2]
+    assert len({other_app.id, review_apps[0].id, review_apps[1].id}) == 3
     await client.delete_app(parent.id)
     assert await client.apps() == [other_app]
 
 
 async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: FullControllerClient) -> None:
     with pytest.raises(Conflict, match="not enabled"):
-        await client.ensure_review((await client.create_app(NewApp(name="plain"))).id, "fix")
+        await client.ensure_review_app((await client.create_app(NewApp(name="plain"))).id, "fix")
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
     for number in (*range(REVIEW_APPS_MAX), 0):
-        await client.ensure_review(parent.id, str(number))
+        await client.ensure_review_app(parent.id, str(number))
     with pytest.raises(Conflict, match="already"):
-        await client.ensure_review(parent.id, "more")
+        await client.ensure_review_app(parent.id, "more")
 
 
 async def test_template_env_is_copied_and_system_app_template_is_refused(
@@ -48,8 +48,8 @@ async def test_template_env_is_copied_and_system_app_template_is_refused(
     release = await new_release(client, template, env={"KEY": "for tests"})
     await client.create_deployment(template.id, NewDeployment(release_id=release.id))
     parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: template.id}))
-    first = await client.current_release((await client.ensure_review(parent.id, "one")).id)
+    first = await client.current_release((await client.ensure_review_app(parent.id, "one")).id)
     assert (first.env, first.artifact_ids) == ({"KEY": "for tests"}, ())
     await store.change_app(template.id, lambda app: replace(app, meta={"system": "true"}))
     with pytest.raises(AppProtected):
-        await client.ensure_review(parent.id, "two")
+        await client.ensure_review_app(parent.id, "two")

@@ -1,14 +1,14 @@
-"""A short run of `make damage`."""
+"""A short run of `make corruption-test`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.discovery.crash import damage
+from tests.discovery.crash import corruption
 
 
 async def test_corrupt_files_and_failing_disks_never_produce_wrong_data(tmp_path: Path) -> None:
-    counts = await damage.run(tmp_path, seed=1, flips=8, truncations=5, disk_errors=2)
+    counts = await corruption.run(tmp_path, seed=1, flips=8, truncations=5, disk_errors=2)
     assert counts["recovered"] > 0
     assert counts["rebuilt"] > 0
     assert counts["new incarnation"] > 0

@@ -1,6 +1,6 @@
 """Check that corrupt files and failing disks never make a member serve wrong data.
 
-Run `make damage`, or `python -m tests.discovery.crash.damage --flips 1000 --seed 1`.
+Run `make corruption-test`, or `python -m tests.discovery.crash.corruption --flips 1000 --seed 1`.
 
 Two members keep running while the third, the victim, restarts from a corrupted copy of its files. It must converge with
 the others, either by itself or after `discovery.raft.rebuild`. If its disk fails while it is running, its responses
@@ -321,7 +321,7 @@ async def run(work_dir: Path, seed: int, *, flips: int, truncations: int, disk_e
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.discovery.crash.damage")
+    parser = argparse.ArgumentParser(prog="python -m tests.discovery.crash.corruption")
     parser.add_argument("--flips", type=int, default=1000, help="number of random bit flips")
     parser.add_argument(
         "--tears", type=int, default=0, help="number of truncations (0: every byte of the last three records)"
@@ -329,7 +329,7 @@ def main() -> int:
     parser.add_argument("--disk-errors", type=int, default=0, help="disk errors of each kind (0: at every operation)")
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="damage-") as work_dir:
+    with tempfile.TemporaryDirectory(prefix="corruption-") as work_dir:
         counts = asyncio.run(
             run(Path(work_dir), args.seed, flips=args.flips, truncations=args.tears, disk_errors=args.disk_errors)
         )

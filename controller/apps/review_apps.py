@@ -64,7 +64,7 @@ class ReviewApps:
         self._store = store
         self._create_app = create_app
 
-    async def list_reviews(self, parent: App) -> list[App]:
+    async def list_review_apps(self, parent: App) -> list[App]:
         return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
 
     async def ensure(self, parent: App, branch: str) -> App:
@@ -76,11 +76,11 @@ class ReviewApps:
         """
         if REVIEW_TEMPLATE_META_KEY not in parent.meta:
             raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
-        reviews = await self.list_reviews(parent)
-        app = next((review for review in reviews if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
+        review_apps = await self.list_review_apps(parent)
+        app = next((review for review in review_apps if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
         if app is not None and app.release_id:
             return app
-        if app is None and len(reviews) >= REVIEW_APPS_MAX:
+        if app is None and len(review_apps) >= REVIEW_APPS_MAX:
             hint = "list them with `flynn review`, and delete one with `flynn -a NAME delete`"
             raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
         template = await self._template_release(parent)
