@@ -15,7 +15,7 @@ import subprocess
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -386,18 +386,21 @@ def small_disk(sandbox: Sandbox, size_bytes: int) -> Iterator[None]:
     image.touch()
     os.truncate(image, size_bytes)
     sh("mkfs.ext4", "-q", "-m", "0", str(image))
-    sh("mount", "-o", "loop", str(image), str(mount_point))
-    sh("cp", "-a", f"{sandbox.state_dir}/.", str(mount_point))
-    sh("mount", "--move", str(mount_point), str(sandbox.state_dir))
-    try:
+    with ExitStack() as cleanup:
+        cleanup.callback(sandbox.run, "hostd", "up")
+        cleanup.callback(mount_point.rmdir)
+        cleanup.callback(image.unlink)
+        sh("mount", "-o", "loop", str(image), str(mount_point))
+        try:
+            sh("cp", "-a", f"{sandbox.state_dir}/.", str(mount_point), timeout_s=240)
+            sh("mount", "--move", str(mount_point), str(sandbox.state_dir))
+        except BaseException:
+            sh("umount", str(mount_point))
+            raise
+        cleanup.callback(sh, "umount", str(sandbox.state_dir))
+        cleanup.callback(sandbox.run, "hostd", "down")
         sandbox.run("hostd", "up")
         yield
-    finally:
-        sandbox.run("hostd", "down")
-        sh("umount", str(sandbox.state_dir))
-        image.unlink()
-        mount_point.rmdir()
-        sandbox.run("hostd", "up")
 
 
 def fill_disk(directory: Path, free_bytes: int = 0) -> Path:
