@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Callable
@@ -28,7 +29,9 @@ def wait_until(description: str, probe: Callable[[], T | None], timeout_s: float
     timeout_s *= TIMEOUT_MULTIPLIER
     deadline_s = time.monotonic() + timeout_s
     last_result: object = None
-    while (started_s := time.monotonic()) < deadline_s:
+    started_s = -math.inf
+    while started_s < deadline_s:  # The last probe starts after the deadline, so a slow probe cannot miss the event.
+        started_s = time.monotonic()
         try:
             last_result = result = probe()
             if result:
