@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from rootfs.build.images import build_images
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
 from tests.buildpack.fakes import PROJECT_ROOT
+from tests.support.ports import free_port
 from tests.support.web import HttpSession
 
 if TYPE_CHECKING:
@@ -140,19 +140,11 @@ def unpack_slug(server: GitTestServer, destination: Path) -> Path:
     return destination
 
 
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
-        assert isinstance(port, int)
-        return port
-
-
 async def request_paths(
     image_chroot: ImageChroot, slug: Path, paths: list[str], **headers: str
 ) -> dict[str, tuple[int, str]]:
     """Start a slug's web process, request each path, and kill the process. Return status and body by path."""
-    port = _free_port()
+    port = free_port()
     command = image_chroot.command(
         ["/bin/sh", "/app/.hostd/start", "web"], {"PATH": "/usr/local/bin:/usr/bin:/bin", "PORT": str(port)}, slug
     )

@@ -6,7 +6,6 @@ import asyncio
 import os
 import random
 import signal
-import socket
 import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -17,15 +16,8 @@ import pytest
 from controller.types import BUILD_COMMAND
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Cluster, GitTestServer
 from tests.buildpack.fakes import PROJECT_ROOT, SLOW_BUILD_COMMAND, wait_for_build_output
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
-
-
-def _free_port() -> int:
-    with socket.socket() as listener:
-        listener.bind(("", 0))  # bind like the daemons; a port may be free on only one address
-        port = listener.getsockname()[1]
-        assert isinstance(port, int)
-        return port
 
 
 class Daemons:
@@ -36,12 +28,12 @@ class Daemons:
         self._cluster = cluster
         self._stack = AsyncExitStack()
         self.server = GitTestServer(
-            _free_port(),
+            free_port(),
             cluster.controller,
             scratch_dir / "repos",
             scratch_dir / "blobs",
             scratch_dir,
-            blobstore_port=_free_port(),
+            blobstore_port=free_port(),
         )
 
     async def start(self, name: str, *, disk_kib: int = 0, **extra_env: str) -> asyncio.subprocess.Process:

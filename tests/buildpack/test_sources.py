@@ -6,7 +6,6 @@ import asyncio
 import os
 import random
 import shutil
-import socket
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -15,6 +14,7 @@ import pytest
 from controller.types import Release
 from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 FILE_CONTENT = random.Random(1).randbytes(3000).hex()
@@ -70,9 +70,7 @@ async def test_shallow_push_is_refused_unless_server_has_history(server: GitTest
 @pytest.fixture
 async def library_repository(server: GitTestServer) -> AsyncIterator[tuple[Git, str]]:
     """A repository, and its public git:// URL."""
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
-        port = listener.getsockname()[1]
+    port = free_port()
     git = server.git("library")
     await git.commit({"brand.txt": FILE_CONTENT})
     options = (

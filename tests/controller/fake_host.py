@@ -19,7 +19,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-import socket
 import sys
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
@@ -63,6 +62,7 @@ from hostd.types import (
     VolumeSource,
     parse_volume_name,
 )
+from tests.support.ports import free_port
 
 DIGEST = "sha256:" + "a" * 64
 
@@ -505,12 +505,6 @@ class FakeHost:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 async def _iterate(lines: list[LogLine]) -> AsyncIterator[LogLine]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -18,19 +17,11 @@ from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.transport.messages import Message
 from discovery.wire.tls.identity import NODE_DOMAIN
 from hostd.node.ca import Authority
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 30.0
 FAST_RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=0.05, election_timeout_s=0.4)
-
-
-def free_ports(count: int) -> list[int]:
-    """Return TCP ports that are currently unused."""
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [sock.getsockname()[1] for sock in sockets]
-    for sock in sockets:
-        sock.close()
-    return ports
 
 
 def write_member_certificate(authority: Authority, directory: Path, id: str, uuid: str = "") -> tuple[Path, Path]:

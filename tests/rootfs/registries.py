@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.rootfs.ociimages import Files
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 USER, PASSWORD = "reader", "opensesame"
@@ -119,9 +120,7 @@ def real_registry(directory: Path, *, certificate: Path | None = None) -> Iterat
     program = shutil.which("docker-registry")
     assert program
     directory.mkdir()
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     (directory / "htpasswd").write_text(_HTPASSWD)
     tls = f"\n  tls:\n    certificate: {certificate}\n    key: {certificate}" if certificate else ""
     (directory / "config.yml").write_text(

@@ -9,7 +9,7 @@ import pytest
 
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
-from tests.router.helpers import free_port
+from tests.support.ports import free_port
 
 
 @pytest.fixture

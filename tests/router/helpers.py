@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -21,18 +20,13 @@ from discovery.types import Instance
 from discovery.wire.errors import ServiceError
 from router.haproxy.config import HaproxySettings
 from router.types import Route
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession, serving
 
 needs_haproxy = pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 RSA_KEY_OPTIONS = ("-newkey", "rsa:2048")
 EC_KEY_OPTIONS = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
-
-
-def free_port() -> int:
-    with socket.socket() as sock:
-        sock.bind(("127.0.0.1", 0))
-        return int(sock.getsockname()[1])
 
 
 @asynccontextmanager

@@ -28,12 +28,12 @@ from router.types import Route
 from tests.router.helpers import (
     backend,
     create_certificate_and_key,
-    free_port,
     get,
     needs_haproxy,
     running_discovery,
     wait_for_status,
 )
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 

@@ -20,7 +20,8 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import Certificate, build_table
 from router.types import Route
-from tests.router.helpers import backend, free_port, get, needs_haproxy, route
+from tests.router.helpers import backend, get, needs_haproxy, route
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import INSECURE_TLS, HttpSession
 

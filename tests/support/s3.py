@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from controller.types import BucketAccess
+from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 
 BUCKET, REGION = "blobs", "us-east-1"
@@ -27,8 +28,7 @@ class S3Server:
     """One bucket and one user with full access. The data is in memory, so pause the server instead of restarting it."""
 
     def __init__(self, directory: Path, address: str = "127.0.0.1") -> None:
-        with socket.create_server((address, 0)) as probe:
-            port = probe.getsockname()[1]
+        port = free_port()
         self.url = f"http://{address}:{port}"
         program = Path(sys.executable).with_name("moto_server")
         with (directory / "s3.log").open("wb") as log:

@@ -27,8 +27,8 @@ from hostd.types import MIB
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.stores import BlobStoreCluster, store_blob
-from tests.controller.fake_host import free_port
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 CONTENT = bytes(10 * MIB)

@@ -20,7 +20,8 @@ from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
-from tests.controller.fake_host import FakeHost, free_port
+from tests.controller.fake_host import FakeHost
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 

@@ -17,7 +17,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import certificates
 from discovery.wire.tls.contexts import client_context
 from hostd.node import ca as node_ca
-from tests.discovery.etcd.test_etcd_differential import free_ports
+from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 60.0

@@ -11,7 +11,6 @@ import base64
 import functools
 import json
 import shutil
-import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -22,6 +21,7 @@ import pytest
 from discovery.etcd.requests import Json
 from discovery.wire.http import server
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 
@@ -32,15 +32,6 @@ ACCEPTED_BY_ETCD_35 = ("'YQ'", "'UP'", "/v3/maintenance/alarm")
 
 def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
-
-
-def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    try:
-        return [sock.getsockname()[1] for sock in sockets]
-    finally:
-        for sock in sockets:
-            sock.close()
 
 
 @pytest.fixture(scope="module")

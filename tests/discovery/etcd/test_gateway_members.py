@@ -17,7 +17,8 @@ from discovery.daemon import Daemon
 from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server
 from hostd.node.ca import Authority
-from tests.discovery.members import free_ports, write_member_certificate
+from tests.discovery.members import write_member_certificate
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 

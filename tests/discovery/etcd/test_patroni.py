@@ -28,7 +28,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import Authority
 from tests.discovery.conftest import DaemonProcess
-from tests.discovery.etcd.test_etcd_differential import free_ports
+from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 120.0

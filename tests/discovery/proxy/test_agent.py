@@ -32,8 +32,8 @@ from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import Authority
 from tests.discovery.client import ExtendedServices, ExtendedStore, Get
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess, running_daemon
-from tests.discovery.registry.test_dns import free_port
 from tests.discovery.store.test_state_model import DELETES, PUTS, TRANSACTIONS, with_relative_revisions
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 ALL_KEYS = RangeRequest(key=b"\0", range_end=b"\0")

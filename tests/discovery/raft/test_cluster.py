@@ -14,7 +14,8 @@ from discovery.client import Store
 from discovery.wire.errors import ServiceError
 from hostd.node.ca import Authority
 from tests.discovery.conftest import DaemonProcess
-from tests.discovery.members import free_ports, write_member_certificate
+from tests.discovery.members import write_member_certificate
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 60.0

@@ -18,8 +18,8 @@ from discovery.raft.core import LogConflict
 from discovery.raft.membership.config import Membership
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
 from discovery.wire import clock as clock_module
-from tests.discovery.members import free_ports
 from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
+from tests.support.ports import free_ports
 
 
 @pytest.fixture

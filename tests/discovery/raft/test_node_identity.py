@@ -12,7 +12,8 @@ from discovery.raft.member import Member
 from discovery.raft.transport.messages import ErrorReply, Join, MembershipChange, Propose, ReadIndex
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Unavailable
-from tests.discovery.members import TIMEOUT_S, free_ports, members
+from tests.discovery.members import TIMEOUT_S, members
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 

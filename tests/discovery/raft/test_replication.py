@@ -18,7 +18,8 @@ from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import PutRequest, RangeRequest, RequestRefused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
-from tests.discovery.members import TIMEOUT_S, Members, free_ports, members
+from tests.discovery.members import TIMEOUT_S, Members, members
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 

@@ -15,7 +15,8 @@ from discovery.raft.membership.config import RaftTimeouts
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
-from tests.discovery.members import Members, free_ports
+from tests.discovery.members import Members
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 SLOW_RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=1.0, election_timeout_s=20.0)

@@ -30,24 +30,10 @@ from discovery.types import Instance, Service
 from discovery.wire.errors import Unavailable
 from tests.discovery.conftest import TIMEOUT_S
 from tests.support.leaks import cancel_after, find_leaks
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 SERVER_ADDRESS = "127.0.0.1"
-
-
-def free_port() -> int:
-    """Return a port that is unused for both UDP and TCP."""
-    while True:
-        with (
-            socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as udp,
-            socket.socket(socket.AF_INET, socket.SOCK_STREAM) as tcp,
-        ):
-            udp.bind((SERVER_ADDRESS, 0))
-            try:
-                tcp.bind(udp.getsockname())
-            except OSError:
-                continue
-            return int(udp.getsockname()[1])
 
 
 @asynccontextmanager

@@ -23,7 +23,8 @@ from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import Route
-from tests.router.helpers import backend, create_certificate_and_key, free_port, get, needs_haproxy, route
+from tests.router.helpers import backend, create_certificate_and_key, get, needs_haproxy, route
+from tests.support.ports import free_port
 from tests.support.web import HttpSession
 
 pytestmark = needs_haproxy

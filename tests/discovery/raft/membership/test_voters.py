@@ -18,7 +18,8 @@ from discovery.raft.membership.voters import next_change
 from discovery.raft.transport.messages import MembershipChange
 from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict, ServiceError
-from tests.discovery.members import FAST_RAFT_TIMEOUTS, Members, free_ports, members
+from tests.discovery.members import FAST_RAFT_TIMEOUTS, Members, members
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 LOST_TIMEOUT_S = 1.5

@@ -28,8 +28,9 @@ from discovery.raft.transport.messages import (
 )
 from discovery.wire import acceptor
 from hostd.node.ca import Authority
-from tests.discovery.members import free_ports, write_member_certificate
+from tests.discovery.members import write_member_certificate
 from tests.support.leaks import cancel_after, find_leaks
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 10.0

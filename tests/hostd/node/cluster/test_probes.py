@@ -16,8 +16,8 @@ from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.node.cluster import pathmtu, probes
 from hostd.node.cluster.probes import PeerProber
 from hostd.types import Node
-from tests.controller.fake_host import free_port
 from tests.netns import topology
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}

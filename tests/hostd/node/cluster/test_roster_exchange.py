@@ -11,7 +11,8 @@ from hostd.config import HostdConfig, load
 from hostd.node import identity
 from hostd.node.cluster import roster, roster_exchange
 from hostd.types import GreetingReply, Node, Roster
-from tests.discovery.members import TIMEOUT_S, free_ports
+from tests.discovery.members import TIMEOUT_S
+from tests.support.ports import free_ports
 from tests.support.waiting import async_wait_until
 
 
