@@ -25,11 +25,11 @@ class InvalidPeerMessage(Exception):
     """A peer sent data that is not a valid message."""
 
 
-class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
+class _TaggedMessage(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
     pass
 
 
-class PeerHello(_Message, frozen=True, tag=0):
+class PeerHello(_TaggedMessage, frozen=True, tag=0):
     """The first message in each direction of a connection: the sender's cluster, incarnation and address.
 
     `uuid` is the ID of the sender's node. The transport checks it against the sender's certificate.
@@ -42,11 +42,11 @@ class PeerHello(_Message, frozen=True, tag=0):
     uuid: str = ""
 
 
-class PeerPing(_Message, frozen=True, tag=1):
+class PeerPing(_TaggedMessage, frozen=True, tag=1):
     """Keeps an idle connection open."""
 
 
-class AppendEntries(_Message, frozen=True, tag=2):
+class AppendEntries(_TaggedMessage, frozen=True, tag=2):
     """Replicate (term, command) entries that follow (`prev_index`, `prev_term`). The reply echoes `round`."""
 
     term: int
@@ -57,7 +57,7 @@ class AppendEntries(_Message, frozen=True, tag=2):
     round: int = 0
 
 
-class AppendEntriesReply(_Message, frozen=True, tag=3):
+class AppendEntriesReply(_TaggedMessage, frozen=True, tag=3):
     """If `is_ok`, the log is durable and matches up to `index`. Otherwise `index` is the next index to send."""
 
     term: int
@@ -66,7 +66,7 @@ class AppendEntriesReply(_Message, frozen=True, tag=3):
     round: int = 0
 
 
-class VoteRequest(_Message, frozen=True, tag=4):
+class VoteRequest(_TaggedMessage, frozen=True, tag=4):
     """Request a vote. With `is_pre_vote`, only check whether the vote would be granted."""
 
     term: int
@@ -75,7 +75,7 @@ class VoteRequest(_Message, frozen=True, tag=4):
     is_pre_vote: bool = False
 
 
-class VoteReply(_Message, frozen=True, tag=5):
+class VoteReply(_TaggedMessage, frozen=True, tag=5):
     """`term` is the requested term if `is_granted`, and otherwise the voter's current term."""
 
     term: int
@@ -83,13 +83,13 @@ class VoteReply(_Message, frozen=True, tag=5):
     is_pre_vote: bool = False
 
 
-class TimeoutNow(_Message, frozen=True, tag=6):
+class TimeoutNow(_TaggedMessage, frozen=True, tag=6):
     """Instruct the receiver to start an election immediately, to transfer leadership to it."""
 
     term: int
 
 
-class SnapshotChunk(_Message, frozen=True, tag=7):
+class SnapshotChunk(_TaggedMessage, frozen=True, tag=7):
     """Part of the leader's snapshot at (`index`, `snapshot_term`). `file_size_bytes` is the total length."""
 
     term: int
@@ -100,7 +100,7 @@ class SnapshotChunk(_Message, frozen=True, tag=7):
     data: bytes
 
 
-class SnapshotChunkReply(_Message, frozen=True, tag=8):
+class SnapshotChunkReply(_TaggedMessage, frozen=True, tag=8):
     """The follower has received the snapshot at `index` up to `offset_bytes`."""
 
     term: int
@@ -108,40 +108,40 @@ class SnapshotChunkReply(_Message, frozen=True, tag=8):
     offset_bytes: int
 
 
-class Propose(_Message, frozen=True, tag=10):
+class Propose(_TaggedMessage, frozen=True, tag=10):
     """Forward a command to the leader. The leader responds only if it refuses the command."""
 
     command: bytes
 
 
-class ReadIndex(_Message, frozen=True, tag=11):
+class ReadIndex(_TaggedMessage, frozen=True, tag=11):
     """Request the read index for a read that starts now."""
 
 
-class RenewLeases(_Message, frozen=True, tag=12):
+class RenewLeases(_TaggedMessage, frozen=True, tag=12):
     """Renew these leases."""
 
     ids: list[int]
 
 
-class GetLeaseTtls(_Message, frozen=True, tag=13):
+class GetLeaseTtls(_TaggedMessage, frozen=True, tag=13):
     """Request the remaining TTLs of these leases."""
 
     ids: list[int]
 
 
-class Probe(_Message, frozen=True, tag=14):
+class Probe(_TaggedMessage, frozen=True, tag=14):
     """Query a peer's cluster state. Sent by a member that has not joined yet."""
 
 
-class Join(_Message, frozen=True, tag=15):
+class Join(_TaggedMessage, frozen=True, tag=15):
     """Request to join the cluster, or announce a new address."""
 
     address: str
     incarnation: int
 
 
-class MembershipChange(_Message, frozen=True, tag=16):
+class MembershipChange(_TaggedMessage, frozen=True, tag=16):
     """Change the membership: `add` (with `address` and the node's `uuid`), `remove`, `promote`, `demote`."""
 
     verb: str
@@ -150,19 +150,19 @@ class MembershipChange(_Message, frozen=True, tag=16):
     uuid: str = ""
 
 
-class OkReply(_Message, frozen=True, tag=20):
+class OkReply(_TaggedMessage, frozen=True, tag=20):
     """The request succeeded. `index` is set in response to `ReadIndex`."""
 
     index: int = 0
 
 
-class LeaseTtls(_Message, frozen=True, tag=21):
+class LeaseTtls(_TaggedMessage, frozen=True, tag=21):
     """The response to a lease request: one TTL in seconds per lease, in request order."""
 
     values: list[int]
 
 
-class ProbeReply(_Message, frozen=True, tag=22):
+class ProbeReply(_TaggedMessage, frozen=True, tag=22):
     """The response to `Probe`.
 
     `cluster_id` is the peer's cluster, and `lost_cluster_id` is a cluster whose log it has lost. Both are 0 for none.
@@ -174,7 +174,7 @@ class ProbeReply(_Message, frozen=True, tag=22):
     lost_cluster_id: int = 0
 
 
-class ErrorReply(_Message, frozen=True, tag=23):
+class ErrorReply(_TaggedMessage, frozen=True, tag=23):
     """The request failed. `code` is the code of a `ServiceError` class.
 
     If `had_no_effect` is false, the request may still have been applied.
@@ -189,14 +189,14 @@ RpcCall = Propose | ReadIndex | RenewLeases | GetLeaseTtls | Probe | Join | Memb
 RpcResult = OkReply | LeaseTtls | ProbeReply | ErrorReply
 
 
-class RpcRequest(_Message, frozen=True, tag=30):
+class RpcRequest(_TaggedMessage, frozen=True, tag=30):
     """A request, with an ID that its `RpcResponse` repeats."""
 
     id: int
     call: RpcCall
 
 
-class RpcResponse(_Message, frozen=True, tag=31):
+class RpcResponse(_TaggedMessage, frozen=True, tag=31):
     id: int
     result: RpcResult
 

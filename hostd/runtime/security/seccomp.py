@@ -34,7 +34,7 @@ _UNKNOWN_SYSCALL = -1  # __NR_SCMP_ERROR
 _GO_ARCH_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
-class _Argument(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+class _ArgumentFilter(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     index: int
     value: int
     op: str
@@ -50,7 +50,7 @@ class _RuleCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True, re
 class _SyscallRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
     names: tuple[str, ...]
     action: str
-    args: tuple[_Argument, ...] | None = None
+    args: tuple[_ArgumentFilter, ...] | None = None
     includes: _RuleCondition = _RuleCondition()
     excludes: _RuleCondition = _RuleCondition()
     errno_ret: int | None = None
@@ -217,12 +217,12 @@ def _add_rule(pyseccomp: Any, program: Any, action: int, rule: _SyscallRule) -> 
                 raise Invalid(f"seccomp: rule for {name}: {error}") from error
 
 
-def _comparison(pyseccomp: Any, argument: _Argument) -> Any:
+def _comparison(pyseccomp: Any, argument: _ArgumentFilter) -> Any:
     operator = _constant(pyseccomp, argument.op.removeprefix("SCMP_CMP_"))
     return pyseccomp.Arg(argument.index, operator, argument.value, argument.value_two)
 
 
-def _conjunctions(arguments: Sequence[_Argument]) -> list[Sequence[_Argument]]:
+def _conjunctions(arguments: Sequence[_ArgumentFilter]) -> list[Sequence[_ArgumentFilter]]:
     """Group a rule's argument comparisons into libseccomp rules.
 
     The comparisons normally form one rule. libseccomp accepts each argument index only once per rule, so if an index
