@@ -247,7 +247,7 @@ def test_truncated_data_keeps_the_remaining_bytes_and_their_streams(tmp_path: Pa
     assert [text for stream, text in lines if stream == 2] == expected_text[2].split("\n")[:-1]
 
 
-@pytest.mark.parametrize("corrupt_offset", range(RECORD_BYTES))
+@pytest.mark.parametrize("offset_bytes", range(RECORD_BYTES))
 def test_corrupt_record_is_skipped(tmp_path: Path, offset_bytes: int) -> None:
     write_sample_log(tmp_path / "j")
     index = segment_path(tmp_path / "j", 0, "index")

@@ -162,7 +162,7 @@ def test_torn_older_segment_is_corruption(tmp_path: Path) -> None:
         WriteAheadLog(tmp_path)
 
 
-@pytest.mark.parametrize("length", range(0, 40, 3))
+@pytest.mark.parametrize("length_bytes", range(0, 40, 3))
 def test_unfinished_segment_is_removed(tmp_path: Path, length_bytes: int) -> None:
     entries = write_entries(tmp_path, 3)
     wal = WriteAheadLog(tmp_path)
