@@ -167,9 +167,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     check_env(process.env)
     check_mounts(process.volumes)
     check_resources(process.resources)
-    if any(
-        volume.name == BUILD_CACHE_VOLUME for volume in process.volumes
-    ):  # It is not backed up, and may be discarded.
+    # The build cache is not backed up, and may be discarded.
+    if any(volume.name == BUILD_CACHE_VOLUME for volume in process.volumes):
         raise Invalid(f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds", hint="choose another name")
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
