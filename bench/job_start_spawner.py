@@ -253,7 +253,7 @@ def scratch_filesystem(directory: Path) -> Iterator[Path]:
 
 
 def measure(rounds: int) -> list[Row]:
-    """Return the rows `job_start_spawner` and `jobs_per_s_4`."""
+    """Return the rows `job_start_spawner` and `spawner_throughput`."""
     with tempfile.TemporaryDirectory(prefix="hostd-bench-") as name, scratch_filesystem(Path(name)) as directory:
         root = create_minimal_root(directory)
         with closing(SpawnerArm(directory, root)) as spawner:

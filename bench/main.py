@@ -44,9 +44,9 @@ _STORE_ROWS = [f"store_{load}{suffix}" for load in _STORE_WORKLOADS for suffix i
 BENCHMARKS = {
     "job_start": Benchmark(10, ("job_start",), needs_mount_namespace=True),
     "job_start_network": Benchmark(7, ("job_start_docker", "job_start_podman")),
-    "job_start_spawner": Benchmark(10, ("job_start_spawner", "jobs_per_s_4"), needs_mount_namespace=True),
+    "job_start_spawner": Benchmark(10, ("job_start_spawner", "spawner_throughput"), needs_mount_namespace=True),
     "exec": Benchmark(10, ("exec",), needs_mount_namespace=True),
-    "job_start_floor": Benchmark(10, ("job_start_floor",)),
+    "job_start_lower_bound": Benchmark(10, ("job_start_lower_bound",)),
     "job_log": Benchmark(4, ("log_write", "log_read")),
     "router": Benchmark(5, ("router_rps", "router_p99")),
     "idle_500": Benchmark(
@@ -58,7 +58,7 @@ BENCHMARKS = {
     "idle": Benchmark(1, ("idle_pss", "idle_cpu")),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     # Run last, because hypervisors throttle a virtual machine for a while after heavy CPU use.
-    "neighbours": Benchmark(3, ("neighbours_p99", "neighbours_host_p99")),
+    "noisy_neighbours": Benchmark(3, ("noisy_neighbours_p99", "noisy_neighbours_host_p99")),
 }
 
 
@@ -117,7 +117,7 @@ def run_in_subprocess(name: str, directory: Path) -> list[Row]:
 
 def find_leaks(pid: int) -> list[str]:
     """Return the remaining cgroups, namespaces, processes and directories that are named after `pid`."""
-    prefixes = (f"hostd-bench-{pid}", f"hostd-bench-floor-{pid}", f"hostd_test_{pid}_", f"hostd-e2e-{pid}")
+    prefixes = (f"hostd-bench-{pid}", f"hostd-bench-lower-bound-{pid}", f"hostd_test_{pid}_", f"hostd-e2e-{pid}")
     leaks = []
     for directory, pattern in (("/sys/fs/cgroup", "*"), ("/sys/fs/cgroup", "*/*"), ("/run/netns", "*"), ("/run", "*")):
         leaks += [str(path) for path in Path(directory).glob(pattern) if path.name.startswith(prefixes)]

@@ -41,8 +41,10 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "job_start_podman": RowSpec("the same, compared with podman", 0.05),
         "job_start": RowSpec("run `true` through hostd's API; only our job has a network", 0.25),
         "job_start_spawner": RowSpec("run `true` directly through the spawner, without a network", 0.25),
-        "job_start_floor": RowSpec("the spawner, compared with a C program that makes the same system calls", 1.5),
-        "jobs_per_s_4": RowSpec("spawner throughput with four concurrent jobs", 4.0, is_higher_better=True),
+        "job_start_lower_bound": RowSpec(
+            "the spawner, compared with a C program that makes the same system calls", 1.5
+        ),
+        "spawner_throughput": RowSpec("spawner throughput with four concurrent jobs", 4.0, is_higher_better=True),
         "exec": RowSpec("run `true` inside a running job", 0.3),
     },
     "Logs": {
@@ -56,8 +58,10 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "idle_500_pss": RowSpec("memory of hostd and the spawner with 500 idle jobs", 1.0),
         "idle_500_cpu": RowSpec("CPU usage of hostd and the spawner with 500 idle jobs", 1.0),
         "stats_500": RowSpec("one `GET /stats` request for 500 jobs", 1.0),
-        "neighbours_p99": RowSpec("p99 latency of a service during the first five minutes of five hostile jobs", 2.0),
-        "neighbours_host_p99": RowSpec("the same, with the client on the host", 2.0),
+        "noisy_neighbours_p99": RowSpec(
+            "p99 latency of a service during the first five minutes of five hostile jobs", 2.0
+        ),
+        "noisy_neighbours_host_p99": RowSpec("the same, with the client on the host", 2.0),
         "idle_pss": RowSpec("memory of the whole platform with no apps", 1.0),
         "idle_cpu": RowSpec("CPU usage of the whole platform with no apps", 1.0),
     },

@@ -391,7 +391,9 @@ class HostApi:
                     "pressure": "act as if the disk were full: ignore age, and also delete unused images",
                 },
             ),
-            Endpoint("GET", "/programs/{id}", self_update.send, "Download a version's source", bytes, kind="bytes"),
+            Endpoint(
+                "GET", "/programs/{id}", self_update.send_source, "Download a version's source", bytes, kind="bytes",
+            ),
             Endpoint(
                 "GET", "/update", lambda _: updates.status(host.config), "Get this node's versions and last update",
                 updates.UpdateStatus,

@@ -190,16 +190,19 @@ SETTINGS: tuple[Setting, ...] = (
         "pass the credentials in the host's proxy variables to builds and `hostd run`; any user who can push can "
         "read them",
     ),
-    Setting("netns_pool", 4, _parse_count, "number of network namespaces to create in advance"),
+    Setting("netns_pool_count", 4, _parse_count, "number of network namespaces to create in advance"),
     Setting(
-        "temp_disk_pool", 4, _parse_count, "number of temp disks to create in advance; 0 disables the temp disk limit"
+        "temp_disk_pool_count",
+        4,
+        _parse_count,
+        "number of temp disks to create in advance; 0 disables the temp disk limit",
     ),
-    Setting("starts_max", 4, _parse_count, "maximum number of jobs that start concurrently"),
+    Setting("concurrent_job_starts_max", 4, _parse_count, "maximum number of jobs that start concurrently"),
     Setting(
         "log_segment_bytes", 16 * 1024 * 1024, _parse_bytes, "size of a log segment; each job retains its newest two"
     ),
-    Setting("ended_keep_count", 100, _parse_count, "number of most recently ended jobs to retain"),
-    Setting("ended_keep_s", 3600.0, _parse_seconds, "minimum time in seconds to retain an ended job"),
+    Setting("ended_job_retention_count", 100, _parse_count, "number of most recently ended jobs to retain"),
+    Setting("ended_job_retention_s", 3600.0, _parse_seconds, "minimum time in seconds to retain an ended job"),
     Setting("gc_layer_keep_s", 86400.0, _parse_seconds, "time in seconds to retain an unused, unpacked layer"),
     Setting(
         "gc_disk_high_percent", 85, _parse_percent, "disk usage above which unused layers, logs and images are deleted"
@@ -249,12 +252,12 @@ class HostdConfig(msgspec.Struct, frozen=True, kw_only=True):
     has_discovery: bool
     is_supervised: bool
     shares_proxy_credentials: bool
-    netns_pool: int
-    temp_disk_pool: int
-    starts_max: int
+    netns_pool_count: int
+    temp_disk_pool_count: int
+    concurrent_job_starts_max: int
     log_segment_bytes: int
-    ended_keep_count: int
-    ended_keep_s: float
+    ended_job_retention_count: int
+    ended_job_retention_s: float
     gc_layer_keep_s: float
     gc_disk_high_percent: int
     gc_disk_low_percent: int

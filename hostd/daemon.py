@@ -202,7 +202,7 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
             files=files,
             cgroups=cgroups,
             launcher=_create_launcher(config, cgroups, network, files, spawner, grants),
-            launch_slots=asyncio.Semaphore(config.starts_max),
+            launch_slots=asyncio.Semaphore(config.concurrent_job_starts_max),
             registry=clients.registry,
             discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
             cluster=clients.cluster,
@@ -230,7 +230,7 @@ def _create_files_step(config: HostdConfig, clients: _DiscoveryClients) -> Files
         resolve=_resolver(clients.services),
         service_tls=TlsFiles(config.tls_dir / CA_FILE, config.member_pem).client_context,
         peer_addresses=clients.cluster.peer_addresses if clients.cluster else tuple,
-        disk_pool_size=config.temp_disk_pool,
+        disk_pool_size=config.temp_disk_pool_count,
     )
 
 

@@ -47,8 +47,8 @@ class JobCgroups:
         for parent_dir, _ in self.hierarchies:
             os.rmdir(f"{parent_dir}/{job_id}")
 
-    def floor_config(self) -> str:
-        """Return the CGROUPS input of floor.c: one line per hierarchy, with its directory and its limits."""
+    def lower_bound_config(self) -> str:
+        """Return the CGROUPS input of lower_bound.c: one line per hierarchy, with its directory and its limits."""
         return "".join(
             "\t".join([str(parent_dir), *(word for limit in limits for word in limit)]) + "\n"
             for parent_dir, limits in self.hierarchies

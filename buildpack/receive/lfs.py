@@ -99,8 +99,8 @@ class LfsSession:
                 if match := _BATCH_ENTRY.match(packet):
                     objects.append((match[1].decode(), int(match[2])))
                 if len(objects) > BATCH_OBJECTS_MAX:
-                    hint = "git config lfs.transfer.batchSize 100"
-                    raise Invalid(f"the batch has more than {BATCH_OBJECTS_MAX} objects;", hint=hint)
+                    hint = "Run `git config lfs.transfer.batchSize 100`."
+                    raise Invalid(f"the batch has more than {BATCH_OBJECTS_MAX} objects.", hint=hint)
         self._respond(200, *(self._batch_response_line(id, size_bytes) for id, size_bytes in objects))
 
     async def _put(self, digest: str) -> None:

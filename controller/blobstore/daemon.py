@@ -270,11 +270,11 @@ class BlobStore:
 
     async def _delete(self, request: RequestContext) -> None:
         hex_digest, min_age_s = parse_hex_digest(request.path["hex"]), request.query_int("min_age_s", 0)
-        stored_before = clock.now_s() - min_age_s if min_age_s else math.inf
+        stored_before_s = clock.now_s() - min_age_s if min_age_s else math.inf
         if self._bucket:
-            await self._bucket.delete(hex_digest, stored_before=stored_before)
+            await self._bucket.delete(hex_digest, stored_before_s=stored_before_s)
         if not self._bucket or self._disk.has(hex_digest):
-            self._disk.delete(hex_digest, stored_before=stored_before)
+            self._disk.delete(hex_digest, stored_before_s=stored_before_s)
 
     async def _read_temp(self, request: RequestContext) -> Response:
         name = parse_temp_name(request.path["name"])

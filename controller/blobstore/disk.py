@@ -261,11 +261,11 @@ class BlobDisk:
             )
         return path
 
-    def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:
-        """Delete a permanent blob if it was last stored before `stored_before`. Raises `BlobNotFound`."""
+    def delete(self, hex_digest: str, *, stored_before_s: float = math.inf) -> None:
+        """Delete a permanent blob if it was last stored before `stored_before_s`. Raises `BlobNotFound`."""
         with self._rename_lock:
             path = self.find(hex_digest)
-            if path.stat().st_mtime < stored_before:
+            if path.stat().st_mtime < stored_before_s:
                 path.unlink()
             elif path.stat().st_mtime > (now_s := clock.now_s()):  # stored while the clock was ahead
                 os.utime(path, (now_s, now_s))

@@ -36,7 +36,7 @@ RESPONSE_TIMEOUT_S = 15.0
 """How long S3 may take to start a response, or to send its next chunk."""
 PART_TIMEOUT_S = 60.0
 """How long the upload of one part may take."""
-MIGRATION_INTERVAL_S = 30.0
+BUCKET_MOVE_INTERVAL_S = 30.0
 """A blob moves to the bucket after this long on disk. Until then, an instance without the bucket may be using it."""
 _CONCURRENT_PARTS = 2
 _PROBE_KEY = "probe"
@@ -124,14 +124,14 @@ class Bucket:
             with self._translate_errors():
                 name = f"sha256/{hex_digest}/{int(stored_at)}"
                 await self._s3_store.put_async(name, disk.read(hex_digest), max_concurrency=_CONCURRENT_PARTS)
-            await self.delete(hex_digest, stored_before=int(stored_at))
+            await self.delete(hex_digest, stored_before_s=int(stored_at))
         if disk.has(hex_digest):
-            disk.delete(hex_digest, stored_before=math.nextafter(stored_at, math.inf))
+            disk.delete(hex_digest, stored_before_s=math.nextafter(stored_at, math.inf))
 
     async def read(self, hex_digest: str, offset_bytes: int = 0) -> tuple[int, AsyncIterator[bytes]]:
         """Return a blob's total size in bytes and an iterator over its chunks, starting at `offset_bytes`.
 
-        The digest is verified before the last chunk. With an offset that is impossible, and the client must verify it.
+        The digest is verified before the last chunk. The client must verify a read from an offset itself.
 
         Raises:
             BlobNotFound: the blob does not exist.
@@ -159,10 +159,10 @@ class Bucket:
         if verifier:
             yield verifier.finish()
 
-    async def delete(self, hex_digest: str, *, stored_before: float = math.inf) -> None:
-        """Delete the versions of a blob that were stored before `stored_before`."""
+    async def delete(self, hex_digest: str, *, stored_before_s: float = math.inf) -> None:
+        """Delete the versions of a blob that were stored before `stored_before_s`."""
         for _, stored_at, _ in await self._list_versions(hex_digest):
-            if stored_at < stored_before:
+            if stored_at < stored_before_s:
                 with self._translate_errors():
                     await self._s3_store.delete_async(f"sha256/{hex_digest}/{stored_at}")
 
@@ -195,7 +195,7 @@ class BucketUploader(Replicator):
                     if not isinstance(error, BlobCorrupt):  # the remaining blobs would also fail
                         break
             previous_digests = current_digests
-            await asyncio.sleep(MIGRATION_INTERVAL_S)
+            await asyncio.sleep(BUCKET_MOVE_INTERVAL_S)
 
 
 class BucketDrain(Replicator):

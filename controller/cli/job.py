@@ -66,7 +66,7 @@ def ps(
 
 def waiting_reasons(session: Session) -> dict[str, str]:
     """Return the reason for each process type whose jobs cannot be placed on a node."""
-    return session.request("GET", session.app_path("waiting"), dict[str, str])
+    return session.request("GET", session.app_path("waiting-reasons"), dict[str, str])
 
 
 def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_command: bool) -> None:

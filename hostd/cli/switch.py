@@ -169,7 +169,7 @@ class VersionSwitch:
                 )
             if not self_update.is_installed(self._target_version):
                 raise Internal(f"the downloaded source does not have the hash {self._target_version}")
-        python = self_update.directory(self._target_version) / "bin/python3"
+        python = self_update.version_dir(self._target_version) / "bin/python3"
         await _run_command(
             f"cannot import version {self._target_version}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60
         )
@@ -283,7 +283,7 @@ class VersionSwitch:
         await self._reload_systemd()
 
     async def _activate(self, version_id: str) -> None:
-        script = self_update.directory(version_id) / "source/vagrant/provision.sh"
+        script = self_update.version_dir(version_id) / "source/vagrant/provision.sh"
         await _run_command(f"cannot activate version {version_id}", "bash", script, "activate", timeout_s=60)
 
     # hostd
@@ -338,7 +338,7 @@ class VersionSwitch:
         else:
             await _run_command(
                 "hostd did not start",
-                self_update.directory(version_id) / "bin/hostd",
+                self_update.version_dir(version_id) / "bin/hostd",
                 "up",
                 timeout_s=HOSTD_START_TIMEOUT_S,
             )
@@ -350,7 +350,7 @@ class VersionSwitch:
         elif self._has_systemd and version_id is not None:
             _SYSTEMD_DROP_IN.parent.mkdir(exist_ok=True)
             _SYSTEMD_DROP_IN.write_text(
-                f"[Service]\nExecStart=\nExecStart={self_update.directory(version_id)}/bin/hostd daemon\n"
+                f"[Service]\nExecStart=\nExecStart={self_update.version_dir(version_id)}/bin/hostd daemon\n"
                 f"TimeoutStartSec={HOSTD_START_TIMEOUT_S:g}\nTimeoutStopSec={_STOP_GRACE_S:g}\n"
             )
 
@@ -369,7 +369,7 @@ class VersionSwitch:
             await hostd.request("GET", "/update")
 
     async def _check_job(self) -> None:
-        hostd_path = self_update.directory(await self._running_version() or self._boot_version) / "bin/hostd"
+        hostd_path = self_update.version_dir(await self._running_version() or self._boot_version) / "bin/hostd"
         name = f"update-check-{secrets.token_hex(4)}"
         try:
             await _run_command(

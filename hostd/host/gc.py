@@ -122,7 +122,9 @@ class DiskCollector:
 
     async def _gc_ended_jobs(self, *, is_dry_run: bool, has_disk_pressure: bool) -> list[RemovedObject]:
         keep_count, keep_s = (
-            (0, PRESSURE_KEEP_S) if has_disk_pressure else (self._config.ended_keep_count, self._config.ended_keep_s)
+            (0, PRESSURE_KEEP_S)
+            if has_disk_pressure
+            else (self._config.ended_job_retention_count, self._config.ended_job_retention_s)
         )
         expired_ids = expired_job_ids(self._jobs.records, now_s=clock.now_s(), keep_count=keep_count, keep_s=keep_s)
         removed_objects = [

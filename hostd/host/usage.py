@@ -84,7 +84,7 @@ def _node_stats(context: HostContext) -> NodeStats:
         disk_bytes=disk.f_blocks * disk.f_frsize,
         disk_free_bytes=disk.f_bavail * disk.f_frsize,
         netns_pool_size=context.network.pool_size,
-        netns_pool_target_size=context.config.netns_pool,
+        netns_pool_target_size=context.config.netns_pool_count,
         hostd_memory_bytes=hostd_memory_bytes,
         hostd_cpu_s=hostd_cpu_s,
         spawner_memory_bytes=spawner_memory_bytes,

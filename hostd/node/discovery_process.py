@@ -34,7 +34,7 @@ _STOP_TIMEOUT_S = 10.0
 def command_prefix(config: HostdConfig) -> tuple[str, ...]:
     """Return the start of the daemon's command line, which identifies it regardless of its other settings."""
     version_id = self_update.store_version(config)
-    python = str(self_update.directory(version_id) / "bin/python3") if version_id else sys.executable
+    python = str(self_update.version_dir(version_id) / "bin/python3") if version_id else sys.executable
     return (python, "-I", "-m", "discovery.daemon", f"--state-dir={config.discovery_state_dir}")
 
 

@@ -53,7 +53,7 @@ def current_version() -> str:
     return _VERSION_DIR.name if (_VERSION_DIR / ".program").exists() else ""
 
 
-def directory(version_id: str) -> Path:
+def version_dir(version_id: str) -> Path:
     """Return a version's directory, which need not exist. Raises `Invalid` for a malformed ID."""
     if not re.fullmatch(r"[0-9a-f]{12}", version_id):
         raise Invalid(
@@ -64,7 +64,7 @@ def directory(version_id: str) -> Path:
 
 def is_installed(version_id: str) -> bool:
     """Return whether a version is completely installed."""
-    return (directory(version_id) / ".program").exists()
+    return (version_dir(version_id) / ".program").exists()
 
 
 def boot_version() -> str:
@@ -108,7 +108,7 @@ def is_spawner_outdated(pid: int) -> bool:
     spawner_version = version_of_process(pid)
     if not current_version() or spawner_version in ("", current_version()):
         return False
-    spawner_source = directory(spawner_version) / "source"
+    spawner_source = version_dir(spawner_version) / "source"
     try:
         return any((spawner_source / name).read_bytes() != (SOURCE_DIR / name).read_bytes() for name in SPAWNER_FILES)
     except FileNotFoundError:
@@ -132,7 +132,7 @@ def require_installed() -> None:
         raise Unavailable(f"hostd's source is not installed in {SOURCE_DIR}", hint="install it with `make up`")
 
 
-async def send(request: RequestContext) -> Response:
+async def send_source(request: RequestContext) -> Response:
     """Send the source of the version in the path parameter `id` (default: the running one) as a tar.zst.
 
     Raises `Unavailable` (hostd runs from a checkout), `Invalid` or `NotFound`.
@@ -141,7 +141,7 @@ async def send(request: RequestContext) -> Response:
     version_id = request.path.get("id", current_version())
     if not is_installed(version_id):
         raise NotFound(f"version {version_id} is not installed on this node")
-    return await tarstream.send(request, directory(version_id), "source", "--exclude=__pycache__", "--zstd")
+    return await tarstream.send(request, version_dir(version_id), "source", "--exclude=__pycache__", "--zstd")
 
 
 async def send_libraries(request: RequestContext) -> Response:

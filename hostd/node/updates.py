@@ -114,14 +114,14 @@ async def start(config: HostdConfig, request: UpdateRequest) -> None:
     Raises `Conflict` (another update is running), `Invalid` or `Unavailable` (hostd runs from a checkout).
     """
     self_update.require_installed()
-    self_update.directory(request.version_id)
+    self_update.version_dir(request.version_id)
     if last_attempt(config).id == request.id:
         return
     with _lock_file(config).open("a") as lock:
         if not try_lock(lock):
             raise Conflict(f"node {config.host_id} is already being updated", hint=f"see {log_path(config)} there")
         save_attempt(config, UpdateAttempt(id=request.id, version_id=request.version_id, outcome="running"))
-        python = self_update.directory(self_update.boot_version()) / "bin/python3"
+        python = self_update.version_dir(self_update.boot_version()) / "bin/python3"
         with log_path(config).open("wb") as output:
             await asyncio.to_thread(
                 subprocess.run, ["setsid", "--fork", str(python), "-I", "-m", "hostd.cli.switch", *config.flags()],

@@ -104,7 +104,7 @@ class FullControllerClient(client.ControllerClient):
             yield websocket
 
     async def wait_reasons(self, app: str) -> dict[str, str]:
-        return await self._request("GET", f"/apps/{app}/waiting", dict[str, str])
+        return await self._request("GET", f"/apps/{app}/waiting-reasons", dict[str, str])
 
     def log(self, app: str, *, is_following: bool = False, **query: object) -> AsyncIterator[LogLine]:
         params = {name: str(value) for name, value in query.items()} | ({"follow": "1"} if is_following else {})

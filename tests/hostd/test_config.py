@@ -21,7 +21,9 @@ def test_paths_are_derived_from_the_directories(tmp_path: Path) -> None:
 
 
 def test_flags_reproduce_all_settings(tmp_path: Path) -> None:
-    settings = config.load({"bridge": "br9", "has_discovery": "false", "ended_keep_s": "5"}, file=tmp_path / "none")
+    settings = config.load(
+        {"bridge": "br9", "has_discovery": "false", "ended_job_retention_s": "5"}, file=tmp_path / "none"
+    )
     values = dict(zip(*[iter(settings.flags())] * 2, strict=True))
     flags = {setting.name: values[setting.flag] for setting in config.SETTINGS}
     assert config.load(flags, file=tmp_path / "none") == settings

@@ -91,7 +91,7 @@ async def running_node(
     async with open_links() as links:
         chosen_subnet = await subnet.select_at_startup(links, "tfw0", "", directory / "subnet")
     config = topology.config(
-        directory, "testfw", bridge="tfw0", subnet=str(chosen_subnet), nat_backend=backend, netns_pool=0
+        directory, "testfw", bridge="tfw0", subnet=str(chosen_subnet), nat_backend=backend, netns_pool_count=0
     )
     spawner = topology.InProcessSpawner()
     node = FirewalledNode(NetworkStep(config, cast(Any, spawner)), spawner, external_network)

@@ -152,7 +152,7 @@ class JoinServer:
         base_path = "/join"
         endpoints = [
             Endpoint("GET", base_path, self._send_installer, "Get the installer", kind="bytes"),
-            Endpoint("GET", base_path + "/source", self_update.send, "Get the platform's source", kind="bytes"),
+            Endpoint("GET", base_path + "/source", self_update.send_source, "Get the platform's source", kind="bytes"),
             Endpoint(
                 "GET",
                 base_path + "/venv",

@@ -304,7 +304,7 @@ class NetworkStep:
             self._addresses.release(namespace.address)
 
     async def _fill_pool(self) -> None:
-        while len(self._pool) < self._config.netns_pool:
+        while len(self._pool) < self._config.netns_pool_count:
             try:
                 self._pool.append(await self._create_namespace())
             except HostFull:  # no address is free; the pool is refilled when a job exits

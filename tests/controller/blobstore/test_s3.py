@@ -32,7 +32,7 @@ SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
 @pytest.fixture
 def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr("controller.blobstore.s3.MIGRATION_INTERVAL_S", 0.05)
+    monkeypatch.setattr("controller.blobstore.s3.BUCKET_MOVE_INTERVAL_S", 0.05)
     with s3_server(tmp_path) as server:
         yield server
 

@@ -224,7 +224,7 @@ class FakeControllerApi:
             else [job for job in jobs if job.state not in ("down", "crashed", "failed")]
         )
 
-    async def list_waiting(self, _: server.RequestContext) -> dict[str, str]:
+    async def list_waiting_reasons(self, _: server.RequestContext) -> dict[str, str]:
         if "waiting_unavailable" in self.faults:
             self.faults.discard("waiting_unavailable")
             raise Unavailable("the controller is starting")
@@ -460,7 +460,7 @@ class FakeControllerApi:
             ("GET", "/deployments/{id}", self.get_deployment, None),
             ("GET", "/deployments/{id}/events", self.deployment_events, None),
             ("GET", "/apps/{app}/jobs", self.list_jobs, None),
-            ("GET", "/apps/{app}/waiting", self.list_waiting, None),
+            ("GET", "/apps/{app}/waiting-reasons", self.list_waiting_reasons, None),
             ("POST", "/apps/{app}/jobs", self.create_job, types.NewJob),
             ("DELETE", "/apps/{app}/jobs/{job}", self.stop_job, None),
             ("GET", "/apps/{app}/jobs/{job}/attach", self.attach_job, None),

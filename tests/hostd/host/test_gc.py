@@ -159,7 +159,7 @@ async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) 
     for name, time_s in (("old", now_s - 1e6), ("fresh", now_s - 60)):
         harness.jobs.records.append(ended_record(name, time_s))
         harness.jobs.logs.write_message(name, "x" * 5000)
-    harness.configure(ended_keep_count=0)
+    harness.configure(ended_job_retention_count=0)
     removed_objects = await harness.collector.gc()
     assert [(item.kind, item.name) for item in removed_objects] == [("logs", "old")]
     assert [record.job.spec.id for record in harness.jobs.records] == ["fresh"]

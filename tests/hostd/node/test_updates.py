@@ -30,7 +30,7 @@ def test_store_restarts_only_if_the_other_voters_have_a_quorum(voters: str, heal
 @pytest.mark.parametrize("id", ["", "..", "../../../etc", "0123456789ab/", "0123456789ab\n"])
 def test_malformed_version_id_never_becomes_a_path(id: str) -> None:
     with pytest.raises(Invalid):
-        self_update.directory(id)
+        self_update.version_dir(id)
 
 
 def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:

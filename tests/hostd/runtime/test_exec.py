@@ -113,7 +113,7 @@ async def test_exec_supports_terminal_and_stdin(spawner: Spawner, job: SpawnedPr
     SpawnedProcess(0, fds.stdout_fd, fds.stderr_fd).close()
 
 
-async def test_exec_ends_on_exit_signal_or_job_exit(spawner: Spawner, job: SpawnedProcess) -> None:
+async def test_exec_ends_when_it_exits_or_is_signalled_or_its_job_exits(spawner: Spawner, job: SpawnedProcess) -> None:
     assert (await run_exec(spawner, exec_request("sh", "-c", "exit 3")))[0] == 3
     first = await spawner.exec(exec_request("sleep", "600"))
     await spawner.signal("job.exec-1", signal.SIGTERM)

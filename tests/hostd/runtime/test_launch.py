@@ -259,7 +259,9 @@ class RealLauncher:
         self.spawner = spawner
         self.cgroups = open_cgroups(f"hostd-test-{os.getpid()}")
         self.files = FilesStep(directory / "state")
-        self.network = NetworkStep(topology.config(directory, "testlaunch", nat_backend="nft", netns_pool=1), spawner)
+        self.network = NetworkStep(
+            topology.config(directory, "testlaunch", nat_backend="nft", netns_pool_count=1), spawner
+        )
         self.launcher = Launcher(
             cgroups=self.cgroups,
             network=self.network,

@@ -47,7 +47,7 @@ def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.InP
 def config(request: pytest.FixtureRequest, tmp_path: Path) -> HostdConfig:
     if request.param == "legacy" and not nat_legacy.is_installed():
         pytest.skip("needs python-iptables: pip install hostd[legacy]")
-    return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool=2)
+    return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool_count=2)
 
 
 def network_snapshot() -> dict[str, str]:

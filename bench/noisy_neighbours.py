@@ -22,8 +22,8 @@ REQUESTS_PER_S = 100.0
 
 
 LATENCY_CLIENTS = {
-    "neighbours_p99": neighbours.measure_latency_from_job,
-    "neighbours_host_p99": neighbours.measure_latency_from_host,
+    "noisy_neighbours_p99": neighbours.measure_latency_from_job,
+    "noisy_neighbours_host_p99": neighbours.measure_latency_from_host,
 }
 
 

@@ -1,6 +1,6 @@
 /* A lower bound for the job_start_spawner benchmark: the system calls of hostd's spawner and its child, issued from C.
  *
- *   floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK
+ *   lower_bound COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK
  *
  * Runs PROGRAM COUNT times in sequence, each time with a new root, cgroups and namespaces, and prints the mean
  * milliseconds per run.
@@ -40,7 +40,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#define CHECK(call) do { if ((long)(call) < 0) { fprintf(stderr, "floor:%d: %s: %s\n", __LINE__, #call, strerror(errno)); _exit(127); } } while (0)
+#define CHECK(call) do { if ((long)(call) < 0) { fprintf(stderr, "lower_bound:%d: %s: %s\n", __LINE__, #call, strerror(errno)); _exit(127); } } while (0)
 enum { STEPS_MAX = 200, STEP_FIELDS = 6 };
 
 static char *steps[STEPS_MAX][STEP_FIELDS];
@@ -276,7 +276,7 @@ static void run_job(int number, const char *jobs, const char *init, char *progra
     if (status) {
         char message[500] = "";
         if (read(err[0], message, sizeof message - 1) < 0) message[0] = 0;
-        fprintf(stderr, "floor: child failed with wait status 0x%x: %s\n", status, message);
+        fprintf(stderr, "lower_bound: child failed with wait status 0x%x: %s\n", status, message);
         exit(1);
     }
     close(out[0]);
@@ -292,13 +292,13 @@ static void run_job(int number, const char *jobs, const char *init, char *progra
 static void read_text(const char *path, char *buffer, size_t size) {
     FILE *file = fopen(path, "r");
     size_t length = file ? fread(buffer, 1, size - 1, file) : 0;
-    if (!length) { fprintf(stderr, "floor: %s: missing or empty\n", path); exit(1); }
+    if (!length) { fprintf(stderr, "lower_bound: %s: missing or empty\n", path); exit(1); }
     fclose(file);
     buffer[length] = 0;
 }
 
 int main(int argc, char **argv) {
-    if (argc != 9) { fprintf(stderr, "usage: floor COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK\n"); return 64; }
+    if (argc != 9) { fprintf(stderr, "usage: lower_bound COUNT JOBS_DIR CGROUPS SECCOMP_BPF PLAN INIT|- PROGRAM CAPABILITY_MASK\n"); return 64; }
     static char plan[64 * 1024], cgroup_text[4096], bpf[64 * 1024];
     read_text(argv[5], plan, sizeof plan);
     for (char *line = strtok(plan, "\n"); line; line = strtok(NULL, "\n"), step_count++) {
