@@ -4,10 +4,10 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test database-failover-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
 
 help: ## List the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-21s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 up: ## Install hostd and start a one-node cluster (root, idempotent)
 	@$(PROVISION) up
@@ -30,6 +30,7 @@ test-fast: deps ## Run the tests that do not need root
 
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
+	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build mariadb postgres restic valkey
 
 # Most tests are mainly idle, so five files run in parallel. Tests marked `timing` run afterwards, one at a
 # time and without the overhead of coverage. Only tests marked `flaky` are retried.
@@ -47,6 +48,9 @@ lab: images ## Start a multi-node cluster in namespaces, for fault injection (ro
 
 fault-injection-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
 	@$(VENV)/bin/python -m tests.lab.fault_injection --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
+
+database-failover-test: images ## Fail PostgreSQL over under constant writes, and check every commit (root, hours; ROUNDS=200 SEED=1 FAULTS="kill power")
+	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
 
 scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')

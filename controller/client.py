@@ -27,6 +27,7 @@ from controller.types import (
     NewRelease,
     NewReviewApp,
     Release,
+    ReviewResource,
     SshKey,
 )
 from discovery.client import resolve
@@ -144,6 +145,10 @@ class ControllerClient:
     async def ensure_review_app(self, app: str, branch: str) -> App:
         """Return the review app of a branch, creating it if necessary. Raises `Conflict`."""
         return await self._request("PUT", f"/apps/{_quote_segment(app)}/review-apps", App, NewReviewApp(branch=branch))
+
+    async def review_resources(self, review_app: str) -> list[ReviewResource]:
+        """Return the progress of a review app's resources."""
+        return await self._request("GET", f"/apps/{_quote_segment(review_app)}/review-resources", list[ReviewResource])
 
     async def create_artifact(self, new: NewArtifact) -> Artifact:
         return await self._request("POST", "/artifacts", Artifact, new)

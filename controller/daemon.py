@@ -33,6 +33,8 @@ from controller.apps.cron import Cron
 from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
+from controller.resources.manager import ResourceManager
+from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import Scheduler
@@ -165,6 +167,10 @@ class ControllerDaemon:
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(problems.run(), name="app problems"),
                 group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),
+                group.create_task(
+                    ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"
+                ),
+                group.create_task(VolumeBackupManager(self.store, self.desired, self.hosts).run(), name="backups"),
             ]
             if self._missing_blobs:
                 tasks.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))

@@ -130,3 +130,19 @@ class StepFailed(Internal):
     """A bootstrap step failed. Running bootstrap again resumes at that step."""
 
     code = "step_failed"
+
+
+class ResourceNotFound(NotFound):
+    code = "resource_not_found"
+
+
+class ResourceNotReady(Unavailable):
+    """A database is still being created or copied, or its server is down."""
+
+    code = "resource_not_ready"
+
+
+class EngineFailed(Internal):
+    """A database server, client or backup program reported an error."""
+
+    code = "engine_failed"

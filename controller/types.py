@@ -18,6 +18,10 @@ REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
 REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
 """Metadata keys of a review app: the ID of its parent, and its branch."""
+APPLIANCE_META_KEY = "appliance"
+"""Metadata key of a system app that runs a database service. Its value is the name of the provider."""
+REVIEW_COPY_META_KEY = "review.copy"
+"""Metadata key of a parent app: the name of the resource whose data new review apps copy."""
 REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack/pushes/"
 """Store prefixes of git-receive, each followed by an app ID: the repository's bundles, and the push in progress."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
@@ -98,6 +102,15 @@ class NewReviewApp(StrictStruct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
     branch: str
+
+
+class ReviewResource(StrictStruct, frozen=True, kw_only=True):
+    """The progress of a review app's resource. The fields are those of `controller.resources.types.ResourceInfo`."""
+
+    name: str
+    variable: str
+    state: str
+    message: str = ""
 
 
 class AppChange(StrictStruct, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from discovery.wire.errors import Invalid
 from hostd.errors import InvalidSpec
 from hostd.types import (
     APP_PORTS,
+    INTERNAL_ROUTER_PORTS,
     ExecSpec,
     JobSpec,
     Port,
@@ -296,6 +297,11 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
     if port.number in APP_PORTS:
         raise _invalid_field(
             "ports.number", port.number, f"a port below {APP_PORTS.start}; higher ones are reserved for apps"
+        )
+    if port.number in INTERNAL_ROUTER_PORTS:
+        reserved = f"{INTERNAL_ROUTER_PORTS[0]} to {INTERNAL_ROUTER_PORTS[-1]}"
+        raise _invalid_field(
+            "ports.number", port.number, f"a port outside {reserved}, which are reserved for databases"
         )
     if not all(first in APP_PORTS and last in APP_PORTS and first <= last for first, last in port.ranges):
         raise _invalid_field("ports.ranges", port.ranges, f"pairs of first and last port, {APP_PORTS.start} to 65535")

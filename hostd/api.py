@@ -197,6 +197,10 @@ class HostApi:
     async def image_user(self, request: RequestContext) -> ImageUser:
         return await self._host.images.user(request.path["name"], request.query.get("user", ""))
 
+    async def build_image(self, request: RequestContext) -> Response:
+        lines = self._host.images.build(request.path["name"], is_fresh=request.query_flag("fresh"))
+        return await server.send_events(request, lines)
+
     async def blob(self, request: RequestContext) -> Response:
         return FileResponse(self._host.images.blob(request.path["digest"]), media_type="application/octet-stream")
 
@@ -422,6 +426,11 @@ class HostApi:
             Endpoint(
                 "GET", "/images/{name}/user", self.image_user, "Resolve a user name in an image", ImageUser,
                 query={"user": "USER[:GROUP]; defaults to the image's user"},
+            ),
+            Endpoint(
+                "POST", "/images/{name}/build", self.build_image,
+                "Build an on-demand image and stream the progress. Disconnecting cancels the build", str, kind="sse",
+                query={"fresh": "ignore the build cache and install the newest Debian packages"},
             ),
             Endpoint(
                 "DELETE", "/images/{name}", lambda request: images.remove(request.path["name"]),

@@ -22,7 +22,9 @@ from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
     APP_VOLUMES_PREFIX,
+    DATABASE_MEMBER_PREFIX,
     NODES_PREFIX,
+    REDUNDANT_VOLUMES_KEY,
     ROSTER_KEY,
     ClusterRecord,
     Condition,
@@ -201,6 +203,21 @@ class HostClient:
         """Return one image."""
         return await self._http.request("GET", "/images/" + quote(name, safe=""), into=HostImage)
 
+    def build_image(self, name: str, *, is_fresh: bool = False) -> AsyncIterator[str]:
+        """Build an on-demand image on the host's `base` image. Yield progress lines, and end once it is stored.
+
+        There is no timeout. Closing the iterator cancels the build. `is_fresh` ignores the build cache, so that the
+        image's own layer gets the newest Debian packages.
+
+        Raises:
+            ImageNotFound: `name` is not an on-demand image.
+            ImageBuildError: The build failed. The message ends with its last lines of output.
+            HostFull: The host has too little disk space.
+            Unavailable: The host has no `base` image yet, or hostd stopped during the build.
+        """
+        path = f"/images/{quote(name, safe='')}/build"
+        return self._http.events(path, str, {"fresh": "1"} if is_fresh else None, method="POST")
+
     async def remove_volume(self, name: str) -> None:
         """Delete a volume that no job uses, with its content."""
         await self._http.request("DELETE", _volume_path(name), query=self._fencing_query(), timeout_s=600.0)
@@ -343,19 +360,31 @@ class NodeRecords:
                 continue
             return node
 
-    async def volumes(self, id: str) -> Sequence[VolumeRecord]:
-        """Return the app volumes whose data is on a node, whether it is up or not."""
+    async def all_volumes(self) -> Sequence[VolumeRecord]:
+        """Return the records of all app volumes."""
         items = (await self._store.range(APP_VOLUMES_PREFIX)).items
-        records = (msgspec.json.decode(item.value, type=VolumeRecord) for item in items)
-        return [volume for volume in records if volume.host_id == id and volume.has_data and volume.state != "missing"]
+        return [msgspec.json.decode(item.value, type=VolumeRecord) for item in items]
+
+    async def volumes(self, id: str) -> Sequence[VolumeRecord]:
+        """Return the app volumes whose data is on a node, whether it is up or not, except those of standbys."""
+        item = await self._store.get(REDUNDANT_VOLUMES_KEY)
+        redundant_ids = msgspec.json.decode(item.value, type=set[str]) if item else set()
+        return [
+            volume
+            for volume in await self.all_volumes()
+            if volume.host_id == id and volume.has_data and volume.state != "missing" and volume.id not in redundant_ids
+        ]
 
     async def check_no_volumes(self, id: str) -> None:
         """Raise `NodeHasVolumes`, naming each volume and its app, if a node holds the data of apps."""
         if volumes := await self.volumes(id):
             names = ", ".join(sorted(f"{volume.name} of app {volume.app_name}" for volume in volumes))
+            has_database = any(volume.name.startswith(DATABASE_MEMBER_PREFIX) for volume in volumes)
+            drain_hint = f"`hostd drain {id}` makes a database's primary hand over, if it has a standby. "
             raise NodeHasVolumes(
                 f"node {id} has volumes that would be lost: {names}",
                 hint="while it is up, move each with `flynn -a APP volume move NAME NODE`. "
+                f"{drain_hint if has_database else ''}"
                 f"`hostd remove --force {id}` removes it anyway. These apps then stay down until `hostd restore --app` "
                 "or `flynn volume reset`",
             )

@@ -71,6 +71,12 @@ class LaunchFailed(Internal):
     code = "launch_failed"
 
 
+class ImageBuildError(Internal):
+    """An on-demand image could not be built. The image store is unchanged."""
+
+    code = "image_build_failed"
+
+
 class SpawnerUnavailable(Unavailable):
     """hostd has no connection to the spawner."""
 

@@ -43,11 +43,19 @@ PLATFORM_SERVICES = {
 """The platform's services, each with the consequence of having no instance."""
 APP_VOLUMES_PREFIX = "/controller/desired/volumes/"
 """Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
+DATABASE_MEMBER_PREFIX = "member-"
+"""Prefix, followed by a number, of the process type and the volume of each member of a database service."""
+REDUNDANT_VOLUMES_KEY = "/controller/redundant_volumes"
+"""Key of a JSON list of the IDs of database volumes whose data is also on another member, which is the primary."""
 BUILD_CACHE_VOLUME = "build-cache"
 """Name of the volume for an app's builds. Its content can be recreated."""
 _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
 APP_PORTS = range(57000, 65536)
 """Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
+INTERNAL_ROUTER_HOST = "router.internal"
+"""A name in every job's /etc/hosts for its node's gateway address, where the router serves the internal routes."""
+INTERNAL_ROUTER_PORTS = range(15700, 15956)
+"""The TCP ports of `INTERNAL_ROUTER_HOST`. All jobs can connect to them, and no job can publish them."""
 MIB = 1024 * 1024
 VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
 _RESOURCE_RANGES = {
@@ -832,6 +840,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     """A persistent directory on this host.
 
     `used_by` lists the jobs that have it mounted. `size_bytes` is its capacity, or 0 if only the host's disk limits it.
+    `is_placeholder` is set while it is only reserved. Its first mount then sets its size and initial content.
     """
 
     name: str
@@ -839,6 +848,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True):
     used_by: tuple[str, ...] = ()
     size_bytes: int = 0
     app: str = ""
+    is_placeholder: bool = False
 
 
 class VolumeName(NamedTuple):

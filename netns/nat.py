@@ -72,6 +72,7 @@ class NatConfig:
     Attributes:
         name: Identifies the rules. `hostd` gives the table `hostd` or the chains `HOSTD-*`.
         gateway_ports: TCP and UDP ports on the gateway that all jobs can reach.
+        gateway_tcp_ports: A range of TCP ports on the gateway that all jobs can reach.
         store: The local address and port of the store, for jobs with `AddressPolicy.allow_store_access`.
         ports_closed_to_jobs: TCP ports of other members that are closed to jobs.
         member_ports: TCP ports of this host that are open only to members.
@@ -84,6 +85,7 @@ class NatConfig:
     bridge: str
     subnet: IPv4Network
     gateway_ports: tuple[int, ...] = (53,)
+    gateway_tcp_ports: range = range(0)
     store: tuple[IPv4Address, int] | None = None
     ports_closed_to_jobs: tuple[int, ...] = ()
     member_ports: tuple[int, ...] = ()

@@ -420,6 +420,10 @@ def _to_host_rules(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
     if config.store is not None:
         address, number = config.store
         store = (Rule(protocol="tcp", port=number, destination=f"{address}/32", target="STORE"),)
+    tcp_range: tuple[Rule, ...] = ()
+    if ports := config.gateway_tcp_ports:
+        in_range = (("tcp", "dport", f"{ports[0]}:{ports[-1]}"),)
+        tcp_range = (Rule(protocol="tcp", matches=in_range, destination=gateway, target="ACCEPT"),)
     return (
         Rule(target="ANTISPOOF"),
         Rule(matches=_MATCH_ESTABLISHED, target="ACCEPT"),
@@ -430,6 +434,7 @@ def _to_host_rules(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
             for number in config.gateway_ports
             for protocol in ("tcp", "udp")
         ),
+        *tcp_range,
         *store,
         Rule(target="HOST-PORTS"),
         Rule(protocol="icmp", matches=(("icmp", "icmp-type", "echo-request"),), target="ACCEPT"),

@@ -85,6 +85,7 @@ add rule ip {name} jobs_to_host ct state established,related accept
 add rule ip {name} jobs_to_host ip saddr != {subnet} drop
 add rule ip {name} jobs_to_host add @flows {{ ip saddr ct count over {flows_max} }} drop
 add rule ip {name} jobs_to_host ip daddr {gateway} meta l4proto {{ tcp, udp }} th dport {{ {gateway_ports} }} accept
+{gateway_tcp_ports}
 {store}
 add rule ip {name} jobs_to_host meta l4proto . th dport @host_ports accept
 add rule ip {name} jobs_to_host icmp type echo-request accept
@@ -101,6 +102,7 @@ add rule ip {name} to_host_ports drop
 
 
 _STORE_RULE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
+_GATEWAY_TCP_PORTS_RULE = "add rule ip {name} jobs_to_host ip daddr {gateway} tcp dport {first}-{last} accept"
 _MEMBER_PORTS_RULE = 'add rule ip {name} input iifname != "lo" tcp dport {{ {ports} }} jump to_host_ports'
 _BLOCKED_NETWORK_RULE = "add rule ip {name} from_jobs ip daddr {network} jump refuse"
 _PORTS_CLOSED_TO_JOBS_RULE = (
@@ -121,7 +123,7 @@ class NftNat:
     async def ensure_base_rules(self) -> None:
         """Rewrite the table's rules, preserving the elements of its sets."""
         name, store, ports_closed_to_jobs = self._config.name, self._config.store, self._config.ports_closed_to_jobs
-        member_ports = self._config.member_ports
+        member_ports, tcp_ports = self._config.member_ports, self._config.gateway_tcp_ports
         ruleset = _BASE_RULESET.format(
             name=name,
             store=_STORE_RULE.format(name=name, address=store[0], port=store[1]) if store else "",
@@ -142,6 +144,11 @@ class NftNat:
             gateway=self._config.subnet[1],
             metadata=", ".join(METADATA_NETWORKS),
             gateway_ports=", ".join(map(str, self._config.gateway_ports)),
+            gateway_tcp_ports=_GATEWAY_TCP_PORTS_RULE.format(
+                name=name, gateway=self._config.subnet[1], first=tcp_ports[0], last=tcp_ports[-1]
+            )
+            if tcp_ports
+            else "",
             flows_max=self._config.flows_max,
         )
         try:

@@ -18,6 +18,7 @@ import msgspec
 
 from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
+from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
 
@@ -32,6 +33,11 @@ PORTS_REQUEST_KEY = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
 PORTS_REPLIES_PREFIX = "/router/ports_replies/"
 """One key per host address. Its value is a JSON pair of the request ID and the ports."""
+INTERNAL_PORTS = INTERNAL_ROUTER_PORTS
+"""The ports of internal routes. An internal route leads from `router.internal:PORT` to the primary of a service."""
+INTERNAL_PREFIX = "/router/internal/"
+INTERNAL_ROUTES_PREFIX = INTERNAL_PREFIX + "routes/"
+"""Key prefix, followed by a port, of the name of the service (UTF-8) that the port leads to."""
 TCP_PORT_MIN, TCP_PORT_MAX = 3000, 3500
 RESERVED_TCP_PORTS = frozenset({80, 443})
 _LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
@@ -53,6 +59,9 @@ def validate_route(route: Route) -> Route:
         if route.domain or not 1 <= route.port <= 65535 or route.port in RESERVED_TCP_PORTS:
             hint = "use a port from 1 to 65535 other than 80 and 443, and no domain"
             raise InvalidRoute(f"invalid TCP route on port {route.port}", hint=hint)
+        if route.port in INTERNAL_PORTS:
+            hint = f"use a port outside {INTERNAL_PORTS[0]} to {INTERNAL_PORTS[-1]}"
+            raise InvalidRoute(f"port {route.port} is reserved for databases", hint=hint)
         if not _TOKEN_PATTERN.fullmatch(route.proxy_token):
             raise InvalidRoute("the route's PROXY token is not hexadecimal")
         return route
@@ -113,6 +122,24 @@ def route_key(route: Route) -> str:
     return (
         f"{ROUTES_PREFIX}tcp/{route.port}" if route.kind == "tcp" else f"{ROUTES_PREFIX}http/{route.domain}{route.path}"
     )
+
+
+def internal_route_key(port: int) -> str:
+    """Return the store key of the internal route on a port of `INTERNAL_PORTS`."""
+    return f"{INTERNAL_ROUTES_PREFIX}{port}"
+
+
+def primary_prefix(service: str) -> str:
+    """Return the store prefix that a service's jobs need write access to in order to announce their primary."""
+    return f"{INTERNAL_PREFIX}primaries/{service}/"
+
+
+def primary_key(service: str) -> str:
+    """Return the store key that holds the job ID of a service's primary.
+
+    The job writes the key itself, so the value is untrusted. It only selects among the service's registered instances.
+    """
+    return primary_prefix(service) + "job"
 
 
 def route_name(route: Route) -> str:

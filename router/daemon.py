@@ -30,11 +30,12 @@ from discovery.types import Instance
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import ROUTED_PORTS_PREFIX, serious_conditions
+from hostd.types import INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, serious_conditions
 from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
+from router.internal import InternalRouter
 from router.table import RoutingTable, build_table
 from router.types import Route
 
@@ -70,6 +71,7 @@ class RouterDaemon:
         services: Services,
         host_ip: str = "",
         ca_file: Path | None = None,
+        internal_address: str = INTERNAL_ROUTER_HOST,
     ) -> None:
         self._ca_file = ca_file
         self._ca_pem = ca_file.read_text(encoding="ascii") if ca_file else ""
@@ -84,6 +86,7 @@ class RouterDaemon:
         self._published_problems: dict[str, str] = {}
         self._problems_changed = asyncio.Event()
         self._instances: dict[tuple[str, str], Instance] = {}
+        self._internal = InternalRouter(settings, internal_address, store, self._instances.values(), host_ip)
         self._unreachable_hosts: frozenset[str] = frozenset()
         self._has_routes = asyncio.Event()
         self._has_instances = asyncio.Event()
@@ -107,27 +110,35 @@ class RouterDaemon:
         return build_table(self._routes.values(), by_service, self._unreachable_hosts, ca_pem=self._ca_pem)
 
     async def run(self) -> None:
-        """Serve until cancelled, then drain and stop HAProxy."""
+        """Serve until cancelled, then drain and stop both HAProxy processes."""
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._watch_routes())
+                # These tasks continue during the drain, so that sessions to a deposed primary are still closed.
                 group.create_task(self._watch_instances())
-                await self._has_routes.wait()
-                await self._has_instances.wait()
-                group.create_task(self._reconcile())
-                group.create_task(self._delete_drained_servers())
-                group.create_task(self._probe_hosts())
-                group.create_task(self._publish_problems())
-                if self._ca_file:
-                    group.create_task(self._watch_ca(self._ca_file))
-                if self._host_ip:
-                    group.create_task(self._publish_ports())
-                    group.create_task(self._report_backend_ports())
+                group.create_task(self._internal.run(self._has_instances))
+                try:
+                    await self._serve_public_routes()
+                finally:
+                    await asyncio.gather(
+                        self._haproxy.drain(DRAIN_TIMEOUT_S), self._internal.haproxy.drain(DRAIN_TIMEOUT_S)
+                    )
         finally:
-            try:
-                await self._haproxy.drain(DRAIN_TIMEOUT_S)
-            finally:
-                await self._haproxy.stop()
+            await asyncio.gather(self._haproxy.stop(), self._internal.haproxy.stop())
+
+    async def _serve_public_routes(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._watch_routes())
+            await self._has_routes.wait()
+            await self._has_instances.wait()
+            group.create_task(self._reconcile())
+            group.create_task(self._delete_drained_servers())
+            group.create_task(self._probe_hosts())
+            group.create_task(self._publish_problems())
+            if self._ca_file:
+                group.create_task(self._watch_ca(self._ca_file))
+            if self._host_ip:
+                group.create_task(self._publish_ports())
+                group.create_task(self._report_backend_ports())
 
     async def _watch_ca(self, path: Path) -> None:
         """Reload HAProxy when hostd has replaced the CA bundle."""
@@ -219,6 +230,7 @@ class RouterDaemon:
             if event.value is not None:
                 ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
                 ports |= {instance.port for instance in self._instances.values()}
+                ports |= {target.port for target in self._internal.targets.values() if target}
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:
                     await self._store.put(PORTS_REPLIES_PREFIX + self._host_ip, reply)
@@ -233,6 +245,7 @@ class RouterDaemon:
                 self._instances.pop((event.instance.service, event.instance.id), None)
             else:
                 self._instances[event.instance.service, event.instance.id] = event.instance
+            self._internal.changed.set()
             self._table_changed.set()
 
     async def _probe_hosts(self) -> None:

@@ -23,6 +23,7 @@ from buildpack.receive.build import Builder, BuildSource, ProgressCallback
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
+from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
@@ -297,6 +298,7 @@ class HookServer:
             app = await self._controller.ensure_review_app(push.app.id, target.branch)
             await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
+            await wait_for_resources(self._controller, app, report)
             chain = await self._build_and_deploy(push, app, target, refs, request, report)
             await report(f"       {(await self._controller.cluster()).url_of(app)}")
         else:

@@ -5,6 +5,9 @@ The other secrets are in the store, so they are generated only after the old CA 
 in three deployments of the platform's apps, which accept every key of a comma-separated list and send the first:
 `old,new`, then `new,old`, then `new`.
 
+A job receives its store certificate and the trusted CAs only at startup. Jobs with access to the store, which include
+the members of databases, therefore restart twice: to trust the new CA, and then to get a certificate from it.
+
 The cluster works in every intermediate state, and a rotation can begin in any of them. An interrupted rotation is
 therefore completed by a new one with new secrets. This also locks out a node that was removed in the meantime.
 """
@@ -40,6 +43,8 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.rootcommand import RootClients, print_line
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import Appliance, Inventory
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
 from discovery.types import Put
@@ -60,14 +65,16 @@ LOCK_TTL_S = 20
 RELOAD_DELAY_S = 3.0
 """Every daemon applies a changed `ca.pem` within this time. The slowest is the router, which polls once a second."""
 PROPAGATION_TIMEOUT_S = 120.0
+DATABASE_RESTART_TIMEOUT_S = 900.0
 _POLL_INTERVAL_S = 0.5
 _RESTART_VARIABLE = "CA_ROTATION"
 """Changing this variable restarts an app's jobs. The first deployment in `replace_keys` removes it."""
 _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED_NOTICE = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
-tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, and users'
-SSH keys (review them with `flynn key`). Older backups hold the old keys: restore them with --new-keys."""
+tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, the
+credentials of databases and their backups, and users' SSH keys (review them with `flynn key`). Older backups hold the
+old keys: restore them with --new-keys."""
 _EXTERNAL_STORE_WARNING = """\
 Warning: this command cannot replace the client certificate of an external store (`store_cert`).
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
@@ -159,6 +166,36 @@ class KeyRotation:
         """Restart the apps that have a store certificate, because a job receives it and `ca.pem` only at startup."""
         plans = [plan for plan in _app_plans(self._manifest) if any(p.store_prefixes for p in plan.processes.values())]
         await self._deploy({plan.name: {_RESTART_VARIABLE: token_hex(4)} for plan in plans})
+        await self._restart_appliances()
+
+    async def _restart_appliances(self) -> None:
+        """Have the controller restart all appliances, one member at a time, and wait. Raises `Unavailable`."""
+        records, token = InventoryStore(self._store), token_hex(8)
+
+        def request_restart(inventory: Inventory) -> list[Appliance]:
+            for name, appliance in inventory.appliances.items():
+                inventory.appliances[name] = msgspec.structs.replace(appliance, restart_request=token)
+            return list(inventory.appliances.values())
+
+        serving_ids = {id for id, status in (await records.statuses()).items() if status.has_primary}
+        appliances = await records.update(request_restart)
+        deadline_s = clock.monotonic_s() + DATABASE_RESTART_TIMEOUT_S
+        for appliance in appliances:
+            while not await self._has_restarted(appliance, must_serve=appliance.id in serving_ids):
+                if clock.monotonic_s() > deadline_s:
+                    message = f"the members of {appliance.name} did not restart within {DATABASE_RESTART_TIMEOUT_S:g} s"
+                    raise Unavailable(message, hint="see `hostd doctor`")
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            print_line(f"      Restarted {appliance.name}")
+
+    async def _has_restarted(self, appliance: Appliance, *, must_serve: bool) -> bool:
+        """Return whether all members' jobs have the appliance's restart token and, if required, one is the primary."""
+        jobs_by_node = await self._on_nodes(lambda host: host.jobs({"app": appliance.id}, active_only=True))
+        specs = {job.spec.id: job.spec for jobs in jobs_by_node for job in jobs if job.spec.store_prefixes}
+        if any(spec.env.get("RESTART_REQUEST") != appliance.restart_request for spec in specs.values()):
+            return False
+        members = (await InventoryStore(self._store).status(appliance.id)).members.values()
+        return not must_serve or any(member.role == "primary" and member.job_id in specs for member in members)
 
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
@@ -232,6 +269,9 @@ class KeyRotation:
 
     async def _print_summary(self) -> None:
         platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _app_plans(self._manifest)}
+        platform_app_ids |= {
+            appliance.id for appliance in (await InventoryStore(self._store).read()).appliances.values()
+        }
         for jobs in await self._on_nodes(lambda host: host.jobs(active_only=True)):
             for job in jobs:
                 if job.spec.store_prefixes and job.spec.labels.get("app") not in platform_app_ids:
@@ -342,8 +382,8 @@ def rotate_command(run_dir: Path) -> None:
     """Replace the cluster's keys and certificates.
 
     Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and the
-    certificate authority. Apps keep serving. Every node must be up. After an interruption, run the command again on
-    any node.
+    certificate authority. Apps keep serving. Databases restart twice, one member at a time. Every node must be up.
+    After an interruption, run the command again on any node.
     """
     asyncio.run(rotate(run_dir))
 

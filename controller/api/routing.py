@@ -24,6 +24,8 @@ from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
 from controller.auth.permissions import Permission, Principal
+from controller.resources.service import ResourceService
+from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
 from controller.state.deployments import DeploymentStore
@@ -56,9 +58,11 @@ class ApiBackend:
         self.git_address = git_address
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
+        self.resources = ResourceService(store, hosts, jobs)
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
         self.volumes = AppVolumes(store, hosts)
+        self.volume_backups = VolumeBackupService(store)
 
 
 @dataclass(frozen=True, kw_only=True)

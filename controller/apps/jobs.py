@@ -6,6 +6,7 @@ The controller does not store jobs. Hosts own them, and `controller.scheduler.ho
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import secrets
 import signal
 from collections.abc import AsyncIterator
@@ -120,6 +121,8 @@ class AppJobs:
         validation.check_job(new)
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
+        if release and new.inherits_env:
+            release = translate.with_resource_env(release, await self._store.resource_env(app.id))
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
         new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
@@ -131,26 +134,13 @@ class AppJobs:
         records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
         if problem := self._volumes.problem(records):
             raise VolumeUnavailable(problem)
-        volume_hosts = volume_hosts_of(records)
         constraints = PlacementConstraints(
             (app.id, ""),
             claim_of((), new.volumes, new.resources),
-            volume_hosts=volume_hosts,
+            volume_hosts=volume_hosts_of(records),
             failures=self._hosts.failures((app.id, "")),
         )
-        cache_host = self._hosts.fleet.hosts.get(volume_hosts.get(f"{app.id}.{BUILD_CACHE_VOLUME}", ""))
-        avoids_cache_host = cache_host is not None and (
-            cache_host.info.is_draining or is_last_resort(constraints, cache_host)
-        )
-        host_id = place(constraints, self._hosts.fleet.hosts_by_load())
-        if (host_id is None or avoids_cache_host) and volume_hosts.pop(f"{app.id}.{BUILD_CACHE_VOLUME}", ""):
-            # The build cache is optional, so retry without it. `constraints` shares the `volume_hosts` dictionary.
-            host_id = place(constraints, self._hosts.fleet.hosts_by_load()) or host_id
-        if host_id is None:
-            raise NoHosts(
-                explain_unplaceable(constraints, self._hosts.fleet.hosts_by_load()),
-                hint="run `hostd status` on each node",
-            )
+        host_id = self._choose_host(constraints)
         spec = translate.one_off_spec(
             app=app,
             release=release,
@@ -160,6 +150,25 @@ class AppJobs:
             id=translate.job_id(app.name, name, secrets.token_hex(5)),
         )
         return host_id, await self._volumes.attach(app, host_id, spec, names)
+
+    def _choose_host(self, constraints: PlacementConstraints) -> str:
+        """Return the host for a one-off job. The build cache is optional, so it does not pin the job to a bad host."""
+        cache_name = f"{constraints.workload[0]}.{BUILD_CACHE_VOLUME}"
+        cache_host = self._hosts.fleet.hosts.get(constraints.volume_hosts.get(cache_name, ""))
+        avoids_cache_host = cache_host is not None and (
+            cache_host.info.is_draining or is_last_resort(constraints, cache_host)
+        )
+        host_id = place(constraints, self._hosts.fleet.hosts_by_load())
+        if (host_id is None or avoids_cache_host) and constraints.volume_hosts.get(cache_name):
+            other_volumes = {name: id for name, id in constraints.volume_hosts.items() if name != cache_name}
+            constraints = dataclasses.replace(constraints, volume_hosts=other_volumes)
+            host_id = place(constraints, self._hosts.fleet.hosts_by_load()) or host_id
+        if host_id is None:
+            raise NoHosts(
+                explain_unplaceable(constraints, self._hosts.fleet.hosts_by_load()),
+                hint="run `hostd status` on each node",
+            )
+        return host_id
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job, retrying while the host restarts. The job ID makes the request idempotent."""

@@ -2,7 +2,8 @@
 
 A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
 and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
-the parent names a template app, all variables and limits come from the template.
+the parent names a template app, all variables and limits come from the template. `controller.resources.review`
+adds its databases.
 """
 
 from __future__ import annotations

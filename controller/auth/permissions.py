@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 
 from controller.state import validation
-from controller.types import App
+from controller.types import APPLIANCE_META_KEY, App
 from discovery.wire.errors import Forbidden
 
 
@@ -43,6 +43,11 @@ class Permission(StrEnum):
     ARTIFACT_LIST = auto()
     ARTIFACT_READ = auto()
     ARTIFACT_CREATE = auto()
+    PROVIDER_READ = auto()
+    PROVIDER_UPDATE = auto()
+    RESOURCE_ADMINISTER = auto()
+    """Resize, back up, rotate or delete any resource."""
+    RESOURCE_READ_ALL = auto()
     ROUTE_LIST_ALL = auto()
     SSH_KEY_LIST = auto()
     SSH_KEY_READ = auto()
@@ -71,12 +76,20 @@ class Permission(StrEnum):
     RELEASE_CREATE = auto()
     RELEASE_SET_CURRENT = auto()
     REPOSITORY_RESET = auto()
+    RESOURCE_ATTACH = auto()
+    """Add, attach or detach a resource. The request can name the resource of any app, to attach or copy it."""
+    RESOURCE_CONNECT = auto()
+    """Run a database client as a job of the app."""
+    RESOURCE_ENV_READ = auto()
+    """Read the variables that the app's resources set, which contain their credentials."""
+    RESOURCE_LIST = auto()
     REVIEW_APP_READ = auto()
     REVIEW_APP_CREATE = auto()
     ROUTE_READ = auto()
     ROUTE_WRITE = auto()
     SCHEDULE_READ = auto()
     SCHEDULE_WRITE = auto()
+    VOLUME_MOVE = auto()
     VOLUME_READ = auto()
     VOLUME_WRITE = auto()
 
@@ -118,6 +131,8 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.LOG_READ,
         Permission.RELEASE_READ,
         Permission.RELEASE_READ_CURRENT,
+        Permission.RESOURCE_ENV_READ,
+        Permission.RESOURCE_LIST,
         Permission.REVIEW_APP_READ,
         Permission.ROUTE_READ,
         Permission.SCHEDULE_READ,
@@ -139,7 +154,10 @@ def check_permission(principal: Principal, permission: Permission, app: App | No
     if permission not in _granted_permissions(principal, app):
         scope = f" on app {app.name}" if app else ""
         raise Forbidden(f"{principal.name} lacks the permission {permission}{scope}", hint="use the cluster key")
-    if app is not None and permission not in _SYSTEM_APP_PERMISSIONS:
+    is_appliance_volume_move = (
+        app is not None and permission is Permission.VOLUME_MOVE and APPLIANCE_META_KEY in app.meta
+    )
+    if app is not None and permission not in _SYSTEM_APP_PERMISSIONS and not is_appliance_volume_move:
         validation.check_changeable(app)
 
 

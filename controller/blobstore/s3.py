@@ -96,6 +96,12 @@ class Bucket:
                 await (await self._s3_store.get_async(_PROBE_KEY)).bytes_async()
                 await self._s3_store.delete_async(_PROBE_KEY)
 
+    async def delete_all(self) -> None:
+        """Delete every object under the prefix."""
+        with self._translate_errors():
+            async for batch in self._s3_store.list():
+                await self._s3_store.delete_async([entry["path"] for entry in batch])
+
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""
         return [

@@ -11,7 +11,18 @@ from controller.cli import git, output
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import DEFAULT_REMOTE, Session
 from controller.errors import AppHasVolumes
-from controller.types import App, AppDeleted, AppVolume, Formation, NewApp, Release, parse_app_name
+from controller.resources.types import ResourceInfo
+from controller.types import (
+    APPLIANCE_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    App,
+    AppDeleted,
+    AppVolume,
+    Formation,
+    NewApp,
+    Release,
+    parse_app_name,
+)
 from discovery.wire.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from router.types import Route, RouteStatus
@@ -65,12 +76,21 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
 @json_option
 @with_cluster
 def list_apps(session: Session, is_json: bool) -> None:
-    """List the apps."""
+    """List the apps.
+
+    The list includes the platform's own apps and the servers of databases, which `flynn resource` manages.
+    """
     apps = session.request("GET", "/apps", list[App])
     if is_json:
         output.print_json(apps)
-    else:
-        output.print_table(("ID", "NAME"), [(app.id, app.name) for app in sorted(apps, key=lambda app: app.name)])
+        return
+    rows = [(app.id, app.name, _appliance_note(app)) for app in sorted(apps, key=lambda app: app.name)]
+    output.print_table(("ID", "NAME", "NOTE" if any(note for _, _, note in rows) else ""), rows)
+
+
+def _appliance_note(app: App) -> str:
+    provider = app.meta.get(APPLIANCE_META_KEY) if app.meta.get("system") == "true" else None
+    return f"{provider} server, managed by the platform" if provider else ""
 
 
 def route_url(route: Route, git_address: str) -> str:
@@ -113,7 +133,8 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
     """Stop and delete an app.
 
     This deletes its git repository, releases, routes, schedules, review apps, build cache and volumes, and removes
-    the local git remote.
+    the local git remote. Resources that no other app uses are removed, and can be recovered for 7 days. Those of a
+    review app are deleted at once.
     """
     app = session.request("GET", session.app_path(), App)
     volumes = session.request("GET", session.app_path("volumes"), list[AppVolume])
@@ -127,6 +148,11 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
         contents += f", and the data of its volumes {volume_names}"
     if review_apps := session.request("GET", session.app_path("review-apps"), list[App]):
         contents += f", and its review apps {', '.join(review.name for review in review_apps)}"
+    resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
+    resource_names = ", ".join(item.name for item in resources if item.attachments.keys() == {app.name})
+    is_recoverable = REVIEW_PARENT_META_KEY not in app.meta
+    if resource_names:
+        contents += f", and its resources {resource_names}{' (recoverable for 7 days)' if is_recoverable else ''}"
     if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
         raise CommandFailed("cancelled; the app was not deleted")
     deletion = session.request(
@@ -136,6 +162,8 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
         git.remove_remote(remote)
     volumes_text = f", volumes: {deletion.volume_count}" if deletion.volume_count else ""
     print(f"Deleted {app.name} (releases: {deletion.release_count}, routes: {deletion.route_count}{volumes_text})")
+    if resource_names and is_recoverable:
+        print(f"Removed {resource_names}. To recover one within 7 days, run: flynn -a APP resource attach NAME")
 
 
 def release_label(releases: list[Release], release_id: str) -> str:

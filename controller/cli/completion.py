@@ -18,9 +18,9 @@ REQUEST_TIMEOUT_S = 1.5
 
 
 class _CompletionFields(msgspec.Struct, frozen=True):
-    """The fields of apps, jobs and releases that completion uses. Importing `controller.types` would delay it."""
+    """The fields of API objects that completion uses. Importing `controller.types` would delay it."""
 
-    id: str
+    id: str = ""
     name: str = ""
     env: dict[str, str] = {}
     processes: dict[str, object] = {}
@@ -66,6 +66,12 @@ def apps(session: Session) -> Iterable[str]:
 def jobs(session: Session) -> Iterable[str]:
     """Complete the ID of an active job."""
     return [job.id for job in _get(session, session.app_path("jobs"), list[_CompletionFields])]
+
+
+@_completer
+def resources(session: Session) -> Iterable[str]:
+    """Complete the name of one of the app's resources."""
+    return [resource.name for resource in _get(session, session.app_path("resources"), list[_CompletionFields])]
 
 
 @_completer

@@ -15,7 +15,7 @@ from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import Release, is_port
 from discovery.wire.cli import CliGroup
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Conflict, Invalid, NotFound
 
 _VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_option = click.option(
@@ -66,13 +66,32 @@ def _env(release: Release | None, process_type: str) -> dict[str, str]:
     return processes[process_type].env
 
 
+def _resource_env(session: Session) -> dict[str, str]:
+    return session.request("GET", session.app_path("resource-env"), dict[str, str])
+
+
+def _visible_env(session: Session, process_type: str) -> dict[str, str]:
+    """Return the variables of the app and its resources, or those of one process type."""
+    env = _env(current_release(session), process_type)
+    return env if process_type else env | _resource_env(session)
+
+
+def _refuse_resource_variables(session: Session, keys: Iterable[str]) -> None:
+    if managed_keys := sorted(_resource_env(session).keys() & keys):
+        raise Conflict(
+            f"{managed_keys[0]} is set by a resource",
+            hint="`flynn resource` lists them; free the variable with `flynn resource attach NAME --as OTHER` or "
+            "`flynn resource remove NAME`",
+        )
+
+
 @group.command("list", example="flynn env")
 @_type_option
 @json_option
 @with_app
 def list_variables(session: Session, process_type: str, is_json: bool) -> None:
-    """Print the app's variables."""
-    env = _env(current_release(session), process_type)
+    """Print the app's variables, including those that its resources set."""
+    env = _visible_env(session, process_type)
     if is_json:
         output.print_json(env)
         return
@@ -88,7 +107,7 @@ def list_variables(session: Session, process_type: str, is_json: bool) -> None:
 def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
     """Print the value of a variable."""
     parse_variable_name(key)
-    env = _env(current_release(session), process_type)
+    env = _visible_env(session, process_type)
     if key not in env:
         raise NotFound(f"{key} is not set", hint="`flynn env` lists the variables")
     if is_json:
@@ -109,6 +128,7 @@ def set_variables(session: Session, assignments: tuple[str, ...], process_type: 
     This creates and deploys a release. New jobs start before the old ones stop.
     """
     changes = parse_assignments(assignments)
+    _refuse_resource_variables(session, changes)
     current = current_release(session)
     _replace_env(session, current, process_type, _env(current, process_type) | changes)
 
@@ -126,6 +146,7 @@ def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
     current = current_release(session)
     env = _env(current, process_type)
     if missing_keys := [key for key in keys if key not in env]:
+        _refuse_resource_variables(session, missing_keys)
         raise NotFound(f"{missing_keys[0]} is not set", hint="`flynn env` lists the variables")
     _replace_env(session, current, process_type, {key: value for key, value in env.items() if key not in keys})
 

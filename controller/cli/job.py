@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import pairwise
 
@@ -144,22 +145,42 @@ def run(
     )
     job = session.request("POST", session.app_path("jobs"), AppJob, body)
     if not is_detached:
-        return _attach(session, job.id, has_tty=has_tty)
+        return attach_to_job(session, job.id, has_tty=has_tty)
     print(job.id)
     if sys.stderr.isatty():
         output.print_notice(f"The job is running in the background. To follow its log, run: flynn log -f -j {job.id}")
     return 0
 
 
-def _attach(session: Session, job_id: str, *, has_tty: bool) -> int:
-    """Connect the standard streams to a job and return its exit status."""
+def attach_to_job(
+    session: Session,
+    job_id: str,
+    *,
+    has_tty: bool,
+    stdin: int | None = None,
+    write_output: Callable[[int, bytes], None] | None = None,
+    on_input: Callable[[int], None] | None = None,
+) -> int:
+    """Connect the standard streams to a job and return its exit status.
+
+    `stdin` is a descriptor to send instead of standard input. The callbacks are those of `terminal.attach`.
+    """
     from discovery.wire import terminal
 
-    stdin_fd = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()
+    if stdin is None:
+        stdin = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()
     path = session.app_path("jobs", job_id, "attach")
     try:
         with output.Spinner(f"job {job_id}") as spinner:
-            return terminal.attach(session.client, path, has_tty=has_tty, stdin=stdin_fd, on_open=spinner.stop)
+            return terminal.attach(
+                session.client,
+                path,
+                has_tty=has_tty,
+                stdin=stdin,
+                on_open=spinner.stop,
+                write_output=write_output,
+                on_input=on_input,
+            )
     except Unavailable as error:
         error.hint = error.hint or f"the job may still be running; check `flynn ps`, or run `flynn kill {job_id}`"
         raise

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any, Self
 
@@ -37,9 +37,23 @@ def print_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         print("  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)).rstrip())
 
 
+def print_fields(fields: Mapping[str, str]) -> None:
+    """Print aligned `Label: value` lines. Empty values are omitted, and a value may have several lines."""
+    width = max((len(label) for label, value in fields.items() if value), default=0) + 3
+    for label, value in fields.items():
+        for index, line in enumerate(value.splitlines()):
+            print(f"{'' if index else label + ':':<{width}}{line}")
+
+
 def print_json(value: Any) -> None:
     """Print a value as indented JSON."""
     print(msgspec.json.format(msgspec.json.encode(value), indent=2).decode())
+
+
+def format_bytes(size_bytes: float) -> str:
+    """Format an approximate size, such as `1.5 GiB`."""
+    power = next((power for power in (4, 3, 2, 1) if size_bytes >= 1024**power), 0)
+    return f"{size_bytes / 1024**power:.1f} {' KMGT'[power]}iB" if power else f"{size_bytes:.0f} B"
 
 
 def format_age(timestamp: float) -> str:
@@ -107,11 +121,11 @@ class Spinner:
         self._thread.join()
         self._clear()
 
-    def print_line(self, text: str) -> None:
-        """Erase the spinner and print a line to stdout."""
+    def print_line(self, text: str, *, is_notice: bool = False) -> None:
+        """Erase the spinner and print a line to stdout, or with `is_notice` to stderr."""
         with self._lock:
             self._clear()
-            print(text, flush=True)
+            print(text, file=sys.stderr if is_notice else sys.stdout, flush=True)
             self._last_output_s = clock.monotonic_s()
 
     def _clear(self) -> None:

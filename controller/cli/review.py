@@ -6,9 +6,11 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
+from controller.cli.resources.selection import find_resource
 from controller.cli.session import Session
 from controller.types import (
     REVIEW_BRANCH_META_KEY,
+    REVIEW_COPY_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
     App,
     AppChange,
@@ -16,6 +18,7 @@ from controller.types import (
     parse_app_name,
 )
 from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid
 
 group = CliGroup("review", help="Deploy branches as review apps.", default_command="list")
 
@@ -47,21 +50,36 @@ def list_review_apps(session: Session, is_json: bool) -> None:
     shell_complete=completion.apps,
     help="Copy this app's variables and limits to new review apps.",
 )
+@click.option(
+    "--copy-data",
+    "reference",
+    metavar="RESOURCE",
+    shell_complete=completion.resources,
+    help="Give new review apps a copy of this resource's data. Name or variable of one of the app's resources.",
+)
 @with_app
-def enable(session: Session, template: str | None) -> None:
+def enable(session: Session, template: str | None, reference: str | None) -> None:
     """Deploy every additional branch as a separate app.
 
     `git push flynn BRANCH` creates or updates the review app, and `git push flynn --delete BRANCH` deletes it with
     its data. It gets this app's limits, empty volumes, and only the variables APP_BASE, BUILDPACK_URL and PORT.
+    For each of this app's resources, it gets an empty one of its own in the same variable.
 
-    With --from, anyone who can push to this app can read the variables of the other app.
+    With --from, anyone who can push to this app can read the variables of the other app. With --copy-data, they can
+    read the copied data.
     """
     template_id = session.request("GET", f"/apps/{parse_app_name(template)}", App).id if template else ""
     app = session.request("GET", session.app_path(), App)
-    session.request(
-        "POST", session.app_path(), App, AppChange(meta={**app.meta, REVIEW_TEMPLATE_META_KEY: template_id})
-    )
+    meta = {name: value for name, value in app.meta.items() if name != REVIEW_COPY_META_KEY}
+    if reference is not None:
+        source = find_resource(session, reference)
+        if app.name not in source.attachments:
+            raise Invalid(f"{source.name} is not attached to {app.name}", hint="`flynn resource` lists the choices")
+        meta[REVIEW_COPY_META_KEY] = source.name
+    session.request("POST", session.app_path(), App, AppChange(meta={**meta, REVIEW_TEMPLATE_META_KEY: template_id}))
     print(f"Review apps are enabled for {app.name}. To create one, run: git push flynn BRANCH")
+    if source_name := meta.get(REVIEW_COPY_META_KEY):
+        output.print_notice(f"Warning: the code of every pushed branch can now read a copy of {source_name}")
     if template_id:
         output.print_notice(
             f"Warning: every SSH key that can push to {app.name} can now read all variables of {template}, "
@@ -74,6 +92,8 @@ def enable(session: Session, template: str | None) -> None:
 def disable(session: Session) -> None:
     """Stop deploying branches. Existing review apps remain until `flynn -a NAME delete`."""
     app = session.request("GET", session.app_path(), App)
-    meta = {name: value for name, value in app.meta.items() if name != REVIEW_TEMPLATE_META_KEY}
+    meta = {
+        name: value for name, value in app.meta.items() if name not in (REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY)
+    }
     session.request("POST", session.app_path(), App, AppChange(meta=meta))
     print(f"Review apps are disabled for {app.name}")

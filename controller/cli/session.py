@@ -117,6 +117,12 @@ class Session:
         """The client for the selected cluster's controller."""
         return SyncControllerClient(self.cluster)
 
+    def for_app(self, app: str) -> Session:
+        """Return a session for another app of the same cluster."""
+        session = Session(app)
+        session.cluster, session.client = self.cluster, self.client
+        return session
+
     def refresh_profile(self) -> None:
         """Store the cluster's current node addresses and host keys, if this command has reached it."""
         if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):

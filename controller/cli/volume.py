@@ -7,7 +7,7 @@ import time
 import click
 import msgspec
 
-from controller.cli import output
+from controller.cli import output, volume_backups
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release
 from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
@@ -50,6 +50,8 @@ def list_volumes(session: Session, is_json: bool) -> None:
             print(volume.problem)
         elif volume.error:
             print(f"the last move of volume {volume.name} failed: {volume.error}")
+    for report in volume_backups.fetch_reports(session) if volumes else ():
+        volume_backups.print_notes(report)
 
 
 def _location(volume: AppVolume | None) -> tuple[str, str]:
@@ -166,6 +168,10 @@ def reset(session: Session, name: str, is_confirmed: bool) -> None:
         raise CommandFailed("cancelled; the volume was not reset")
     session.request("POST", session.app_path("volumes", name, "reset"))
     print(f"Volume {name} is reset; its processes restart with an empty volume")
+
+
+group.add_command(volume_backups.group)
+group.add_command(volume_backups.restore)
 
 
 def _short_name(release: Release, mount: VolumeMount) -> str:

@@ -38,6 +38,7 @@ class DesiredState:
         self.schedules: dict[str, Schedule] = {}
         self.deleted_apps: dict[str, float] = {}
         self.volumes: dict[str, VolumeRecord] = {}
+        self.resource_env: dict[str, dict[str, str]] = {}
         self.changed_app_ids: set[str] = set()
         """IDs of apps whose desired state has changed. The scheduler clears the set."""
         self.is_current = False
@@ -50,6 +51,7 @@ class DesiredState:
             keyspace.SCHEDULES_PREFIX: (self.schedules, Decoder(Schedule).decode),
             keyspace.TOMBSTONES_PREFIX: (self.deleted_apps, Decoder(float).decode),
             keyspace.VOLUMES_PREFIX: (self.volumes, Decoder(VolumeRecord).decode),
+            keyspace.RESOURCE_ENV_PREFIX: (self.resource_env, Decoder(dict[str, str]).decode),
         }
 
     def formations_of(self, app_id: str) -> list[Formation]:

@@ -171,6 +171,12 @@ class HostTracker:
         node = self._node_records.get(host_id)
         return "removed" if self._node_records and (node is None or node.is_superseded) else "down"
 
+    def node_address(self, host_id: str) -> str:
+        """Return the address at which jobs reach a node, even if it is down. It is empty for an unknown node."""
+        if host := self.by_id.get(host_id):
+            return host.target.host_ip
+        return node.address if (node := self._node_records.get(host_id)) else ""
+
     def singleton_delay_s(self) -> float:
         """Return how much longer a lost host may still run a singleton, even one lost before this term began."""
         return max(0.0, self._last_loss_s + SINGLETON_GRACE_S - clock.monotonic_s())

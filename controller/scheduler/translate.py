@@ -1,8 +1,8 @@
 """Translate process types to hostd's `JobSpec`, and hostd's `Job` to `AppJob`. All functions are pure.
 
 A job's environment is merged in this order, with later values taking precedence: images (bottom first), the release,
-the process type, and the platform's FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID and FLYNN_PROCESS_TYPE. hostd adds
-PORT unless the app sets it.
+the app's resources, the process type, and the platform's FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID and
+FLYNN_PROCESS_TYPE. hostd adds PORT unless the app sets it.
 
 Grants are bind-mounted at their host paths, so that a socket address is valid both inside and outside the job.
 """
@@ -171,6 +171,11 @@ def _granted_path(grant: str, app: App, host: TargetHost) -> str:
 def _mounts(app: App, process: ProcessType, host: TargetHost) -> tuple[BindMount, ...]:
     paths = [_granted_path(grant, app, host) for grant in process.grants]
     return tuple(BindMount(source=path, path=path) for path in paths)
+
+
+def with_resource_env(release: Release, resource_env: Mapping[str, str]) -> Release:
+    """Return a release with the variables of the app's resources. They are not stored in it, to survive a rollback."""
+    return msgspec.structs.replace(release, env={**release.env, **resource_env})
 
 
 def job_spec(

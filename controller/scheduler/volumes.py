@@ -121,12 +121,13 @@ class AppVolumes:
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
         names_on_host = {
-            name: (await self._ensure_volume(app, name, host_id, host.client)).name_on_host for name in sorted(names)
+            name: (await self.ensure_volume(app, name, host_id, host.client)).name_on_host for name in sorted(names)
         }
         mounts = tuple(replace(mount, name=names_on_host.get(mount.name, mount.name)) for mount in spec.volumes)
         return replace(spec, volumes=mounts)
 
-    async def _ensure_volume(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
+    async def ensure_volume(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
+        """Return the record of the volume `APPID.NAME`, creating it on the host if necessary. See `attach`."""
         name = full_name.removeprefix(f"{app.id}.")
         for _ in range(CAS_ATTEMPTS_MAX):
             volume = (await self._store.volumes(app.id)).get(full_name)
@@ -210,7 +211,7 @@ class AppVolumes:
         Raises `VolumeNotFound`, `VolumeUnavailable`, `NotFound` (no such node) or `Conflict`.
         """
         release = await self._current_release(app)
-        names, users = _mounted_together(f"{app.id}.{name}", release.processes.values() if release else ())
+        names, users = mounted_together(f"{app.id}.{name}", release.processes.values() if release else ())
         for _ in range(CAS_ATTEMPTS_MAX):
             volumes = await self._store.volumes(app.id)
             if not _find_volume(volumes, app, name).has_data:
@@ -252,7 +253,7 @@ def _find_volume(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> Vo
     return volumes[f"{app.id}.{name}"]
 
 
-def _mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[set[str], list[ProcessType]]:
+def mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[set[str], list[ProcessType]]:
     """Return the volumes that have to be on the same node as `name`, and the process types that mount them."""
     names = {name}
     while True:

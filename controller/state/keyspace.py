@@ -16,6 +16,7 @@ DEPLOYMENTS_PREFIX = DESIRED_PREFIX + "deployments/"
 TOMBSTONES_PREFIX = DESIRED_PREFIX + "deleted/"
 VOLUMES_PREFIX = APP_VOLUMES_PREFIX
 SCHEDULES_PREFIX = DESIRED_PREFIX + "schedules/"
+RESOURCE_ENV_PREFIX = DESIRED_PREFIX + "resource_env/"
 
 APP_NAMES_PREFIX = ROOT_PREFIX + "app_names/"
 ARTIFACTS_PREFIX = ROOT_PREFIX + "artifacts/"
@@ -75,6 +76,11 @@ def schedules(app_id: str) -> str:
 
 def schedule(app_id: str, name: str) -> str:
     return schedules(app_id) + name
+
+
+def resource_env(app_id: str) -> str:
+    """Return the key of the variables that an app's resources set. They take precedence over its release's."""
+    return RESOURCE_ENV_PREFIX + app_id
 
 
 def deployment(deployment_id: str) -> str:

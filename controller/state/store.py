@@ -288,6 +288,11 @@ class ControllerStore:
 
         return [with_outcome(release) for release in await self.releases(app_id)]
 
+    async def resource_env(self, app_id: str) -> dict[str, str]:
+        """Return the variables that an app's resources set."""
+        stored = await self.get(keyspace.resource_env(app_id), dict[str, str])
+        return stored[0] if stored else {}
+
     def qualify_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with app-qualified volume names and default sizes. Raises `Invalid`."""
         return ownership.qualify_volumes(app_id, mounts, size_bytes=self._volume_bytes)

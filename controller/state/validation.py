@@ -36,7 +36,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import BUILD_CACHE_VOLUME, check_mounts, check_resources
+from hostd.types import BUILD_CACHE_VOLUME, INTERNAL_ROUTER_PORTS, check_mounts, check_resources
 from router.types import Route
 
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
@@ -185,6 +185,9 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
         if not 0 <= port.number < JOB_PORT_MIN or (port.number in SYSTEM_PORTS and not is_system(owner)):
             hint = f"use 0 (automatic) or a port below {JOB_PORT_MIN} that the host does not use"
             raise Invalid(f"process type {name}: port {port.number} is not allowed", hint=hint)
+        if port.number in INTERNAL_ROUTER_PORTS:
+            hint = f"use 0 (automatic) or a port outside {INTERNAL_ROUTER_PORTS[0]} to {INTERNAL_ROUTER_PORTS[-1]}"
+            raise Invalid(f"process type {name}: port {port.number} is reserved for databases", hint=hint)
         if port.ranges:
             raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="omit `ranges`")
 

@@ -48,7 +48,7 @@ _LOG_DELAY_S, _LOG_INTERVAL_S = 2.0, 60.0
 """The initial delay and the interval of the log message about a lost cluster. Peers need a moment to connect."""
 
 
-class LocalMember(Protocol):
+class LocalRaftMember(Protocol):
     """The parts of `member.Member` that `MembershipManager` uses."""
 
     member_id: str
@@ -68,7 +68,7 @@ class LocalMember(Protocol):
 class MembershipManager:
     """Joins or bootstraps the cluster and, on the leader, applies membership changes."""
 
-    def __init__(self, member: LocalMember, cluster: RaftConfig) -> None:
+    def __init__(self, member: LocalRaftMember, cluster: RaftConfig) -> None:
         self._member = member
         self._cluster = cluster
         self._change_lock = asyncio.Lock()

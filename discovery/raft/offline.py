@@ -14,6 +14,9 @@ crash leaves either the old store or the new one. The next start completes the s
 The new store skips far ahead in revisions and has no history. Clients may have seen the skipped revisions on changes
 that are now lost, and must not confuse those with later changes.
 
+It has no leases and no leased keys. Those describe live state, which their holders write again, and an outdated one can
+destroy data: a Patroni member that finds its name in an old leader key is promoted, and the others are rewound to it.
+
 A cluster member becomes the only member of a cluster with a new ID. Former members cannot join until they are wiped, so
 two histories never mix. Forcing applies every entry in the member's log. This includes entries beyond its commit index,
 because they may have been acknowledged. Entries that only other members had are lost.
@@ -119,10 +122,10 @@ def _stage(
 
 
 def _bumped_snapshot(state: State) -> StateSnapshot:
-    """Return the current keys and leases at a much later revision, without history, so that all clients resync."""
-    live_records = state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+    """Return the keys without a lease at a much later revision, without history, so that all clients resync."""
+    records = state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
     revision = state.revision + REVISION_BUMP
-    return StateSnapshot(revision, revision, state.leases(), live_records, [])
+    return StateSnapshot(revision, revision, [], [record for record in records if not record.lease], [])
 
 
 def _bootstrap_cluster(directory: Path, temp_dir: Path, address: str) -> bytes:

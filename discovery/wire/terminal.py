@@ -67,6 +67,8 @@ def attach(
     first_message: str = "",
     detach_keys: bytes = b"",
     signal_path: str = "",
+    write_output: Callable[[int, bytes], None] | None = None,
+    on_input: Callable[[int], None] | None = None,
 ) -> int:
     """Attach to a job and block until it exits. Return its exit status (0 to 255), or `DETACHED_STATUS`.
 
@@ -79,6 +81,9 @@ def attach(
         first_message: A text message to send first, if the endpoint expects one.
         detach_keys: The key sequence that detaches in raw mode.
         signal_path: The endpoint to POST a signal to when a signal frame would queue behind unsent stdin.
+        write_output: Receives the job's output and its stream number (1 or 2), instead of stdout and stderr. If it
+            raises `OSError`, the job is hung up.
+        on_input: Called with the number of bytes of each read from `stdin`, which is 0 at its end.
 
     Raises:
         ServiceError: The error that the server raised, before or during the session.
@@ -91,6 +96,7 @@ def attach(
         if first_message:
             websocket.send_message(first_message)
         session = _AttachSession(websocket, has_tty, stdin, _DetachScanner(detach_keys))
+        session.write_output, session.on_input = write_output or _write_all, on_input
         if signal_path:
             session.post_signal = lambda number: _post_signal(client, signal_path, number)
         session.signal_fd = stack.enter_context(_signal_pipe())
@@ -208,6 +214,8 @@ class _AttachSession:
         self.terminal_fd = 1 if stdin is None or os.isatty(1) else stdin
         self.detach_scanner = detach_scanner
         self.post_signal: Callable[[int], None] | None = None
+        self.write_output: Callable[[int, bytes], None] = _write_all
+        self.on_input: Callable[[int], None] | None = None
         self.sent_size: tuple[int, int] | None = None
         self.signal_fd = -1
         self.raw_fd: int | None = None
@@ -277,6 +285,8 @@ class _AttachSession:
             if error.errno in (errno.EAGAIN, errno.EINTR):
                 return
             data = b""  # EIO means that the terminal was closed. EBADF means that there is no stdin.
+        if self.on_input is not None:
+            self.on_input(len(data))
         if not data:
             self.stdin = None
             if self.raw_fd is not None:  # The local terminal was closed. EOF on a pipe only ends the input.
@@ -324,7 +334,7 @@ class _AttachSession:
         if self.hung_up_at_s is not None:
             return
         try:
-            _write_all(descriptor, payload)
+            self.write_output(descriptor, payload)
         except OSError:
             # The reader has exited (`flynn run yes | head -1`). Hang up the job as a terminal would, then exit.
             self.hung_up_at_s = clock.monotonic_s()

@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from urllib.parse import quote
 
 import click
 import msgspec
 
+from discovery.wire import clock
 from discovery.wire.cli import CliCommand, require_socket_access
-from discovery.wire.errors import Conflict, Invalid, ServiceError
+from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.external import require_program
 from hostd.cli.options import KeyValuePairs, parse_key_value
 from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
-from hostd.types import Job, JobSpec, Node, NodeStatus
+from hostd.types import DATABASE_MEMBER_PREFIX, Job, JobSpec, Node, NodeStatus, VolumeRecord
 
+HANDOVER_TIMEOUT_S = 300.0
+_POLL_INTERVAL_S = 0.5
 _node_argument = click.argument("node_id", metavar="NODE")
 
 
@@ -44,12 +47,71 @@ def _update_node(config: HostdConfig, node_id: str, change: Callable[[Node], Nod
 def drain(target: DaemonTarget, node_id: str) -> None:
     """Move a node's jobs elsewhere and schedule no new ones on it.
 
-    One-off jobs, and jobs with a volume or a fixed port, stay on the node.
+    One-off jobs, and jobs with a volume or a fixed port, stay on the node. The command waits until each database
+    primary on the node has handed over to a standby.
     """
     config = target.local_config()
     _update_node(config, node_id, lambda node: msgspec.structs.replace(node, is_draining=True))
-    print(f"{node_id} is draining: it gets no new jobs, and jobs that can run elsewhere are moving")
-    _print_pinned_jobs(config, node_id)
+    print(f"{node_id} is draining: it gets no new jobs, and jobs that can run elsewhere are moving", flush=True)
+    client = SyncHttpClient(f"unix://{config.api_socket.parent}/nodes/{node_id}.sock")
+    try:
+        jobs = client.request("GET", "/jobs?active", into=list[Job])
+    except ServiceError:
+        print(f"cannot list the remaining jobs: {node_id} is unreachable", file=sys.stderr)
+        return
+    if database_ids := {job.spec.labels["app"] for job in jobs if _is_database_member(job.spec)}:
+        import asyncio
+
+        asyncio.run(_wait_for_handover(config, node_id, database_ids))
+    if rows := [(job.spec.id, reason) for job in jobs if (reason := _pin_reason(job.spec))]:
+        print_table(("REMAINING JOB", "REASON"), rows)
+
+
+def _is_database_member(spec: JobSpec) -> bool:
+    """Any app can use a member's process type, but only a system app has access to the store."""
+    return bool(spec.store_prefixes) and spec.labels.get("type", "").startswith(DATABASE_MEMBER_PREFIX)
+
+
+def databases_without_handover(
+    node_id: str, database_ids: Collection[str], needed_volumes: Sequence[VolumeRecord], volumes: Sequence[VolumeRecord]
+) -> tuple[list[str], list[str]]:
+    """Return the names of the databases that still depend on a node: those with a member elsewhere, and the rest.
+
+    `database_ids` are app IDs. `needed_volumes` is the result of `NodeRecords.volumes`, and `volumes` lists all.
+    """
+    names = {volume.app_id: volume.app_name for volume in needed_volumes if volume.app_id in database_ids}
+    replicated_ids = names.keys() & {volume.app_id for volume in volumes if volume.host_id != node_id}
+    return sorted(names[id] for id in replicated_ids), sorted(names[id] for id in names.keys() - replicated_ids)
+
+
+async def _wait_for_handover(config: HostdConfig, node_id: str, database_ids: Collection[str]) -> None:
+    """Wait until each replicated database has its primary on another node. Raises `Unavailable` on timeout."""
+    import asyncio
+
+    from discovery.client import Store
+    from hostd.client import NodeRecords
+
+    deadline_s, has_announced = clock.monotonic_s() + HANDOVER_TIMEOUT_S, False
+    async with Store(f"unix://{config.discovery_socket}") as store:
+        records = NodeRecords(store)
+        while True:
+            pending_names, single_names = databases_without_handover(
+                node_id, database_ids, await records.volumes(node_id), await records.all_volumes()
+            )
+            if not pending_names:
+                break
+            if clock.monotonic_s() > deadline_s:
+                raise Unavailable(
+                    f"no other node has taken over as the primary of {', '.join(pending_names)}",
+                    hint=f"a standby must be running on a node that is not draining. {node_id} stays draining; see "
+                    "`hostd doctor`, then run this command again",
+                )
+            if not has_announced:
+                print(f"Waiting for another node to become the primary of {', '.join(pending_names)}", flush=True)
+                has_announced = True
+            await asyncio.sleep(_POLL_INTERVAL_S)
+    for name in single_names:
+        print(f"{name} has no other member. It stays on {node_id}, and is unavailable while that node is down.")
 
 
 def _pin_reason(spec: JobSpec) -> str:
@@ -58,21 +120,12 @@ def _pin_reason(spec: JobSpec) -> str:
         return "runs on every node"
     if not spec.labels.get("type"):
         return "one-off job, runs to completion"
+    if _is_database_member(spec):
+        return "database member; a standby is replaced if there is a spare node"
     if spec.volumes:
         return f"its volume at {spec.volumes[0].path} is on this node"
     fixed_ports = [port.number for port in spec.ports if port.number and not port.is_shared]
     return f"has the fixed port {fixed_ports[0]}" if fixed_ports else ""
-
-
-def _print_pinned_jobs(config: HostdConfig, node_id: str) -> None:
-    client = SyncHttpClient(f"unix://{config.api_socket.parent}/nodes/{node_id}.sock")
-    try:
-        jobs = client.request("GET", "/jobs?active", into=list[Job])
-    except ServiceError:
-        print(f"cannot list the remaining jobs: {node_id} is unreachable", file=sys.stderr)
-        return
-    if rows := [(job.spec.id, reason) for job in jobs if (reason := _pin_reason(job.spec))]:
-        print_table(("REMAINING JOB", "REASON"), rows)
 
 
 @click.command("undrain", cls=CliCommand, example="hostd undrain node2")

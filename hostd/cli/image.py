@@ -63,7 +63,8 @@ def inspect_image(target: DaemonTarget, name: str) -> None:
 def build_images(target: DaemonTarget, /, names: Sequence[str], fresh: bool, **settings: str | None) -> None:
     """Build the platform's images.
 
-    Without arguments, builds all of them.
+    Without arguments, builds those that every node needs. The on-demand images (mariadb, postgres, restic and valkey)
+    are built only when named, on top of this node's base image.
     """
     from rootfs.build.images import build_images
     from rootfs.errors import RootfsError

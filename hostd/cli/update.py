@@ -7,6 +7,7 @@ Each node checks and rolls back its own update (`hostd.cli.switch`).
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -19,11 +20,13 @@ from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Una
 from discovery.wire.http.client import HttpClient
 from hostd.cli import background, switch
 from hostd.cli.target import DaemonTarget
+from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.node import discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
+from hostd.types import DATABASE_MEMBER_PREFIX
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
@@ -217,6 +220,13 @@ class ClusterUpdate:
             STORE_TIMEOUT_S,
         )
         _print_progress(f"The cluster runs version {target_version}.")
+        with contextlib.suppress(ServiceError):  # the update is complete, and must not be rolled back for this
+            volumes = await NodeRecords(self._store).all_volumes()
+            if any(volume.name.startswith(DATABASE_MEMBER_PREFIX) for volume in volumes):
+                _print_progress(
+                    "Databases now restart with this version in the background, one member at a time. "
+                    "Run `hostd doctor` before you stop a node."
+                )
 
     async def _deploy_platform(self, version_id: str) -> None:
         self._platform_changed = True

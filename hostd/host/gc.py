@@ -29,7 +29,7 @@ from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import TERMINAL_JOB_STATUSES, DiskUse, RemovedObject
 from rootfs.errors import StoreBusy
-from rootfs.types import PLATFORM_IMAGES, StoredImage
+from rootfs.types import RESERVED_IMAGES, StoredImage
 
 log = logging.getLogger(__name__)
 
@@ -193,7 +193,7 @@ class DiskCollector:
         unused_images = [
             image
             for image in images
-            if image.name not in PLATFORM_IMAGES and image.layers and image.layers[-1].digest not in needed_digests
+            if image.name not in RESERVED_IMAGES and image.layers and image.layers[-1].digest not in needed_digests
         ]
         return sorted(unused_images, key=lambda image: self._files.layers.last_used_s(image.layers[-1].digest))
 

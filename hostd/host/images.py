@@ -1,22 +1,24 @@
-"""List, copy and remove the images of this host."""
+"""List, build, copy and remove the images of this host."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import aclosing
 from pathlib import Path
 
 import msgspec
 
-from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from hostd.client import HostClient
+from hostd.config import HostdConfig
 from hostd.errors import ImageNotFound
 from hostd.jobs.records import JobRecords
 from hostd.runtime.storage.manager import FilesStep
 from hostd.types import HostImage, ImageUser, PruneResult
 from rootfs.errors import RootfsError, StoreBusy
-from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
+from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 
 log = logging.getLogger(__name__)
 _COPY_RETRY_S = 2.0
@@ -25,9 +27,11 @@ _COPY_RETRY_S = 2.0
 class ImageService:
     """The image operations of the host API. An image that a job uses cannot be removed."""
 
-    def __init__(self, files: FilesStep, records: JobRecords) -> None:
+    def __init__(self, config: HostdConfig, files: FilesStep, records: JobRecords) -> None:
+        self._config = config
         self._files = files
         self._records = records
+        self._build_locks = {name: asyncio.Lock() for name in ON_DEMAND_IMAGES}
 
     async def list(self) -> list[HostImage]:
         """Return all stored images."""
@@ -42,6 +46,31 @@ class ImageService:
             hint = "list images with `hostd image list`, or build them with `hostd image build`"
             raise ImageNotFound(f"no image {name[:80]!r}", hint=hint) from error
         return msgspec.convert(stored_image, HostImage, from_attributes=True)
+
+    async def build(self, name: str, *, is_fresh: bool) -> AsyncIterator[str]:
+        """Build an on-demand image and yield progress lines. Builds of the same image run one after the other.
+
+        Raises:
+            ImageNotFound: `name` is not an on-demand image.
+            Unavailable: This host has no `base` image yet.
+            ImageBuildError: The build failed.
+            HostFull: There is not enough disk space.
+        """
+        from hostd.host.image_builder import run_build
+
+        if name not in ON_DEMAND_IMAGES:
+            hint = f"choose from: {', '.join(sorted(ON_DEMAND_IMAGES))}"
+            raise ImageNotFound(f"{name[:80]!r} is not an on-demand image", hint=hint)
+        if not any(image.name == "base" for image in await self.list()):
+            raise Unavailable(
+                f"cannot build image {name}: node {self._config.host_id} has no base image yet",
+                hint="wait until it has copied the platform's images from another node",
+            )
+        if self._build_locks[name].locked():
+            yield f"{name}: waiting for another build of this image"
+        async with self._build_locks[name], aclosing(run_build(self._config, name, is_fresh=is_fresh)) as lines:
+            async for line in lines:
+                yield line
 
     def blob(self, digest: str) -> Path:
         """Return the path of a layer's blob. Raises `ImageNotFound`."""

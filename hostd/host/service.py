@@ -23,7 +23,7 @@ class HostService:
     """One host. `shutdown_requested` completes when hostd must exit, with True if the jobs must stop as well."""
 
     def __init__(self, context: HostContext, jobs: JobManager) -> None:
-        self.images = ImageService(context.files, context.records)
+        self.images = ImageService(context.config, context.files, context.records)
         self.volumes = VolumeService(context.files, context.cgroups)
         self.gc = DiskCollector(context.config, context.files, jobs)
         self.counters = metrics.JobCounters()

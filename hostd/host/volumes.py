@@ -53,7 +53,10 @@ class VolumeService:
         """Return one volume. Raises `NotFound`."""
         size_bytes, parsed_name = self.store.size_bytes(name), parse_volume_name(name)
         path, app = str(self.store.path_of(name)), parsed_name.app if parsed_name else ""
-        return Volume(name=name, path=path, used_by=self.store.users(name), size_bytes=size_bytes, app=app)
+        users, is_placeholder = self.store.users(name), self.store.is_placeholder(name)
+        return Volume(
+            name=name, path=path, used_by=users, size_bytes=size_bytes, app=app, is_placeholder=is_placeholder
+        )
 
     async def resize(self, name: str, size_bytes: int) -> Volume:
         """Grow an unused volume. Raises `Unavailable` if this host cannot mount file system images."""

@@ -15,6 +15,7 @@ import subprocess
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from rootfs.build.sources import codename
 from rootfs.errors import ImageBuildFailed, OutOfSpace
 from rootfs.types import ReportProgress
 
@@ -49,6 +50,7 @@ mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
 rm -f "$root/etc/resolv.conf"
 cat /etc/resolv.conf >"$root/etc/resolv.conf"
+printf %s "$APT_SOURCES" >"$root/etc/apt/sources.list" # the lower tree may come from another host
 printf %s "$APT_SETTINGS" >"$root/etc/apt/apt.conf.d/99mmdebstrap"
 printf '#!/bin/sh\\nexit 101\\n' >"$root/usr/sbin/policy-rc.d" # do not start services
 chmod 755 "$root/usr/sbin/policy-rc.d"
@@ -56,6 +58,7 @@ echo "I: running apt-get update..."
 chroot "$root" apt-get update -qq
 echo "I: installing packages..."
 chroot "$root" apt-get install -qq "$@"
+chroot "$root" sh -euc "$POST_INSTALL"
 rm "$root/usr/sbin/policy-rc.d"
 """
 
@@ -69,9 +72,17 @@ class DebianInstaller:
         self._apt_options = (*_APT_OPTIONS, *apt_options)
 
     def build_tree(
-        self, packages: Sequence[str], lower_trees: Sequence[Path], scratch: Path, progress: ReportProgress
+        self,
+        packages: Sequence[str],
+        lower_trees: Sequence[Path],
+        scratch: Path,
+        progress: ReportProgress,
+        *,
+        post_install: str = "",
     ) -> Path:
         """Install `packages` on top of `lower_trees` (bottom first) and return the new tree, inside `scratch`.
+
+        If there are lower trees, the shell script `post_install` then runs in the new root.
 
         Raises:
             ImageBuildFailed: The installation failed. The message ends with its last lines of output.
@@ -84,6 +95,7 @@ class DebianInstaller:
         overlay_arguments = [str(root), lower_dirs, str(tree), str(work_dir)]
         settings = "".join(f"{line};\n" for line in self._apt_options)
         if lower_trees:
+            self._check_suite(lower_trees[0])
             script, arguments = _OVERLAY_SCRIPT + _INSTALL_SCRIPT, list(packages)
         else:
             if shutil.which("mmdebstrap") is None:
@@ -97,7 +109,8 @@ class DebianInstaller:
             ]
         environment = {name: value for name, value in os.environ.items() if name != "TMPDIR"}
         environment |= {"LC_ALL": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive"}
-        environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS}
+        environment |= {"APT_SETTINGS": settings, "DPKG_SETTINGS": _DPKG_SETTINGS, "POST_INSTALL": post_install}
+        environment |= {"APT_SOURCES": "".join(f"{line}\n" for line in self._source_lines)}
         output_tail = _run_with_progress(
             [*_ISOLATION_COMMAND, "sh", "-c", script, "sh", *overlay_arguments, *arguments], environment, progress
         )
@@ -107,6 +120,14 @@ class DebianInstaller:
                 raise OutOfSpace(text, hint="free some disk space, then try again")
             raise ImageBuildFailed(text, hint="check that `apt-get update` works on this host")
         return tree
+
+    def _check_suite(self, base_tree: Path) -> None:
+        """Refuse to mix two Debian releases. The base may have been built on a node with other settings."""
+        if (base_suite := codename(base_tree / "usr/lib/os-release")) != self.suite:
+            raise ImageBuildFailed(
+                f"the base image is Debian {base_suite}, but the setting image_suite is {self.suite}",
+                hint="use the same image_suite on all nodes",
+            )
 
 
 def _run_with_progress(command: list[str], environment: dict[str, str], progress: ReportProgress) -> list[str]:

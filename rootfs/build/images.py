@@ -12,7 +12,7 @@ import fcntl
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,7 +23,7 @@ import msgspec
 from rootfs.build import layer_tar, python_layers, recipes, sources
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
-from rootfs.errors import ImageBuildFailed, OutOfSpace
+from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
 from rootfs.files import sync_dir, try_lock
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore, digest_file
@@ -32,7 +32,7 @@ from rootfs.types import DEBIAN_SUITE, ReportProgress, StoredImage, StoredLayer,
 CACHE_DIR = Path("/var/cache/hostd/images")
 _FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
-_STACK_IMAGE = "stack"
+_BASE_IMAGE, _STACK_IMAGE = "base", "stack"
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _BUILD_THREADS = 3  # Debian packages, Python code and downloads
 
@@ -41,13 +41,16 @@ def build_images(
     store_dir: Path,
     cache_dir: Path = CACHE_DIR,
     repo_or_site_packages: Path | None = None,
-    names: Iterable[str] | None = None,
+    names: Collection[str] | None = None,
     progress: ReportProgress = print,
     *,
     suite: str = DEBIAN_SUITE,
     ignore_cache: bool = False,
 ) -> tuple[StoredImage, ...]:
-    """Build the named images (all if `None`) into the store at `store_dir` and return them.
+    """Build the named images and their parents into the store at `store_dir` and return them.
+
+    `None` selects all images that are not on-demand. If only on-demand images are named and the store has a `base`
+    image, they are built on that image, and it is left unchanged.
 
     `repo_or_site_packages` is the directory that holds the platform's Python packages, by default the running ones.
     `suite` is the Debian release to build on, which may differ from this host's. `ignore_cache` rebuilds cached
@@ -73,6 +76,7 @@ class _BuildCache:
         self.path = path
         self.scratch = scratch
         self.used_keys: set[str] = set()
+        self.used_digests: set[str] = set()
         self._progress = progress
         # Trees are not synced to disk, so they are valid for one boot only.
         self._trees_dir = path / "trees" / _BOOT_ID_FILE.read_text().strip()
@@ -117,16 +121,16 @@ class _BuildCache:
             return None
         return layer if is_complete else None
 
-    def evict(self, key: str) -> None:
-        (self.path / f"{key}.json").unlink(missing_ok=True)
+    def evict(self, file: Path) -> None:
+        (self.path / file.name.replace(".tar.zst", ".json")).unlink(missing_ok=True)
 
-    def tree(self, key: str, layer: StoredLayer) -> Path:
-        """Return the directory with a layer's files, unpacking the layer if necessary."""
-        with self.lock(f"tree-{key}"):
+    def tree(self, file: Path, layer: StoredLayer) -> Path:
+        """Return the directory with a layer's files, unpacking `file` if necessary."""
+        with self.lock(f"tree-{digest_hex(layer.digest)}"):
             tree = self._trees_dir / digest_hex(layer.digest)
             if not tree.exists():
                 staging_dir = Path(tempfile.mkdtemp(dir=self.scratch))
-                unpack(self.file(key), staging_dir, digest=layer.digest)
+                unpack(file, staging_dir, digest=layer.digest)
                 self.add_tree(layer, staging_dir)
             return tree
 
@@ -138,8 +142,7 @@ class _BuildCache:
 
     def prune(self) -> None:
         """Remove unused trees and all but the newest layers of each kind. Every code change adds a layer."""
-        layers = [self.get(key) for key in self.used_keys]
-        used_trees = {self._trees_dir / digest_hex(layer.digest) for layer in layers if layer}
+        used_trees = {self._trees_dir / digest_hex(digest) for digest in self.used_digests}
         for tree in self.path.glob("trees/*/*"):
             if tree not in used_trees:
                 shutil.rmtree(tree)
@@ -168,13 +171,13 @@ class _BuildCache:
         return layer
 
 
-def _preserve_previous_stack(store: ImageStore, layers: list[StoredLayer]) -> None:
-    """Keep the current stack image under another name before it is replaced.
+def _preserve_previous_image(store: ImageStore, name: str, layers: list[StoredLayer]) -> None:
+    """Keep the current image under another name before it is replaced.
 
     Existing releases refer to its layers. Without an image that refers to them, they would be garbage collected.
     """
     for image in store.images():
-        if image.name == _STACK_IMAGE and image.layers != tuple(layers):
+        if image.name == name and image.layers != tuple(layers):
             store.set_image(f"{image.name}-{digest_hex(image.digest)[:12]}", image.layers, image.config)
 
 
@@ -192,13 +195,17 @@ class _ImageBuild:
         self._debian = DebianInstaller(
             suite, [source.line() for source in sources.suite_sources(suite)], sources.apt_options()
         )
-        self._keys_by_digest: dict[str, str] = {}
+        self._files_by_digest: dict[str, Path] = {}
         self._finished_labels: list[str] = []
         self._layer_count = 0
 
-    def run(self, store: ImageStore, names: Iterable[str] | None) -> tuple[StoredImage, ...]:
+    def run(self, store: ImageStore, names: Collection[str] | None) -> tuple[StoredImage, ...]:
         selected_recipes = recipes.select(self._recipes, names)
         layers: dict[tuple[str, str], Future[StoredLayer]] = {}
+        if names and all(self._recipes[name].is_on_demand for name in names) and (base := self._stored_base(store)):
+            layers[_BASE_IMAGE, "packages"] = Future()
+            layers[_BASE_IMAGE, "packages"].set_result(base)
+            selected_recipes.remove(self._recipes[_BASE_IMAGE])
         self._layer_count = sum(len(recipe.layers) + bool(recipe.packages) for recipe in selected_recipes)
         # Parents are submitted first, so a task only ever waits for tasks that have already started.
         with ThreadPoolExecutor(_BUILD_THREADS, thread_name_prefix="image") as threads:
@@ -210,6 +217,22 @@ class _ImageBuild:
                 for kind in recipe.layers:
                     layers[recipe.name, kind] = threads.submit(self._extra_layer, recipe, kind, lower_layers)
             return tuple(self._store_image(store, recipe.name, layers) for recipe in selected_recipes)
+
+    def _stored_base(self, store: ImageStore) -> StoredLayer | None:
+        """Return the layer of the store's `base` image, if it has one, and make it available to build on.
+
+        A node that joined a cluster copied that image from another node, so its build cache does not have the layer.
+        """
+        try:
+            layer = store.image(_BASE_IMAGE).layers[0]
+        except ImageMissing:
+            return None
+        self._files_by_digest[layer.digest] = store.blob(layer.digest)
+        self._cache.used_digests.add(layer.digest)
+        return layer
+
+    def _tree(self, layer: StoredLayer) -> Path:
+        return self._cache.tree(self._files_by_digest[layer.digest], layer)
 
     def _report(self, text: str) -> None:
         """Report progress, prefixed with the number of finished layers."""
@@ -225,15 +248,14 @@ class _ImageBuild:
         ]
         layers = [futures[ancestor.name, kind].result() for ancestor, kind in parts if (ancestor.name, kind) in futures]
         for layer in layers:
-            key = self._keys_by_digest[layer.digest]
-            source = self._cache.file(key)
+            source = self._files_by_digest[layer.digest]
             if not store.has_blob(layer.digest):
                 if digest_file(source) != layer.digest:
-                    self._cache.evict(key)
+                    self._cache.evict(source)
                     raise ImageBuildFailed(f"cached layer {source} is corrupt and was evicted", hint="build again")
                 store.add_blob(source, layer.digest, layer.size_bytes)
-        if name == _STACK_IMAGE:
-            _preserve_previous_stack(store, layers)
+        if name == _STACK_IMAGE or self._recipes[name].is_on_demand:
+            _preserve_previous_image(store, name, layers)
         image = store.set_image(name, layers, recipes.image_config(self._recipes, name))
         size_mib = sum(layer.size_bytes for layer in layers) / 2**20
         self._report(f"{name}: {image.digest[:19]}, {len(layers)} layers, {size_mib:.1f} MiB")
@@ -249,7 +271,8 @@ class _ImageBuild:
             duration_format = "" if layer else " in {:.1f} s"
             layer = layer or self._cache.put(key, build)
         self._cache.used_keys.add(key)
-        self._keys_by_digest[layer.digest] = key
+        self._cache.used_digests.add(layer.digest)
+        self._files_by_digest[layer.digest] = self._cache.file(key)
         self._finished_labels.append(label)
         self._report(f"{label}: {layer.size_bytes / 2**20:.1f} MiB" + duration_format.format(monotonic() - started_s))
         return layer
@@ -268,10 +291,14 @@ class _ImageBuild:
                 message = f"{self._cache.path} has only {free_bytes / 2**30:.1f} GiB free"
                 raise OutOfSpace(message, hint="building needs about 4 GiB; free some disk space")
             scratch = Path(tempfile.mkdtemp(dir=self._cache.scratch, prefix=f"{recipe.name}-"))
-            trees = [self._cache.tree(self._keys_by_digest[layer.digest], layer) for layer in layers]
+            trees = [self._tree(layer) for layer in layers]
             self._report(f"{recipe.name}: Debian {self._debian.suite}, {len(recipe.packages)} packages requested")
             tree = self._debian.build_tree(
-                recipe.packages, trees, scratch, lambda text: self._report(f"{recipe.name}: {text}")
+                recipe.packages,
+                trees,
+                scratch,
+                lambda text: self._report(f"{recipe.name}: {text}"),
+                post_install=recipe.post_install,
             )
             layer = layer_tar.pack_tree(tree, target)
             if not layers:
@@ -286,19 +313,25 @@ class _ImageBuild:
         self, recipe: Recipe, kind: recipes.ExtraLayer, lower_layers: list[Future[StoredLayer]]
     ) -> StoredLayer:
         if kind == "tools":
-            return self._tools_layer(recipe)
+            has_modules = any(wheel.has_python_modules for wheel in recipe.wheels)
+            return self._tools_layer(recipe, lower_layers[0].result() if has_modules else None)
         base_layer = lower_layers[0].result()  # The bottom layer contains Python.
         return self._deps_layer(base_layer) if kind == "deps" else self._code_layer(base_layer)
 
-    def _tools_layer(self, recipe: Recipe) -> StoredLayer:
+    def _tools_layer(self, recipe: Recipe, python_layer: StoredLayer | None) -> StoredLayer:
+        """Return the layer with the recipe's wheels. The Python in `python_layer`, if given, compiles their modules."""
         label = f"{recipe.name} tools"
         wheels = msgspec.json.encode(recipe.wheels, order="deterministic").decode()
-        key = f"tools-{recipes.cache_key('tools', os.uname().machine, wheels)}"
+        python_digests = [python_layer.digest] if python_layer else []
+        key = f"tools-{recipes.cache_key('tools', os.uname().machine, wheels, *python_digests)}"
 
         def build(target: Path) -> StoredLayer:
             self._report(f"{label}: fetching {', '.join(wheel.requirement for wheel in recipe.wheels)}")
-            files_per_wheel = [python_layers.wheel_files(wheel, self._cache.scratch) for wheel in recipe.wheels]
-            return layer_tar.pack_files((file for files in files_per_wheel for file in files), target)
+            files = [file for wheel in recipe.wheels for file in python_layers.wheel_files(wheel, self._cache.scratch)]
+            if python_layer:
+                tree = self._tree(python_layer)
+                files = python_layers.with_bytecode(files, tree)
+            return layer_tar.pack_files(files, target)
 
         return self._layer(label, key, build)
 
@@ -309,7 +342,7 @@ class _ImageBuild:
 
         def build(target: Path) -> StoredLayer:
             self._report(f"deps: compiling {len(versions)} Python distributions")
-            tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
+            tree = self._tree(base_layer)
             files = python_layers.deps_files(
                 python_layers.compatible_distributions(tree, distributions, self._cache.scratch)
             )
@@ -322,7 +355,7 @@ class _ImageBuild:
         key = f"code-{recipes.cache_key('code', base_layer.digest, python_layers.hash_files(files))}"
 
         def build(target: Path) -> StoredLayer:
-            tree = self._cache.tree(self._keys_by_digest[base_layer.digest], base_layer)
+            tree = self._tree(base_layer)
             return layer_tar.pack_files(python_layers.with_bytecode(files, tree), target)
 
         return self._layer("code", key, build, can_be_outdated=False)

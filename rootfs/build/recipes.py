@@ -4,7 +4,9 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 
 - `description`: a summary of the image.
 - `extends`: the parent image.
+- `is_on_demand`: the image is built on first use, on top of the parent image that the node already has.
 - `packages`: Debian packages.
+- `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
 - `layers`: any of `tools`, `deps` and `code`, stacked in the listed order.
 - `wheels`: the content of the `tools` layer.
 - `env`: environment variables.
@@ -25,6 +27,7 @@ from rootfs.types import StoredImageConfig
 
 RECIPES_DIR = Path(__file__).parents[1] / "recipes"
 _FORMAT_VERSION = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
+_DIST_PACKAGES = "usr/lib/python3/dist-packages/"
 
 ExtraLayer = Literal["tools", "deps", "code"]
 
@@ -41,6 +44,11 @@ class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     files: dict[str, str]
     links: dict[str, str] = {}
 
+    @property
+    def has_python_modules(self) -> bool:
+        """Whether files are placed on the import path of the image's Python. Such files need bytecode."""
+        return any(target.startswith(_DIST_PACKAGES) for target in self.files.values())
+
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The definition of one platform image."""
@@ -48,7 +56,9 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     name: str
     description: str
     extends: str = ""
+    is_on_demand: bool = False
     packages: tuple[str, ...] = ()
+    post_install: str = ""
     layers: tuple[ExtraLayer, ...] = ()
     wheels: tuple[Wheel, ...] = ()
     env: dict[str, str] = {}
@@ -83,13 +93,13 @@ def _read_recipe(path: Path) -> Recipe:
 
 
 def select(recipes: Mapping[str, Recipe], names: Iterable[str] | None) -> list[Recipe]:
-    """Return the named recipes (all if `None`) and their ancestors, parents first.
+    """Return the named recipes and their ancestors, parents first. `None` selects all that are not on-demand.
 
     Raises:
         ImageMissing: No recipe has one of the names.
     """
     selected_names: set[str] = set()
-    for name in recipes if names is None else names:
+    for name in [name for name in recipes if not recipes[name].is_on_demand] if names is None else names:
         if name not in recipes:
             raise ImageMissing(f"no recipe for image {name!r}", hint=f"choose from: {', '.join(sorted(recipes))}")
         selected_names.update(recipe.name for recipe in lineage(recipes, name))
@@ -113,7 +123,8 @@ def image_config(recipes: Mapping[str, Recipe], name: str) -> StoredImageConfig:
 def packages_key(recipes: Mapping[str, Recipe], name: str, suite: str, architecture: str) -> str:
     """Return the cache key of an image's package layer. Debian's package updates do not change the key."""
     packages = [recipe.packages for recipe in lineage(recipes, name)]
-    return cache_key("packages", suite, architecture, msgspec.json.encode(packages).decode())
+    scripts = [recipe.post_install for recipe in lineage(recipes, name) if recipe.post_install]
+    return cache_key("packages", suite, architecture, msgspec.json.encode(packages).decode(), *scripts)
 
 
 def cache_key(*parts: str) -> str:

@@ -27,7 +27,7 @@ from rootfs.files import sync_dir, try_lock, write_durably
 from rootfs.oci import documents
 from rootfs.types import (
     MEDIA_INDEX,
-    PLATFORM_IMAGES,
+    RESERVED_IMAGES,
     StoredImage,
     StoredImageConfig,
     StoredLayer,
@@ -193,7 +193,7 @@ class ImageStore:
             NameInvalid: The name is malformed or reserved for a platform image.
             BlobMissing: One of the blobs is not in the store.
         """
-        if parse_image_name(name) in PLATFORM_IMAGES:
+        if parse_image_name(name) in RESERVED_IMAGES:
             raise NameInvalid(f"{name!r} is reserved for a platform image", hint="choose another name with --name")
         parsed_manifest = documents.parse_manifest(manifest)
         for blob in (parsed_manifest.config, *parsed_manifest.layers):

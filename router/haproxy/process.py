@@ -16,6 +16,7 @@ import os
 import pwd
 import signal
 from asyncio.subprocess import Process
+from collections.abc import Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -205,7 +206,7 @@ class Haproxy:
             while os.path.samestat(Path(f"/proc/{old_process.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
                 if monotonic_s() > deadline_s:
                     log.warning("old HAProxy process %d did not stop listening, killing it", old_process.pid)
-                    await _kill(old_process)
+                    await kill_process(old_process)
                     return
                 await asyncio.sleep(0.002)
 
@@ -213,7 +214,7 @@ class Haproxy:
         """Kill all processes immediately."""
         self._sockets.close_except(())
         for process in [*self._old_processes, *([self._process] if self._process else [])]:
-            await _kill(process)
+            await kill_process(process)
         self._old_processes.clear()
         self._process = None
 
@@ -233,42 +234,54 @@ class Haproxy:
         old_process = self._process if self.is_alive else None
         if old_process is None:
             self.settings.socket.unlink(missing_ok=True)
-        stderr_file = self.settings.directory / "haproxy.err"
-        with stderr_file.open("wb") as stderr:
-            process = await asyncio.create_subprocess_exec(
-                "haproxy",
-                "-db",
-                "-f",
-                self.settings.config_file,
-                stdin=asyncio.subprocess.DEVNULL,
-                stderr=stderr,
-                start_new_session=True,  # The job's SIGTERM must reach only the router, which then drains HAProxy.
-                pass_fds=tuple(self._sockets.descriptors().values()),
-            )
-        try:
-            await self._wait_serving(process, stderr_file)
-        except BaseException:
-            await _kill(process)
-            raise
-        self._process = process
+        self._process = await start_process(self.settings, self._sockets.descriptors().values())
         if old_process is not None:
             self._old_processes.append(old_process)
             self._soft_stop(old_process)
             await self._wait_listeners_closed(old_process)
 
-    async def _wait_serving(self, process: Process, stderr_file: Path) -> None:
-        deadline_s = monotonic_s() + START_TIMEOUT_S
-        while monotonic_s() < deadline_s:
-            if process.returncode is not None:
-                text = stderr_file.read_text(errors="replace").strip() or f"exit status {process.returncode}"
-                raise Internal(f"HAProxy rejected its configuration: {text[-2000:]}")
-            if await self._api.pid() == process.pid:
-                return
-            await asyncio.sleep(0.02)
-        raise Unavailable(f"HAProxy did not respond within {START_TIMEOUT_S:g} s")
+
+async def start_process(settings: config.HaproxySettings, descriptors: Iterable[int]) -> Process:
+    """Start HAProxy with these listening sockets, and wait until it serves its admin socket.
+
+    Raises:
+        Internal: HAProxy rejected the configuration.
+        Unavailable: HAProxy did not respond in time.
+    """
+    stderr_file = settings.directory / "haproxy.err"
+    with stderr_file.open("wb") as stderr:
+        process = await asyncio.create_subprocess_exec(
+            "haproxy",
+            "-db",
+            "-f",
+            settings.config_file,
+            stdin=asyncio.subprocess.DEVNULL,
+            stderr=stderr,
+            start_new_session=True,  # The job's SIGTERM must reach only the router, which then drains HAProxy.
+            pass_fds=tuple(descriptors),
+        )
+    try:
+        await _wait_serving(process, RuntimeApi(settings), stderr_file)
+    except BaseException:
+        await kill_process(process)
+        raise
+    return process
 
 
-async def _kill(process: Process) -> None:
+async def _wait_serving(process: Process, api: RuntimeApi, stderr_file: Path) -> None:
+    deadline_s = monotonic_s() + START_TIMEOUT_S
+    while monotonic_s() < deadline_s:
+        if process.returncode is not None:
+            text = stderr_file.read_text(errors="replace").strip() or f"exit status {process.returncode}"
+            raise Internal(f"HAProxy rejected its configuration: {text[-2000:]}")
+        if await api.pid() == process.pid:
+            return
+        await asyncio.sleep(0.02)
+    raise Unavailable(f"HAProxy did not respond within {START_TIMEOUT_S:g} s")
+
+
+async def kill_process(process: Process) -> None:
+    """Kill a process unless it has exited, and wait for it."""
     if process.returncode is None:
         with contextlib.suppress(ProcessLookupError):
             process.kill()

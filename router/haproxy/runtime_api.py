@@ -46,18 +46,18 @@ class RuntimeApi:
         name = f"{backend_names[change.backend]}/{server.name}"
         if change.verb == "remove":
             # In maintenance state, a server gets no new requests but finishes those in flight.
-            await self._expect(f"set server {name} state maint", "")
+            await self.expect(f"set server {name} state maint", "")
             self._draining_servers.add(name)
         elif name in self._draining_servers:
             self._draining_servers.discard(name)
-            await self._expect(f"set server {name} state ready", "")
+            await self.expect(f"set server {name} state ready", "")
         else:
             # HAProxy 2.6 computes a server's cookie only when its address changes, so set the address separately.
-            await self._expect(
+            await self.expect(
                 f"add server {name} 0.0.0.0:1 {config.server_options(server, self._settings)}", "registered"
             )
-            await self._expect(f"set server {name} addr {server.host} port {server.port}", "changed")
-            await self._expect(f"enable server {name}", "")
+            await self.expect(f"set server {name} addr {server.host} port {server.port}", "changed")
+            await self.expect(f"enable server {name}", "")
 
     async def change_rule(self, change: RuleChange, backend_names: Mapping[str, str]) -> None:
         """Add, update or delete an entry of the route map."""
@@ -65,7 +65,7 @@ class RuntimeApi:
         if not _SAFE_MAP_KEY.fullmatch(key):  # For example, `;` would start a new command.
             raise Internal(f"the rule {key!r} has characters that are unsafe in a runtime API command")
         backend = "" if change.verb == "del" else f" {backend_names[change.rule.backend]}"
-        await self._expect(f"{change.verb} map {self._settings.map_file} {key}{backend}", "")
+        await self.expect(f"{change.verb} map {self._settings.map_file} {key}{backend}", "")
 
     async def delete_drained_servers(self) -> None:
         """Delete removed servers that have no requests left. The others remain for the next call."""
@@ -88,7 +88,7 @@ class RuntimeApi:
         except (OSError, TimeoutError) as error:
             raise Unavailable(f"HAProxy's admin socket is unavailable: {str(error) or 'timed out'}") from error
 
-    async def _expect(self, command: str, expected: str) -> None:
+    async def expect(self, command: str, expected: str) -> None:
         """Send a command whose response must contain `expected`, or must be empty if `expected` is."""
         response = (await self.command(command)).strip()
         if expected not in response.lower() or (not expected and response):

@@ -57,6 +57,7 @@ from hostd.types import (
     JobSpec,
     LayerRef,
     LogLine,
+    NodeReport,
     Port,
     Volume,
     VolumeSource,
@@ -231,6 +232,7 @@ class FakeHost:
             ("GET", "/time", self.time, None),
             ("DELETE", "/jobs/{id}", self.delete_job, None),
             ("GET", "/status", self.status, None),
+            ("GET", "/report", self.report, None),
             ("GET", "/images", self.list_images, None),
             ("GET", "/volumes", self.list_volumes, None),
             ("GET", "/volumes/{name}", self.get_volume, None),
@@ -353,6 +355,10 @@ class FakeHost:
             self.end(job.spec.id, status="crashed", exit_status=42)
             await websocket.send_bytes(frames.encode(frames.Exit(42)))
         return RESPONSE_SENT
+
+    async def report(self, _: RequestContext) -> NodeReport:
+        free_bytes = 0 if self.is_disk_full else 2**40
+        return NodeReport(host_id=self.id, version="", disk_bytes=2**40, disk_free_bytes=free_bytes)
 
     async def job_log(self, request: RequestContext) -> Response:
         lines = self.lines.get(self._job(request).spec.id, [])

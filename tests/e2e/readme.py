@@ -10,6 +10,7 @@ from vagrant.lab.sandbox import ROOT, open_sandbox
 
 README_PATH = ROOT / "README.md"
 PICTURE_PATH = ROOT / "docs" / "walk.svg"
+DATABASE_COMMAND = "flynn resource add postgres"
 TIMEOUT_S = 1500.0
 COLUMNS, LINE_PX, MARGIN_PX = 92, 17, 18
 SVG_STYLE = """\
@@ -29,7 +30,8 @@ def command_blocks(page: str) -> list[list[str]]:
 
 def shell_script(page: str) -> str:
     """Return a script that prints and runs each command, and stops at the first failure."""
-    commands = [command for block in command_blocks(page) for command in block]
+    # tests/lab/test_databases.py runs the database block, whose servers would outlive this script.
+    commands = [command for block in command_blocks(page) if block[0] != DATABASE_COMMAND for command in block]
     commands.remove("make test")  # it would run this script recursively
     return "\n".join(f"echo {shlex.quote('$ ' + command)}\n{{ {command}\n}} || exit 1" for command in commands)
 

@@ -49,6 +49,7 @@ def test_valid_spec_is_accepted() -> None:
         {"mounts": (BindMount(source="etc", path="/x"),)},
         {"ports": (Port(number=-1),)},
         {"ports": (Port(number=70000),)},
+        {"ports": (Port(number=15700),)},
         {"ports": (Port(number=80), Port(number=80))},
         {"ports": (Port(service="Bad_Name"),)},
         {"ports": (Port(number=80, is_shared=True),)},

@@ -335,6 +335,22 @@ async def test_gateway_is_reachable_only_from_jobs_and_the_host(
             external_network.connect(GATEWAY_IP, 53, topology.MEMBER_IP, timeout_s=0.5)
 
 
+async def test_jobs_reach_the_tcp_port_range_only_on_the_gateway(backend: NatBackend, jobs: BridgedJobs) -> None:
+    nat = open_nat(replace(CONFIG, gateway_tcp_ports=range(15700, 15956)), backend)
+    try:
+        await nat.ensure_base_rules()
+        for port in (15699, 15700, 15955, 15956):
+            with topology.serve(port):
+                for address in (GATEWAY_IP, topology.NODE_IP):
+                    if address == GATEWAY_IP and port in (15700, 15955):
+                        topology.connect(address, port, jobs.netns_fd("a")).close()
+                    else:
+                        with pytest.raises(ConnectionRefusedError):
+                            topology.connect(address, port, jobs.netns_fd("a"))
+    finally:
+        nat.close()
+
+
 async def test_jobs_cannot_reach_closed_ports_of_members(
     external_network: topology.ExternalNetwork, backend: NatBackend, jobs: BridgedJobs
 ) -> None:

@@ -36,7 +36,7 @@ def test_domain_and_path_are_normalized() -> None:
     )
 
 
-@pytest.mark.parametrize("port", [80, 443, 0, 70000])
+@pytest.mark.parametrize("port", [80, 443, 0, 70000, 15700, 15955])
 def test_reserved_and_invalid_tcp_ports_are_rejected(port: int) -> None:
     with pytest.raises(InvalidRoute):
         validate_route(Route(id="1", kind="tcp", service="web", port=port))

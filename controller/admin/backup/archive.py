@@ -1,6 +1,8 @@
 """The backup file format: a zstd-compressed tar archive that can be written to a pipe and read with standard tools.
 
     store/000000                  JSON lines, each with a store key and its value in base64
+    databases/NAME/dump/000000…   a logical dump of a resource, in the format of its engine
+    databases/NAME/complete/…     empty. It is written only if the dump succeeded.
     volumes/APP/VOLUME/000000…    a tar of the volume: a directory `data`, or an ext4 image named `data`
     blobs/HEX/000000…             a blob, such as a slug or a git bundle, named by its SHA-256
     index.json                    a `BackupIndex`. It is written last, so a file without it is incomplete.
@@ -29,7 +31,9 @@ from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 from hostd.types import StrictStruct
 
-FORMAT_VERSION = 2
+FORMAT_VERSION = 3
+"""Format 3 adds databases. An older version would restore the apps without them, so it must refuse the file."""
+_FORMAT_WITHOUT_DATABASES = 2
 _OLDEST_FORMAT_VERSION = 2
 """Format 1 was written by development versions before the first release."""
 CHUNK_BYTES = 16 * 1024 * 1024
@@ -56,9 +60,17 @@ class BackupIndex(StrictStruct, frozen=True, kw_only=True):
     def id(self) -> str:
         return hashlib.sha256(msgspec.json.encode(self)).hexdigest()
 
+    @property
+    def entry_names(self) -> set[str]:
+        """The names of all entries."""
+        return {chunk.name.rpartition("/")[0] for chunk in self.chunks}
+
     def __str__(self) -> str:
-        names = {chunk.name.rpartition("/")[0] for chunk in self.chunks}
-        return ", ".join(f"{kind}: {sum(name.startswith(kind) for name in names)}" for kind in ("volumes", "blobs"))
+        names = self.entry_names
+        counts = {kind: sum(name.startswith(kind) for name in names) for kind in ("volumes", "blobs")}
+        if dump_count := sum(name.startswith("databases/") and name.endswith("/complete") for name in names):
+            counts["databases"] = dump_count
+        return ", ".join(f"{kind}: {count}" for kind, count in counts.items())
 
 
 class BackupWriter:
@@ -69,6 +81,10 @@ class BackupWriter:
         self._tar = tarfile.open(fileobj=self._compressor, mode="w|")
         self._chunks: list[ArchiveChunk] = []
         self._missing_descriptions: list[str] = []
+
+    def add_empty(self, name: str) -> None:
+        """Add an entry without content."""
+        self._write_member(f"{name}/000000", b"")
 
     async def add(self, name: str, content: AsyncIterable[bytes]) -> None:
         """Stream an entry into the archive."""
@@ -91,9 +107,14 @@ class BackupWriter:
         self._tar.addfile(member, io.BytesIO(chunk))
         self._chunks.append(ArchiveChunk(name, len(chunk), hashlib.sha256(chunk).hexdigest()))
 
-    def finish(self) -> BackupIndex:
+    def finish(self, *, has_databases: bool = False) -> BackupIndex:
         """Write the index, close the archive, and return the index."""
-        index = BackupIndex(created_at=clock.now_s(), missing=tuple(self._missing_descriptions), chunks=self._chunks)
+        index = BackupIndex(
+            format=FORMAT_VERSION if has_databases else _FORMAT_WITHOUT_DATABASES,
+            created_at=clock.now_s(),
+            missing=tuple(self._missing_descriptions),
+            chunks=self._chunks,
+        )
         self._write_member(_INDEX_NAME, msgspec.json.format(msgspec.json.encode(index)))
         self._tar.close()
         self._compressor.close()

@@ -3,17 +3,18 @@
 1. Verify the whole file before changing anything.
 2. Restart the platform with the old cluster's keys, so that existing `flynn` and git configurations keep working. It
    still runs the new cluster's images.
-3. Write the apps' records, and upload their volumes and blobs.
+3. Write the apps' records, create their databases, load the dumps, and upload the volumes and blobs.
 4. Write the formations, deployments and schedules.
 
-Because step 4 comes last, no app starts without its data, and an interrupted restore can be run again.
+Because step 4 comes last, no app starts without its data, and an interrupted restore can be run again. It omits
+the apps whose databases could not be restored.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 import click
@@ -31,18 +32,21 @@ from controller.admin.backup.records import (
     with_local_image,
 )
 from controller.admin.backup.restore_app import restore_app
+from controller.admin.backup.restore_resources import ClusterResourceRestore, check_no_databases, remove_appliances
 from controller.admin.backup.save import BackupRecord, volumes_by_entry
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.steps import SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import ROTATION_UNFINISHED_KEY, configure_clis
+from controller.resources.keys import INVENTORY_PREFIX
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.state.validation import is_system
+from controller.types import App
 from discovery.wire.cli import CliCommand
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
 from hostd.types import VolumeRecord
 from router.client import Routes
@@ -63,23 +67,27 @@ class ClusterRestore:
         self._routes = Routes(clients.store)
 
     async def remove_apps(self, backup_id: str, records: Sequence[BackupRecord], *, may_remove_apps: bool) -> None:
-        """Delete the existing apps, and mark the restore as in progress.
+        """Delete the existing apps and databases, and mark the restore as in progress.
 
-        Raises `Conflict` if apps exist, unless `may_remove_apps` is set or an earlier run of this restore created them.
+        Raises `Conflict` if any exist, unless `may_remove_apps` is set or an earlier run of this restore created them.
         """
         marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
-        if apps and not may_remove_apps and (marker is None or marker.value.decode() != backup_id):
+        is_protected = not may_remove_apps and (marker is None or marker.value.decode() != backup_id)
+        if apps and is_protected:
             names = ", ".join(app.name for app in apps[:5])
             raise Conflict(
                 f"this cluster already has apps, including {names}",
                 hint="use a new cluster, restore one app with --app, or delete the apps and data with --remove-apps",
             )
+        if is_protected:
+            await check_no_databases(self._clients)
         if not may_remove_apps:
             await self._preserve_original_volumes(records)
         for app in apps:
             await self._records.delete_app(app)
             await self._routes.remove_owned(app.id)
+        await remove_appliances(self._clients)
         if apps:
             print_line("Waiting for the existing apps to be deleted")
         while (await self._store.range(keyspace.TOMBSTONES_PREFIX)).items:
@@ -130,15 +138,17 @@ class ClusterRestore:
             if record.key in image_keys:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
             elif not record.key.startswith(
-                (BOOTSTRAP_PREFIX, ROTATION_UNFINISHED_KEY, keyspace.VOLUMES_PREFIX, *_JOB_PREFIXES)
+                (BOOTSTRAP_PREFIX, ROTATION_UNFINISHED_KEY, INVENTORY_PREFIX, keyspace.VOLUMES_PREFIX, *_JOB_PREFIXES)
             ):
                 await self._store.put(record.key, record.value)
         # Mark each volume as missing, so that its app waits if the backup lacks the data.
         for volume in volumes_by_entry(records).values():
             await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing_volume(volume)))
 
-    async def upload_data(self, records: Sequence[BackupRecord], entries: ArchiveEntries) -> None:
-        """Upload the volumes and blobs. Volumes from the same node stay together, because a job may mount several."""
+    async def upload_data(
+        self, records: Sequence[BackupRecord], entries: ArchiveEntries, resources: ClusterResourceRestore
+    ) -> None:
+        """Upload the dumps, volumes and blobs. Volumes from one node stay together, because a job may mount several."""
         host_ids = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
         blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}
@@ -150,13 +160,19 @@ class ClusterRestore:
                 volume = await upload_volume(self._clients, volumes[name], host_id, chunks)
                 await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
                 print_line(f"Restored volume {volume.name} of app {volume.app_name} to node {host_id}")
+            elif kind == "databases":
+                await resources.load(name, chunks)
             elif kind == "blobs":
                 await blobs.store(f"sha256:{rest}", as_request_body(chunks), timeout_s=BLOB_UPLOAD_TIMEOUT_S)
 
-    async def start_apps(self, records: Sequence[BackupRecord]) -> None:
-        """Write the formations, deployments and schedules. The controller then starts the apps."""
+    async def start_apps(self, records: Sequence[BackupRecord], stopped_ids: Collection[str]) -> None:
+        """Write the formations, deployments and schedules of all apps but `stopped_ids`. The controller starts them."""
+        for app_id in stopped_ids:
+            await self._store.delete(keyspace.deployment_lock(app_id))
         for record in records:
-            if record.key.startswith(_JOB_PREFIXES):
+            if record.key.startswith(_JOB_PREFIXES) and not any(
+                id in record.key or id.encode() in record.value for id in stopped_ids
+            ):
                 await self._store.put(record.key, record.value)
         await self._store.delete(IN_PROGRESS_KEY)
 
@@ -173,10 +189,27 @@ async def upload_volume(
     return volume
 
 
+def _stopped_apps_error(records: Sequence[BackupRecord], stop_reasons: dict[str, str]) -> Unavailable:
+    values = {record.key: record.value for record in records}
+    details = "".join(
+        f"\n  {msgspec.json.decode(values[keyspace.app(id)], type=App).name}: {reason}"
+        for id, reason in stop_reasons.items()
+    )
+    return Unavailable(
+        f"the cluster was restored, but these apps were not started and have no schedules:{details}",
+        hint="run `hostd restore --app NAME --overwrite FILE` with a backup that has the database. To start with an "
+        "empty database, run `flynn resource add` and `flynn scale`",
+    )
+
+
 async def restore(
     run_dir: Path, path: Path, *, may_remove_apps: bool, identity: Path | None = None, with_new_keys: bool = False
 ) -> None:
-    """Restore a backup. Raises `Invalid` (corrupt file) or `Conflict` (apps exist) before changing anything."""
+    """Restore a backup.
+
+    Raises `Invalid` (corrupt file) or `Conflict` (apps exist) before changing anything. Raises `Unavailable` after the
+    restore if some apps were not started because their databases could not be restored.
+    """
     index = await asyncio.to_thread(archive.verify, path, identity)
     print_line(f"Verified {path}; {index}" + "".join(f"\nmissing: {description}" for description in index.missing))
     async with rootcommand.connect(run_dir) as clients:
@@ -186,10 +219,15 @@ async def restore(
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
             await cluster_restore.write_records(records)
-            await cluster_restore.upload_data(records, entries)
-        await cluster_restore.start_apps(records)
+            resources = ClusterResourceRestore(clients, records, index.entry_names)
+            await resources.create()
+            await cluster_restore.upload_data(records, entries, resources)
+        stop_reasons = await resources.finish()
+        await cluster_restore.start_apps(records, stop_reasons)
         if with_new_keys:
             await configure_clis(clients)
+    if stop_reasons:
+        raise _stopped_apps_error(records, stop_reasons)
     app_count = sum(record.key.startswith(keyspace.APPS_PREFIX) for record in records)
     print_line(f"Restored {app_count} apps. They are starting; check with `flynn apps`.")
 
@@ -199,13 +237,14 @@ async def restore(
     cls=CliCommand,
     example="hostd restore /root/cluster.tar.zst",
     epilog="Exits with 64 if FILE is corrupt, with 66 if it has no such app, with 69 if a node is unreachable or the "
-    "backup lacks part of the app, and with 75 if the cluster has apps or the app's name, domain or port is in use.",
+    "backup lacks a database or part of the app, and with 75 if the cluster has apps or databases or the app's name, "
+    "domain or port is in use.",
 )
 @rootcommand.run_dir_option
 @click.argument("file", type=click.Path(path_type=Path), help="A file written by `hostd backup`.")
 @click.option("--app", metavar="NAME", help="Restore only this app.")
 @click.option("--overwrite", is_flag=True, help="With --app: replace the app and its data if it exists.")
-@click.option("--remove-apps", is_flag=True, help="First delete the existing apps and their data.")
+@click.option("--remove-apps", is_flag=True, help="First delete the existing apps, databases and their data.")
 @click.option(
     "--identity",
     type=click.Path(path_type=Path),
@@ -224,8 +263,8 @@ def restore_command(
 ) -> None:
     """Restore a cluster, or one app, from a backup.
 
-    Restores the apps, volumes, git repositories and keys to a new cluster. With --app, restores only that app, on any
-    cluster, and changes nothing else. After an interruption, run the same command again.
+    Restores the apps, databases, volumes, git repositories and keys to a new cluster. With --app, restores only that
+    app, on any cluster, and changes nothing else. After an interruption, run the same command again.
     """
     if app is None:
         if overwrite:

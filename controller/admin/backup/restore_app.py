@@ -4,7 +4,8 @@
 2. Stage: upload the volumes under new IDs, then the blobs, artifacts and releases. Nothing refers to these yet.
 3. Commit: one transaction switches the app, its volume records and its repository, and removes its formations and
    schedules. Only from then on does the controller delete the replaced volumes.
-4. Finish: stop the old jobs, set the routes, and write the formation and the schedules.
+4. Finish: stop the old jobs, load the dumps into new databases, set the routes, attach the databases, and write the
+   formation and the schedules.
 
 A journal in the store makes a restore safe to retry. Before the commit it lists the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
@@ -15,8 +16,8 @@ next run repeats only step 4.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -33,6 +34,7 @@ from controller.admin.backup.records import (
     read_records,
     with_local_image,
 )
+from controller.admin.backup.restore_resources import AppResourceRestore, saved_inventory
 from controller.admin.backup.save import BackupRecord, volumes_by_entry
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
@@ -93,7 +95,8 @@ class SavedApp:
             )
         self.app = app = apps[name]
         self.backup_id = index.id
-        self.entries = {chunk.name.rpartition("/")[0] for chunk in index.chunks}
+        self.entries = index.entry_names
+        self.inventory = saved_inventory(records)
         self.releases = self._decode_prefix(keyspace.releases(app.id), Release)
         self.release = next((release for release in self.releases if release.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
@@ -156,11 +159,21 @@ class AppRestore:
         self._may_overwrite = may_overwrite
         self._journal_key = keyspace.restore_journal(saved_app.app.id)
         self._journal = RestoreJournal(backup_id=saved_app.backup_id)
+        self._resources = AppResourceRestore(
+            clients, saved_app.app, saved_app.inventory, saved_app.backup_id, saved_app.entries
+        )
         self._revision = 0
         """The revision at which this run last wrote or adopted the journal."""
 
-    async def run(self, entries: ArchiveEntries, blobs: BlobClient) -> list[str]:
+    async def run(
+        self,
+        entries: ArchiveEntries,
+        blobs: BlobClient,
+        reread: Callable[[], AbstractContextManager[ArchiveEntries]] = lambda: nullcontext(iter(())),
+    ) -> list[str]:
         """Restore the app from the archive's remaining entries. Return a message for each item that the backup lacked.
+
+        `reread` opens the archive again for the dumps, which can be loaded only once the app exists.
 
         Raises:
             Conflict: the app exists or is busy, or another app has its name, a route or a port. Nothing has changed.
@@ -182,7 +195,12 @@ class AppRestore:
                 with suppress(ServiceError):  # if this fails, the next run discards them
                     await self._discard_staged()
                 raise
-        await self._finish()
+        await self._stop_jobs()
+        variables: dict[str, str] = {}
+        if self._resources.has_dumps:
+            with reread() as dump_entries:
+                variables = await self._resources.load(dump_entries)
+        await self._finish(variables)
         return await self._describe_missing(available_digests)
 
     # Journal
@@ -445,9 +463,8 @@ class AppRestore:
 
     # Finish
 
-    async def _finish(self) -> None:
+    async def _finish(self, variables: dict[str, str]) -> None:
         app, saved_app, now_s = self._app, self._saved_app, clock.now_s()
-        await self._stop_jobs()
         await self._set_routes()
         guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
         guards.append(compare_missing(keyspace.deployment_lock(app.id)))
@@ -456,16 +473,23 @@ class AppRestore:
             for item in (await self._store.range(prefix)).items:
                 if item.key not in history:
                     await self._store.txn(guards, [Delete(item.key)])
+        await self._resources.attach(variables)
+        may_start = all((await self._resources.missing()).values()) and not self._outdated_variables()
         writes: list[WriteOperation] = [Delete(self._journal_key)]
-        if app.release_id:
+        if app.release_id and may_start:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
-        for schedule in saved_app.schedules:
+        for schedule in saved_app.schedules if may_start else ():
             restored_schedule = replace(schedule, due_at=next_due_at(schedule, now_s), wait_reason="", runs=())
             writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored_schedule)))
         if not (await self._store.txn(guards, writes)).succeeded:
             raise Conflict(
                 f"{app.name} was modified before its restore finished", hint=f"{_RETRY_HINT} with --overwrite"
             )
+
+    def _outdated_variables(self) -> list[str]:
+        """Return the release's variables that would make the app write to an original database, which may be live."""
+        release = self._saved_app.release
+        return self._resources.outdated_variables(release.env if release else {})
 
     async def _stop_jobs(self) -> None:
         """Stop the old jobs first, so that a singleton of the old release never runs alongside the restored one."""
@@ -505,6 +529,18 @@ class AppRestore:
                 else "it was left as it is"
             )
             messages.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
+        stopped = "the app was not started and has no schedules"
+        for name, has_replacement in (await self._resources.missing()).items():
+            outcome = f"{stopped}. Use another backup, or run `flynn resource add` and `flynn scale`"
+            messages.append(
+                f"the backup has no complete dump of database {name}, so "
+                + ("the app keeps its current one" if has_replacement else outcome)
+            )
+        if names := self._outdated_variables():
+            messages.append(
+                f"{', '.join(names)} still refers to an original database instead of the restored one, so {stopped}. "
+                "Correct it with `flynn env set`, then run `flynn scale`"
+            )
         return messages
 
 
@@ -524,7 +560,9 @@ async def restore_app(
             saved_app = SavedApp(name, read_records(entries), index)
             app_restore = AppRestore(clients, saved_app, _domain(cluster.value), may_overwrite=may_overwrite)
             try:
-                missing_data = await app_restore.run(entries, await clients.blobstore())
+                missing_data = await app_restore.run(
+                    entries, await clients.blobstore(), lambda: archive.read_entries(path, identity)
+                )
             except Unavailable as error:
                 raise Unavailable(
                     f"{name} is not restored yet: {error.message}", hint=error.hint or _RETRY_HINT

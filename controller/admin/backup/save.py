@@ -1,8 +1,10 @@
 """`hostd backup`: write all cluster state that cannot be recreated to one file.
 
-A backup contains the store's keys (except those that describe the current nodes and jobs), the apps' volumes, and all
-blobs. It omits images, which can be built or pulled again, build caches, per-node volumes and logs. Apps keep running,
-but a job that writes to a volume is frozen while that volume is copied.
+A backup contains the store's keys (except those that describe the current nodes and jobs), a dump of each database,
+the apps' volumes, and all blobs. It omits images, which can be built or pulled again, build caches, per-node volumes
+and logs. Apps keep running, but a job that writes to a volume is frozen while that volume is copied.
+
+Databases are dumped before volumes are copied, so a file that a restored row refers to had already been written.
 """
 
 from __future__ import annotations
@@ -21,19 +23,36 @@ import msgspec
 
 from controller.admin import rootcommand
 from controller.admin.backup.archive import BackupIndex, BackupWriter
+from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
 from controller.admin.backup.encryption import encrypting
+from controller.admin.backup.inventory import inventory_values, omission_reason, portable_inventory
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.rootcommand import RootClients, print_line
+from controller.resources.inventory import decode_inventory
+from controller.resources.keys import APPLIANCE_DATA_PREFIX, IMAGES_PREFIX, INVENTORY_PREFIX
+from controller.resources.records import is_visible
+from controller.resources.types import Inventory
+from controller.resources.volume_backups.types import VOLUME_BACKUP_PROBLEMS_KEY, VOLUME_BACKUPS_PREFIX
 from controller.scheduler import ports
 from controller.scheduler.volumes import problem_of
 from controller.state import keyspace
 from controller.state.missing_blobs import find_missing
+from controller.state.validation import SYSTEM_META_KEY
 from discovery.types import KeyValue
 from discovery.wire.cli import CliCommand, WriteFailed
-from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import MIB, NODES_PREFIX, UPDATES_PREFIX, StrictStruct, VolumeRecord
+from hostd.types import (
+    MIB,
+    NODES_PREFIX,
+    PROBLEMS_PREFIX,
+    REDUNDANT_VOLUMES_KEY,
+    UPDATES_PREFIX,
+    StrictStruct,
+    VolumeRecord,
+)
+from router.client import INTERNAL_PREFIX
 
 _EXCLUDED_PREFIXES = (
     NODES_PREFIX.removesuffix("nodes/"),
@@ -44,6 +63,15 @@ _EXCLUDED_PREFIXES = (
     ports.RESERVATIONS_PREFIX,
     UPDATES_PREFIX,
     keyspace.RESTORE_JOURNALS_PREFIX,
+    INVENTORY_PREFIX,  # replaced by `portable_inventory`
+    keyspace.RESOURCE_ENV_PREFIX,  # derived from the inventory
+    APPLIANCE_DATA_PREFIX,
+    IMAGES_PREFIX,
+    INTERNAL_PREFIX,
+    REDUNDANT_VOLUMES_KEY,
+    PROBLEMS_PREFIX + "resources",
+    VOLUME_BACKUPS_PREFIX,  # refers to repositories and nodes
+    VOLUME_BACKUP_PROBLEMS_KEY,
     BOOTSTRAP_PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
 )
 
@@ -58,8 +86,8 @@ class BackupRecord(StrictStruct, frozen=True):
 def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     """Return the records that are valid on another cluster.
 
-    This excludes node state, keys with a lease, deleted apps and system apps. A record belongs to an excluded app if
-    its key or value contains the random ID of that app or of one of its deployments.
+    This excludes node state, keys with a lease, deleted apps, system apps and appliances. A record belongs to an
+    excluded app if its key or value contains the random ID of that app or of one of its deployments.
     """
 
     def contains_any_id(ids: Collection[str], item: KeyValue) -> bool:
@@ -74,16 +102,24 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     excluded_ids |= {
         item.key.removeprefix(keyspace.TOMBSTONES_PREFIX) for item in with_prefix(keyspace.TOMBSTONES_PREFIX)
     }
+    inventory = decode_inventory((item.key, item.value) for item in items)
+    excluded_ids |= {appliance.id for appliance in inventory.appliances.values()}
+    app_values = {item.key.removeprefix(keyspace.APPS_PREFIX): item.value for item in with_prefix(keyspace.APPS_PREFIX)}
+    excluded_ids |= {
+        id for id, value in app_values.items() if SYSTEM_META_KEY in msgspec.json.decode(value).get("meta", {})
+    }
     excluded_ids |= {
         item.key.removeprefix(keyspace.DEPLOYMENTS_PREFIX)
         for item in with_prefix(keyspace.DEPLOYMENTS_PREFIX)
         if contains_any_id(excluded_ids, item)
     }
-    return [
+    records = [
         BackupRecord(item.key, item.value)
         for item in items
         if not item.lease and not item.key.startswith(_EXCLUDED_PREFIXES) and not contains_any_id(excluded_ids, item)
     ]
+    values = inventory_values(portable_inventory(inventory, app_values.keys() - excluded_ids))
+    return records + [BackupRecord(key, value) for key, value in values.items()]
 
 
 def volumes_by_entry(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]:
@@ -91,6 +127,30 @@ def volumes_by_entry(records: Iterable[BackupRecord]) -> dict[str, VolumeRecord]
     values = (record.value for record in records if record.key.startswith(keyspace.VOLUMES_PREFIX))
     volumes = (msgspec.json.decode(value, type=VolumeRecord) for value in values)
     return {f"volumes/{volume.app_name}/{volume.name}": volume for volume in volumes if volume.has_data}
+
+
+def _print_omitted_resources(inventory: Inventory) -> None:
+    for resource in inventory.resources.values():
+        if is_visible(resource) and (reason := omission_reason(resource)):
+            click.echo(f"Database {resource.name} is not included: {reason}.", err=True)  # stdout may be the backup
+
+
+async def _save_databases(clients: RootClients, inventory: Inventory, archive: BackupWriter) -> None:
+    """Add a dump of each resource to the archive, or record why it is missing."""
+    client = RootResourceClient(clients)
+    for name, resource in inventory.resources.items():
+        if resource.source:
+            archive.add_missing(f"database {name} is an unfinished copy. Take another backup when it is ready")
+            continue
+        try:
+            async with contextlib.aclosing(client.dump(min(resource.attachments), name)) as content:
+                await archive.add(dump_entry(name), content)
+        except ServiceError as error:
+            archive.add_missing(
+                f"database {name} cannot be dumped ({error.message}). Take another backup when it is working again"
+            )
+        else:
+            archive.add_empty(completion_entry(name))
 
 
 async def _save_volumes(clients: RootClients, records: Iterable[BackupRecord], archive: BackupWriter) -> None:
@@ -123,8 +183,12 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
     """Write a backup of the cluster to `file`. Raises `ServiceError` if the store or a blob store is unreachable."""
     archive = BackupWriter(file)
     async with rootcommand.connect(run_dir) as clients:
-        records = portable_records((await clients.store.range("")).items)
+        items = (await clients.store.range("")).items
+        records = portable_records(items)
+        inventory = decode_inventory((record.key, record.value) for record in records)
+        _print_omitted_resources(decode_inventory((item.key, item.value) for item in items))
         await archive.add("store", _encode_lines(records))
+        await _save_databases(clients, inventory, archive)
         await _save_volumes(clients, records, archive)
         blobs = await clients.blobstore()
         saved_digests = set()
@@ -135,7 +199,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
                 saved_digests.add(digest)
         for condition in find_missing({record.key: record.value for record in records}, saved_digests):
             archive.add_missing(f"{condition.message}. {condition.hint}")
-    return archive.finish()
+    return archive.finish(has_databases=bool(inventory.resources))
 
 
 def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> BackupIndex:
@@ -179,8 +243,8 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
     "hostd backup",
     cls=CliCommand,
     example="hostd backup /root/cluster.tar.zst",
-    epilog="Exits with 69 if volumes or blobs are missing from the backup, with 74 if FILE cannot be written, and "
-    "with 75 if it exists.",
+    epilog="Exits with 69 if databases, volumes or blobs are missing from the backup, with 74 if FILE cannot be "
+    "written, and with 75 if it exists.",
 )
 @rootcommand.run_dir_option
 @click.argument("file", type=click.Path(allow_dash=True), help="A new file, or - for standard output.")
@@ -194,7 +258,7 @@ def back_up(run_dir: Path, name: str, recipients: Sequence[str] = ()) -> None:
 def backup_command(run_dir: Path, file: str, recipients: Sequence[str]) -> None:
     """Back up the cluster to one file.
 
-    The backup contains the cluster's keys and all apps, with their volumes, slugs and git repositories.
+    The backup contains the cluster's keys and all apps, with their databases, volumes, slugs and git repositories.
     """
     back_up(run_dir, file, recipients)
 

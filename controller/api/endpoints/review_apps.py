@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.resources.review import ensure_review_resources, review_resources
 from controller.types import (
     App,
     NewReviewApp,
+    ReviewResource,
 )
 
 endpoints = EndpointGroup()
@@ -20,5 +22,14 @@ async def list_review_apps(request: ApiRequest[None]) -> list[App]:
 
 @endpoints.add("PUT", "/apps/{app}/review-apps", Permission.REVIEW_APP_CREATE)
 async def ensure_review_app(request: ApiRequest[NewReviewApp]) -> App:
-    """Get the review app of a branch, creating it if necessary."""
-    return await request.backend.review_apps.ensure(request.app, request.body.branch)
+    """Get the review app of a branch, creating it and its resources if necessary."""
+    backend = request.backend
+    app = await backend.review_apps.ensure(request.app, request.body.branch)
+    await ensure_review_resources(backend.resources, backend.store, request.app, app)
+    return app
+
+
+@endpoints.add("GET", "/apps/{app}/review-resources", Permission.REVIEW_APP_READ)
+async def list_review_resources(request: ApiRequest[None]) -> list[ReviewResource]:
+    """Get the progress of a review app's resources. The list is empty for other apps."""
+    return await review_resources(request.backend.resources, request.app)

@@ -301,14 +301,16 @@ class HttpClient:
         except _CONNECTION_ERRORS as error:
             raise Unavailable(f"{self.address}: stream interrupted: {error}") from error
 
-    async def events(self, path: str, into: type[T], query: dict[str, str] | None = None) -> AsyncIterator[T]:
+    async def events(
+        self, path: str, into: type[T], query: dict[str, str] | None = None, *, method: str = "GET"
+    ) -> AsyncIterator[T]:
         """Yield the events of a Server-Sent Events endpoint until the server ends the stream.
 
         Raises:
             ServiceError: The error that the server raised, before or during the stream.
             Unavailable: The connection was lost.
         """
-        async with self.stream("GET", path, query=query) as parts:
+        async with self.stream(method, path, query=query) as parts:
             is_error = False
             partial_line = b""
             async for part in parts:

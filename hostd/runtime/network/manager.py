@@ -26,7 +26,7 @@ from hostd.errors import HostFull
 from hostd.runtime.network import subnet
 from hostd.runtime.network.ports import PortAllocator
 from hostd.runtime.spawner.client import Spawner
-from hostd.types import APP_PORTS, Port
+from hostd.types import APP_PORTS, INTERNAL_ROUTER_PORTS, Port
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import KernelError, PoolExhausted
@@ -547,6 +547,7 @@ def _nat_config(config: HostdConfig) -> NatConfig:
         name=config.nat_name,
         bridge=config.bridge,
         subnet=IPv4Network(config.subnet),
+        gateway_tcp_ports=INTERNAL_ROUTER_PORTS,
         store=(IPv4Address(store), int(store_port)) if store else None,
         ports_closed_to_jobs=config.ports_closed_to_jobs,
         member_ports=config.member_ports,

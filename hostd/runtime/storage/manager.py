@@ -46,7 +46,7 @@ from hostd.runtime.storage.temp_disks import (
 )
 from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import ImageUser, JobSpec, LayerRef, Resources, parse_job_id
+from hostd.types import INTERNAL_ROUTER_HOST, ImageUser, JobSpec, LayerRef, Resources, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
@@ -156,9 +156,11 @@ class FilesStep:
 
         Missing layers are fetched and unpacked, which takes seconds. Otherwise this takes well under a millisecond.
 
-        An empty `nameserver` copies the host's resolv.conf. `uid_base` is the host UID of the job's root user. Files on
-        disk have the owners that the job sees. `cgroups` maps controllers to the job's cgroups, which appear at
-        /sys/fs/cgroup.
+        `nameserver` is the node's gateway address, which /etc/hosts also lists as `INTERNAL_ROUTER_HOST`. If it is
+        empty, the node has neither discovery nor a router, and the host's resolv.conf is copied.
+
+        `uid_base` is the host UID of the job's root user. Files on disk have the owners that the job sees. `cgroups`
+        maps controllers to the job's cgroups, which appear at /sys/fs/cgroup.
 
         Raises:
             InvalidSpec: A name, path or mount source is invalid.
@@ -482,12 +484,15 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
     if not _HOSTNAME_PATTERN.fullmatch(hostname):
         raise InvalidSpec(f"invalid hostname {hostname[:80]!r}", hint="use 1 to 63 letters, digits, dots and dashes")
     job_ip = ipaddress.ip_address(ip) if ip else "127.0.1.1"
+    hosts = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n"
     if nameserver:
-        resolv_conf = f"nameserver {ipaddress.ip_address(nameserver)}\n"
+        gateway = ipaddress.ip_address(nameserver)
+        resolv_conf = f"nameserver {gateway}\n"
+        hosts += f"{gateway}\t{INTERNAL_ROUTER_HOST}\n"
     else:
         path = Path("/etc/resolv.conf")
         resolv_conf = path.read_text() if path.exists() else ""
-    hosts = f"127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n{job_ip}\t{hostname}\n"
+    hosts += f"{job_ip}\t{hostname}\n"
     return {"hostname": f"{hostname}\n", "hosts": hosts, "resolv.conf": resolv_conf}
 
 

@@ -248,6 +248,10 @@ class VolumeStore:
         path = self._existing_volume(name)
         return 0 if path.is_dir() else volume_disks.file_system_size_bytes(path)
 
+    def is_placeholder(self, name: str) -> bool:
+        """Return whether a volume is reserved and has never been mounted."""
+        return _is_placeholder(self._existing_volume(name))
+
     def remove(self, name: str) -> None:
         """Remove a volume and its content, but not its snapshots. Raises `NotFound` or `VolumeInUse`."""
         path = self._existing_volume(name)

@@ -29,6 +29,8 @@ REQUEST_BODIES = {
     "NewJob": {"args": ["sh"]},
     "NewSshKey": {"public_key": ""},
     "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
+    "NewResource": {"provider": "postgres"},
+    "NewResourceJob": {"operation": "console"},
     "NewReviewApp": {"branch": "fix"},
     "NewSchedule": {"name": "a", "cron_expression": "* * * * *", "args": ["sh"]},
     "ReleaseRef": {"release_id": "v1"},
@@ -49,6 +51,7 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/release",
     "GET /apps/{app}/review-apps",
     "PUT /apps/{app}/review-apps",
+    "GET /apps/{app}/review-resources",
     "GET /deployments/{deployment}/events",
 }
 APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}

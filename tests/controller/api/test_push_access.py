@@ -98,6 +98,7 @@ async def test_key_runs_only_builds_and_release_commands(
     release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
     build_job = NewJob(
         args=BUILD_COMMAND,
+        inherits_env=False,
         artifact_ids=release.artifact_ids,
         is_detached=True,
         volumes=(VolumeMount(name="build-cache", path="/cache"),),

@@ -23,6 +23,7 @@ from controller.errors import (
     SshKeyNotFound,
     UnknownProcessType,
 )
+from controller.resources.types import NewResourceJob, ResourceInfo
 from controller.state import validation
 from discovery.wire import clock
 from discovery.wire.attach import frames
@@ -49,6 +50,9 @@ class FakeControllerApi:
         self.deployments: list[types.Deployment] = []
         self.routes: list[Route] = []
         self.volumes: dict[str, list[types.AppVolume]] = {}
+        self.resources: dict[str, ResourceInfo] = {}
+        self.resource_env: dict[str, str] = {}
+        self.resource_job_script = "true"
         self.route_problems: dict[str, str] = {}
         self.waiting_reasons: dict[str, str] = {}
         self.keys: list[types.SshKey] = []
@@ -108,6 +112,18 @@ class FakeControllerApi:
         self.jobs[job.id] = job
         return job
 
+    def add_resource(self, name: str, provider: str, attachments: dict[str, str]) -> None:
+        self.resources[name] = ResourceInfo(
+            name=name,
+            provider=provider,
+            state="ready",
+            appliance=provider,
+            is_dedicated=False,
+            attachments=attachments,
+            memory_bytes=1 << 30,
+            volume_bytes=10 << 30,
+        )
+
     def find_app(self, name: str) -> types.App:
         for app in self.apps.values():
             if name in (app.id, app.name):
@@ -146,6 +162,19 @@ class FakeControllerApi:
 
     async def list_volumes(self, request: server.RequestContext) -> list[types.AppVolume]:
         return self.volumes.get(self.find_app(request.path["app"]).id, [])
+
+    async def list_resources(self, request: server.RequestContext) -> list[ResourceInfo]:
+        app = self.find_app(request.path["app"])
+        return [resource for resource in self.resources.values() if app.name in resource.attachments]
+
+    async def get_resource(self, request: server.RequestContext) -> ResourceInfo:
+        return self.resources[request.path["resource"]]
+
+    async def get_resource_env(self, _: object) -> dict[str, str]:
+        return self.resource_env
+
+    async def create_resource_job(self, request: server.RequestContext) -> types.AppJob:
+        return self.add_job(request.path["app"], "", "starting", args=("sh", "-c", self.resource_job_script))
 
     async def delete_app(self, request: server.RequestContext) -> types.AppDeleted:
         app = self.find_app(request.path["app"])
@@ -448,6 +477,12 @@ class FakeControllerApi:
             ("POST", "/apps/{app}", self.change_app, types.AppChange),
             ("DELETE", "/apps/{app}", self.delete_app, None),
             ("GET", "/apps/{app}/volumes", self.list_volumes, None),
+            ("GET", "/apps/{app}/resources", self.list_resources, None),
+            ("GET", "/apps/{app}/resource-env", self.get_resource_env, None),
+            ("POST", "/apps/{app}/resources/{resource}/jobs", self.create_resource_job, NewResourceJob),
+            ("GET", "/resources/{resource}", self.get_resource, None),
+            ("POST", "/resources/{resource}/logins", self.get_resource, None),
+            ("DELETE", "/resources/{resource}/logins", self.get_resource, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
             ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),

@@ -258,7 +258,7 @@ async def test_platform_domains_ports_and_services_are_reserved(
     for domain in (f"controller.{DOMAIN}", f"*.{DOMAIN}", f"router.{DOMAIN}", f"owner.{DOMAIN}", f"x.owner.{DOMAIN}"):
         with pytest.raises(RouteExists):
             await client.add_route("other", NewRoute(domain=domain, path="/x"))
-    for port in (22, 53, 80, 1113, 2222, 4001, 55000):
+    for port in (22, 53, 80, 1113, 2222, 4001, 15700, 55000):
         with pytest.raises(InvalidRoute):
             await client.add_route("other", NewRoute(kind="tcp", port=port))
     for service in ("blobstore", "controller", "owner-web"):

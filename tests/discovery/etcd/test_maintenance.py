@@ -12,6 +12,7 @@ import pytest
 
 from discovery.client import Services, Store
 from discovery.daemon import Daemon
+from discovery.errors import LeaseNotFound
 from discovery.proxy import mirror
 from discovery.raft import offline
 from discovery.raft.member import Member
@@ -107,7 +108,7 @@ async def test_any_member_can_demote_promote_and_remove(tmp_path: Path) -> None:
         await async_wait_until("the old leader is removed", is_removed, TIMEOUT_S)
 
 
-async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
+async def test_forced_new_cluster_keeps_only_the_keys_without_a_lease(tmp_path: Path) -> None:
     async with daemon_cluster(tmp_path) as cluster:
         async with Store(cluster.address("a")) as store:
             lease = await store.lease_grant(60)
@@ -124,8 +125,9 @@ async def test_forced_new_cluster_keeps_keys_and_leases(tmp_path: Path) -> None:
         cluster.start("a")
         await wait_for_voters(cluster, "a", ["a"])
         async with Store(cluster.address("a")) as store:
-            assert len((await store.range("k/")).items) == 20
-            assert await store.lease_keep_alive(lease) == 60
+            assert len((await store.range("k/")).items) == 19
+            with pytest.raises(LeaseNotFound):
+                await store.lease_keep_alive(lease)
             await store.put("new", b"1")
         # A member of the old cluster cannot rejoin with its old state.
         cluster.start("b")

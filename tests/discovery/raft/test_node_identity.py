@@ -9,8 +9,10 @@ import pytest
 
 from discovery.raft import offline
 from discovery.raft.member import Member
+from discovery.raft.storage import snapshot
 from discovery.raft.transport.messages import ErrorReply, Join, MembershipChange, Propose, ReadIndex
-from discovery.store.operations import PutRequest, RangeRequest
+from discovery.store import codec
+from discovery.store.operations import LeaseGrant, PutRequest, RangeRequest
 from discovery.wire.errors import Unavailable
 from tests.discovery.members import TIMEOUT_S, members
 from tests.support.ports import free_ports
@@ -92,3 +94,29 @@ async def test_forced_cluster_refuses_its_former_members(tmp_path: Path) -> None
             MembershipChange("remove", "a"),
         ):
             assert isinstance(await former_member.rpc.call("c", request, TIMEOUT_S), ErrorReply)
+
+
+@pytest.mark.parametrize("recovery", ["restore", "force"])
+async def test_recovered_single_member_has_a_new_cluster_id_and_no_leased_keys(tmp_path: Path, recovery: str) -> None:
+    """Patroni promotes the member named in an old leader key, and refuses a lower term under the same cluster ID."""
+    async with members(tmp_path, 1) as cluster:
+        member = await cluster.leader()
+        old_cluster_id = member.cluster_id
+        await member.propose(LeaseGrant(id=7, ttl_s=600), TIMEOUT_S)
+        await member.propose(PutRequest(key=b"/patroni/x/leader", value=b"member-1", lease=7), TIMEOUT_S)
+        await member.propose(PutRequest(key=b"/patroni/x/initialize", value=b"1"), TIMEOUT_S)
+        await cluster.stop("a")
+        if recovery == "force":
+            offline.force_new_cluster(tmp_path / "a")
+        else:
+            machine, index, term = offline.load_store(tmp_path / "a")
+            chunks = codec.encode_snapshot(codec.SnapshotMeta(b"", []), machine.state.snapshot())
+            (tmp_path / "saved").write_bytes(b"".join(snapshot.encode_file(index, term, chunks)))
+            offline.stage_snapshot(tmp_path / "saved", tmp_path / "a", may_discard=True, address=cluster.addresses["a"])
+        offline.adopt_staged(tmp_path / "a")
+        member = cluster.start("a")
+        # The member has not run yet, so no client could have read anything else.
+        records = member.state.read(RangeRequest(key=b"\0", range_end=b"\0")).records
+        assert ([record.key for record in records], member.state.lease_count) == ([b"/patroni/x/initialize"], 0)
+        await member.wait_ready()
+        assert member.cluster_id not in (0, old_cluster_id)

@@ -37,7 +37,7 @@ def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: 
     mounts_before = cache_mounts()
     output: list[str] = []
     first_build = build_images(tmp_path / "images", CACHE_DIR, source_dir, progress=output.append)
-    assert {image.name for image in first_build} >= {"base", "system", "stack", "build"}
+    assert {image.name for image in first_build} == {"base", "system", "stack", "build"}
     assert ImageStore(tmp_path / "images").images() == tuple(sorted(first_build, key=lambda image: image.name))
     by_name = {image.name: image for image in first_build}
     assert by_name["stack"].layers[0] == by_name["system"].layers[0] == by_name["base"].layers[0]
@@ -104,6 +104,43 @@ def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, source_dir: Pat
         build_images(store.path, CACHE_DIR, source_dir, ["stack"], progress=lambda _: None)
     assert old_layer not in store.image("stack").layers
     assert len(store.images()) == 3  # base, stack, and the previous stack
+    store.remove_unused_blobs()
+    assert store.has_blob(old_layer.digest)
+
+
+ON_DEMAND_CHECKS = {
+    "postgres": [
+        "python3 -m patroni --version | grep -q 4.1.5",
+        'python3 -c "import patroni.ctl, patroni.dcs.etcd3, patroni.ha, psycopg2"',
+        "pgbackrest info --repo1-path=/tmp",
+        "/usr/lib/postgresql/17/bin/initdb --no-sync --locale en_US.UTF-8 /tmp/data",
+        "ls /usr/lib/postgresql/17/lib/pgextwlist.so /usr/lib/postgresql/17/lib/vector.so",
+    ],
+    "valkey": ["valkey-server --version", "valkey-cli --version", "restic version"],
+    "mariadb": ["mariadbd --version", "mariadb-dump --version", "restic version"],
+}
+
+
+@pytest.mark.parametrize("name", ON_DEMAND_CHECKS)
+def test_on_demand_image_runs_as_nobody_and_has_no_generated_state(tmp_path: Path, name: str) -> None:
+    image = build_images(tmp_path / "images", names=[name], progress=lambda _: None)[-1]
+    layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
+    script = [f"setpriv --reuid 65534 --regid 65534 --clear-groups {command}" for command in ON_DEMAND_CHECKS[name]]
+    if name == "postgres":  # Root could write missing bytecode, which would show in the upper directory.
+        script += ON_DEMAND_CHECKS[name][:2]
+    run_in_overlay(layers, tmp_path / "job", *script, env=image.config.env)
+    assert list((tmp_path / "job/upper").rglob("*.pyc")) == []
+    for pattern in ("etc/ssl/*/*", "etc/postgresql/*", "var/lib/postgresql/*", "var/lib/mysql/*", "var/lib/mariadb/*"):
+        assert list(layers[1].glob(pattern)) == []
+
+
+def test_replaced_on_demand_image_keeps_its_layers(tmp_path: Path) -> None:
+    store = ImageStore(tmp_path / "images")
+    store.create()
+    old_layer = StoredLayer(digest=store.add_blob(b"restic 0.14"), size_bytes=11)
+    store.set_image("restic", [old_layer], StoredImageConfig())
+    build_images(store.path, names=["restic"], progress=lambda _: None)
+    assert old_layer not in store.image("restic").layers
     store.remove_unused_blobs()
     assert store.has_blob(old_layer.digest)
 

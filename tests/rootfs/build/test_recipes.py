@@ -6,6 +6,7 @@ import pytest
 
 from rootfs.build import recipes
 from rootfs.errors import ImageBuildFailed, ImageMissing
+from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES
 
 
 def test_shipped_recipes_load_parents_first() -> None:
@@ -20,9 +21,15 @@ def test_shipped_recipes_load_parents_first() -> None:
 def test_select_includes_ancestors() -> None:
     all_recipes = recipes.load()
     assert [recipe.name for recipe in recipes.select(all_recipes, ["build"])] == ["base", "stack", "build"]
-    assert len(recipes.select(all_recipes, None)) == len(all_recipes)
+    assert {recipe.name for recipe in recipes.select(all_recipes, None)} == PLATFORM_IMAGES
     with pytest.raises(ImageMissing, match="nosuch"):
         recipes.select(all_recipes, ["nosuch"])
+
+
+def test_on_demand_recipes_extend_base_without_the_platform_code() -> None:
+    on_demand_recipes = [recipe for recipe in recipes.load().values() if recipe.is_on_demand]
+    assert {recipe.name for recipe in on_demand_recipes} == ON_DEMAND_IMAGES
+    assert all(recipe.extends == "base" and set(recipe.layers) <= {"tools"} for recipe in on_demand_recipes)
 
 
 def test_environment_is_inherited_and_overridden() -> None:

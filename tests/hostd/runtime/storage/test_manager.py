@@ -121,7 +121,7 @@ async def test_upper_layers_take_precedence_and_job_has_own_hostname(step: Files
     etc = "[content('/etc/' + name) for name in ('hostname', 'resolv.conf', 'hosts')]"
     hostname, resolv_conf, hosts = evaluate_in_root(state, etc)
     assert (hostname, resolv_conf) == ("web-1\n", "nameserver 100.100.0.1\n")
-    assert hosts.splitlines()[-1] == "100.100.0.7\tweb-1"
+    assert hosts.splitlines()[-2:] == ["100.100.0.1\trouter.internal", "100.100.0.7\tweb-1"]
 
 
 async def test_image_can_have_127_layers_and_duplicates(step: FilesStep) -> None:

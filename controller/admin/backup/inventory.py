@@ -1,0 +1,95 @@
+"""Select the resource records for a backup, and adapt them to the cluster that they are restored on.
+
+A backup holds each database as a logical dump, which does not depend on the number or the identity of the members. It
+holds no appliance's volumes and no repositories, so the restored appliances start with neither.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from controller.resources.keys import INVENTORY_PREFIX
+from controller.resources.providers.registry import find_provider
+from controller.resources.records import attached_as, own_variable
+from controller.resources.types import BACKUP_PROVIDER, Inventory, Resource, Verification
+
+
+def omission_reason(resource: Resource) -> str:
+    """Return why backups leave out an app's resource, or an empty string if they include it.
+
+    An unfinished copy is included if it is an app's main database. Its dump is then reported as missing, so that the
+    app is not restored as if it had no database.
+    """
+    if resource.database.state != "active":
+        return "it was removed"
+    if resource.source and find_provider(resource.provider).variable not in resource.attachments.values():
+        return "it is an unfinished copy"
+    return ""
+
+
+def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Inventory:
+    """Return the records of the given apps, without anything that refers to this cluster's nodes or repositories."""
+    portable = Inventory()
+    for name, resource in inventory.resources.items():
+        attachments = {id: variable for id, variable in resource.attachments.items() if id in app_ids}
+        if resource.provider == BACKUP_PROVIDER or not attachments or omission_reason(resource):
+            continue
+        portable.resources[name] = replace(resource, attachments=attachments, last_app_id="")
+        portable.appliances[resource.appliance] = replace(
+            inventory.appliances[resource.appliance],
+            members={},
+            last_member=0,
+            preferred_host_id="",
+            repository="",
+            backup_request="",
+            verification_request="",
+            restart_request="",
+            verification=Verification(),
+        )
+    for key, policy in inventory.volume_policies.items():
+        if policy.app_id in app_ids:
+            portable.volume_policies[key] = replace(policy, repository="")
+    return portable
+
+
+def inventory_values(inventory: Inventory) -> dict[str, bytes]:
+    """Return the store keys and values from which `decode_inventory` reads these records."""
+    return {
+        f"{INVENTORY_PREFIX}{table}/{name}": msgspec.json.encode(record)
+        for table in Inventory.__struct_fields__
+        for name, record in getattr(inventory, table).items()
+    }
+
+
+def restorable_inventory(saved: Inventory, names: Collection[str], new_id: Callable[[], str]) -> Inventory:
+    """Return the named resources and their appliances.
+
+    Each appliance gets a new ID, and with it a new app and Patroni scope. A member of the old cluster that is still
+    running can therefore never join it. Ports and logins stay the same, because users may have copied the URLs.
+    """
+    resources = {name: saved.resources[name] for name in names}
+    appliance_names = {resource.appliance for resource in resources.values()}
+    appliances = {name: replace(saved.appliances[name], id=new_id()) for name in sorted(appliance_names)}
+    return Inventory(resources=resources, appliances=appliances)
+
+
+def switch_variables(inventory: Inventory, app_id: str, variables: Mapping[str, str]) -> dict[str, str]:
+    """Give an app's resources the variables in `variables`, which is keyed by resource name.
+
+    A resource that has one of these variables gets an unused one. Return those resources' new variables, by name.
+    """
+    used = {*variables.values(), *(resource.attachments.get(app_id) for resource in inventory.resources.values())}
+    displaced = {}
+    for variable in variables.values():
+        if (holder := attached_as(inventory, app_id, variable)) and holder.name not in variables:
+            names = itertools.chain([holder.name], (f"{holder.name}-old-{n}" for n in itertools.count(1)))
+            displaced[holder.name] = next(candidate for candidate in map(own_variable, names) if candidate not in used)
+            used.add(displaced[holder.name])
+    for name, variable in {**displaced, **variables}.items():
+        resource = inventory.resources[name]
+        inventory.resources[name] = replace(resource, attachments=resource.attachments | {app_id: variable})
+    return displaced

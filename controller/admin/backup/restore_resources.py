@@ -1,0 +1,215 @@
+"""Restore the databases in a backup, for a whole cluster or for one app.
+
+Invariant: an app starts only with databases into which their complete dumps were loaded, or that it already had.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from secrets import token_hex
+
+from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
+from controller.admin.backup.inventory import restorable_inventory, switch_variables
+from controller.admin.backup.records import ArchiveEntries
+from controller.admin.backup.save import BackupRecord
+from controller.admin.rootcommand import RootClients, print_line
+from controller.errors import AppNotFound
+from controller.resources.inventory import InventoryStore, decode_inventory
+from controller.resources.keys import APPLIANCE_DATA_PREFIX, patroni_prefix
+from controller.resources.records import attached_as, is_visible
+from controller.resources.types import Inventory, NewResource, Resource
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.state.validation import is_system
+from controller.types import APPLIANCE_META_KEY, App
+from discovery.types import Delete
+from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from router.client import INTERNAL_PREFIX
+
+_POLL_INTERVAL_S = 0.5
+_RETRY_HINT = "run the same command again"
+_NO_DUMP = "the backup has no complete dump of it"
+
+
+def saved_inventory(records: Sequence[BackupRecord]) -> Inventory:
+    """Return the resource records of a backup. They are empty in a backup from a version without resources."""
+    return decode_inventory((record.key, record.value) for record in records)
+
+
+async def check_no_databases(clients: RootClients) -> None:
+    """Raise `Conflict` if the cluster has a database. In a cluster without apps, these are removed ones."""
+    resources = (await InventoryStore(clients.store).read()).resources.values()
+    if names := [resource.name for resource in resources if is_visible(resource)]:
+        raise Conflict(
+            f"this cluster has databases that can still be recovered, including {', '.join(names[:5])}",
+            hint="use a new cluster, restore one app with --app, or delete them and their backups with --remove-apps",
+        )
+
+
+async def remove_appliances(clients: RootClients) -> None:
+    """Delete all appliances with their data, which frees their names and ports. Return once their jobs have ended."""
+    store, records = clients.store, ControllerStore(clients.store)
+
+    def clear(inventory: Inventory) -> None:
+        inventory.resources, inventory.appliances, inventory.volume_policies = {}, {}, {}
+
+    await InventoryStore(store).update(clear)
+    # The controller may still be acting on the old records, and create an app again.
+    while apps := [app for app in await records.apps() if is_system(app) and APPLIANCE_META_KEY in app.meta]:
+        print_line("Waiting for the existing databases to be deleted")
+        for app in apps:
+            with contextlib.suppress(AppNotFound):
+                await records.delete_app(app)
+        while (await store.range(keyspace.TOMBSTONES_PREFIX)).items:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        for app in apps:
+            await store.txn([], [Delete(patroni_prefix(app.id), is_prefix=True)])
+    await store.txn([], [Delete(prefix, is_prefix=True) for prefix in (APPLIANCE_DATA_PREFIX, INTERNAL_PREFIX)])
+
+
+class ClusterResourceRestore:
+    """Restore all resources under their old names and URLs. `entry_names` lists the entries of the archive."""
+
+    def __init__(self, clients: RootClients, records: Sequence[BackupRecord], entry_names: Collection[str]) -> None:
+        self._inventory = InventoryStore(clients.store)
+        self._client = RootResourceClient(clients)
+        self._saved = saved_inventory(records)
+        self._names = [name for name in self._saved.resources if completion_entry(name) in entry_names]
+        self._failures = {name: _NO_DUMP for name in self._saved.resources if name not in self._names}
+        self._loaded_names: set[str] = set()
+
+    async def create(self) -> None:
+        """Create the empty databases and wait for them. The apps' records must exist. Raises `ServiceError`."""
+        restored = restorable_inventory(self._saved, self._names, lambda: token_hex(16))
+
+        def add(inventory: Inventory) -> None:
+            if restored.appliances and inventory.appliances:
+                raise Conflict("a resource was added during the restore", hint=_RETRY_HINT)
+            inventory.resources |= restored.resources
+            inventory.appliances |= restored.appliances
+
+        await self._inventory.update(add)
+        self._failures |= await self._client.wait_until_ready(self._names)
+
+    async def load(self, entry: str, chunks: Iterator[bytes]) -> None:
+        """Load an archive entry if it is a complete dump. A failure affects only the apps of that database."""
+        name = entry.split("/")[1]
+        if entry != dump_entry(name) or name in self._failures:
+            return
+        print_line(f"Loading database {name}")
+        try:
+            await self._client.load(min(self._saved.resources[name].attachments), name, chunks)
+            self._loaded_names.add(name)
+        except ServiceError as error:
+            self._failures[name] = error.message
+
+    async def finish(self) -> dict[str, str]:
+        """Delete the databases that were not loaded, and start the backups of the rest and of the volumes.
+
+        Return, by ID, the apps that must not start, with the reason.
+        """
+        for name in set(self._names) - self._loaded_names:
+            self._failures.setdefault(name, _NO_DUMP)
+            await self._client.delete(name, self._saved.resources[name].attachments)
+        for name in {self._saved.resources[name].appliance: name for name in self._loaded_names}.values():
+            await self._client.request_backup(name)
+        await self._inventory.update(lambda inventory: inventory.volume_policies.update(self._saved.volume_policies))
+        return {
+            app_id: f"database {name} was not restored ({reason})"
+            for name, reason in self._failures.items()
+            for app_id in self._saved.resources[name].attachments
+        }
+
+
+class AppResourceRestore:
+    """Restore one app's resources as new ones, with new names and logins. No existing database is changed.
+
+    Each is created and loaded under a temporary variable that is derived from the backup, so a repeated run finds it
+    again. It takes over the real variable only after all have been loaded.
+    """
+
+    def __init__(
+        self, clients: RootClients, app: App, saved: Inventory, backup_id: str, entry_names: Collection[str]
+    ) -> None:
+        self._inventory = InventoryStore(clients.store)
+        self._client = RootResourceClient(clients)
+        self._app, self._saved, self._backup_id = app, saved, backup_id
+        self._resources = [resource for resource in saved.resources.values() if app.id in resource.attachments]
+        self._dumped = [resource for resource in self._resources if completion_entry(resource.name) in entry_names]
+
+    @property
+    def has_dumps(self) -> bool:
+        """Whether the backup has a dump for this app."""
+        return bool(self._dumped)
+
+    async def load(self, entries: ArchiveEntries) -> dict[str, str]:
+        """Create and load the databases. Return each new resource's final variable. Raises `ServiceError`."""
+        pending, variables = {}, {}
+        for resource in self._dumped:
+            name = (await self._client.create(self._app.id, self._new_resource(resource))).name
+            pending[dump_entry(resource.name)], variables[name] = name, resource.attachments[self._app.id]
+        if failures := await self._client.wait_until_ready(variables):
+            raise Unavailable("; ".join(f"database {name} did not start ({text})" for name, text in failures.items()))
+        for entry, chunks in entries:
+            if name := pending.pop(entry, ""):
+                print_line(f"Loading database {name}")
+                try:
+                    await self._client.load(self._app.id, name, chunks)
+                except ServiceError as error:
+                    raise Unavailable(f"database {name} was not loaded ({error.message})") from error
+        if pending:
+            raise Invalid("the backup file changed while it was being read", hint=_RETRY_HINT)
+        for name in variables:
+            await self._client.request_backup(name)
+        return variables
+
+    def _new_resource(self, resource: Resource) -> NewResource:
+        appliance = self._saved.appliances[resource.appliance]
+        digest = hashlib.sha256(f"{self._backup_id}/{resource.name}".encode()).hexdigest()
+        return NewResource(
+            provider=resource.provider,
+            variable=f"RESTORING_{digest[:12].upper()}_URL",
+            is_dedicated=not appliance.is_shared,
+            memory_bytes=0 if appliance.is_shared else appliance.memory_bytes,
+            volume_bytes=0 if appliance.is_shared else appliance.volume_bytes,
+        )
+
+    async def attach(self, variables: Mapping[str, str]) -> None:
+        """Give all loaded resources their variables at once, and add the volume backup policies that the app lacks.
+
+        Raises `Conflict` if one of the resources was removed in the meantime.
+        """
+        app = self._app
+
+        def switch(inventory: Inventory) -> dict[str, str]:
+            for name in variables:
+                if name not in inventory.resources or app.id not in inventory.resources[name].attachments:
+                    raise Conflict(f"resource {name} was removed during the restore", hint=_RETRY_HINT)
+            for key, policy in self._saved.volume_policies.items():
+                if policy.app_id == app.id:
+                    inventory.volume_policies.setdefault(key, policy)
+            return switch_variables(inventory, app.id, variables)
+
+        displaced = await self._inventory.update(switch)
+        for name, variable in variables.items():
+            print_line(f"{variable} now refers to the restored database {name}")
+        for name, variable in displaced.items():
+            print_line(f"{name} is unchanged, and is now attached as {variable}. `flynn resource remove` removes it")
+
+    async def missing(self) -> dict[str, bool]:
+        """Return the resources without a dump, and for each whether the app already has one under that variable."""
+        inventory, app_id = await self._inventory.read(), self._app.id
+        return {
+            resource.name: attached_as(inventory, app_id, resource.attachments[app_id]) is not None
+            for resource in self._resources
+            if resource not in self._dumped
+        }
+
+    def outdated_variables(self, env: Mapping[str, str]) -> list[str]:
+        """Return the variables in `env` into which a user has copied the credentials of an original database."""
+        passwords = [login.password for resource in self._dumped for login in resource.database.logins]
+        overridden = {resource.attachments[self._app.id] for resource in self._resources}
+        return sorted(name for name in env.keys() - overridden if any(password in env[name] for password in passwords))

@@ -1,0 +1,121 @@
+"""Endpoints for resources and their providers."""
+
+from __future__ import annotations
+
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
+from controller.resources.providers.registry import find_provider
+from controller.resources.types import (
+    ApplianceResize,
+    BackupReport,
+    ImageStatus,
+    NewAttachment,
+    NewResource,
+    NewResourceJob,
+    ResourceInfo,
+)
+from controller.types import AppJob
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/resources", Permission.RESOURCE_LIST)
+async def list_app_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
+    """List an app's resources, including removed ones that can still be recovered."""
+    return await request.backend.resources.list_resources(request.app)
+
+
+@endpoints.add("GET", "/apps/{app}/resource-env", Permission.RESOURCE_ENV_READ)
+async def get_resource_env(request: ApiRequest[None]) -> dict[str, str]:
+    """Get the variables that an app's resources set."""
+    return await request.backend.store.resource_env(request.app.id)
+
+
+@endpoints.add("POST", "/apps/{app}/resources", Permission.RESOURCE_ATTACH)
+async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
+    """Create a resource for an app."""
+    return await request.backend.resources.add(request.app, request.body)
+
+
+@endpoints.add("PUT", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
+    """Attach a resource to an app, or recover a removed one."""
+    return await request.backend.resources.attach(request.app, request.http.path["resource"], request.body)
+
+
+@endpoints.add("DELETE", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
+    """Detach a resource from an app. Without any app, it is deleted after seven days."""
+    return await request.backend.resources.detach(request.app, request.http.path["resource"])
+
+
+@endpoints.add("POST", "/apps/{app}/resources/{resource}/jobs", Permission.RESOURCE_CONNECT)
+async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
+    """Start a database client as a one-off job."""
+    return await request.backend.resources.start_job(request.app, request.http.path["resource"], request.body)
+
+
+@endpoints.add("GET", "/resources", Permission.RESOURCE_READ_ALL)
+async def list_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
+    """List all resources."""
+    return await request.backend.resources.list_resources()
+
+
+@endpoints.add("GET", "/resources/{resource}", Permission.RESOURCE_READ_ALL)
+async def get_resource(request: ApiRequest[None]) -> ResourceInfo:
+    """Get a resource."""
+    return await request.backend.resources.get(request.http.path["resource"])
+
+
+@endpoints.add("DELETE", "/resources/{resource}", Permission.RESOURCE_ADMINISTER)
+async def purge_resource(request: ApiRequest[None]) -> None:
+    """Delete a removed resource now."""
+    await request.backend.resources.purge(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/limits", Permission.RESOURCE_ADMINISTER)
+async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
+    """Change the memory limit or the volume size of a resource's server."""
+    return await request.backend.resources.resize(request.http.path["resource"], request.body)
+
+
+@endpoints.add("POST", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+async def add_login(request: ApiRequest[None]) -> ResourceInfo:
+    """Add a second login and give it to the resource's apps."""
+    return await request.backend.resources.add_login(request.http.path["resource"])
+
+
+@endpoints.add("DELETE", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
+    """Revoke the older login and end its sessions."""
+    return await request.backend.resources.revoke_old_login(request.http.path["resource"])
+
+
+@endpoints.add("GET", "/resources/{resource}/backups", Permission.RESOURCE_READ_ALL)
+async def get_backups(request: ApiRequest[None]) -> BackupReport:
+    """Get the backups of a resource's server."""
+    return await request.backend.resources.backups(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/backups", Permission.RESOURCE_ADMINISTER)
+async def request_backup(request: ApiRequest[None]) -> BackupReport:
+    """Request a full backup."""
+    return await request.backend.resources.request_backup(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/verifications", Permission.RESOURCE_ADMINISTER)
+async def request_verification(request: ApiRequest[None]) -> BackupReport:
+    """Request a test restore of the newest backup."""
+    return await request.backend.resources.request_verification(request.http.path["resource"])
+
+
+@endpoints.add("GET", "/providers/{provider}/image", Permission.PROVIDER_READ)
+async def get_provider_image(request: ApiRequest[None]) -> ImageStatus:
+    """Get the build state of a provider's image."""
+    return await request.backend.resources.inventory.image(find_provider(request.http.path["provider"]).image)
+
+
+@endpoints.add("POST", "/providers/{provider}/image", Permission.PROVIDER_UPDATE)
+async def update_provider_image(request: ApiRequest[None]) -> ImageStatus:
+    """Rebuild a provider's image with the newest packages, and then restart its servers."""
+    return await request.backend.resources.request_image_update(request.http.path["provider"])

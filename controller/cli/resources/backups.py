@@ -1,0 +1,116 @@
+"""`flynn pg backups`, and the same commands of the other engines. `engines` binds the parameter `engine`."""
+
+from __future__ import annotations
+
+import click
+
+from controller.cli import completion, output
+from controller.cli.options import json_option, with_app
+from controller.cli.resources.operations import format_destination, poll
+from controller.cli.resources.selection import DatabaseEngine, find_resource, resource_path
+from controller.cli.session import Session
+from controller.resources.types import BackupReport
+from discovery.wire.cli import CliCommand, CommandFailed
+
+resource_option = click.option(
+    "-r",
+    "--resource",
+    "reference",
+    metavar="RESOURCE",
+    shell_complete=completion.resources,
+    help="Name or variable of the resource, if the app has several.",
+)
+
+
+def format_restorable(report: BackupReport) -> str:
+    """Describe the times that the backups can restore."""
+    if not report.backups:
+        return "nothing yet"
+    if not report.restorable_until_at:
+        return f"the newest backup, taken {output.format_age(report.backups[-1].finished_at)}"
+    first_at, last_at = report.backups[0].finished_at, report.restorable_until_at
+    return f"any time from {output.format_utc(first_at)} to {output.format_utc(last_at)}"
+
+
+@click.command("list", cls=CliCommand, example="flynn {engine.command} backups")
+@resource_option
+@json_option
+@with_app
+def list_backups(session: Session, engine: DatabaseEngine, reference: str | None, is_json: bool) -> None:
+    """Show the backups, the times they can restore, and when a restore was last proven."""
+    resource = find_resource(session, reference, engine.provider)
+    report = session.request("GET", resource_path(resource.name, "backups"), BackupReport)
+    if is_json:
+        output.print_json(report)
+        return
+    proven = f"{output.format_age(report.verified_at)}, by a test restore" if report.verified_at else "never"
+    pending = {"a backup": report.is_backup_pending, "a test restore": report.is_verification_pending}
+    print(f"=== {resource.name}" + ("" if resource.is_dedicated else " (backups cover the whole shared server)"))
+    output.print_fields(
+        {
+            "Destination": format_destination(report),
+            "Restorable": format_restorable(report),
+            "Last proven": proven,
+            "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
+            "Backup error": report.error,
+            "Test restore error": report.verification_error,
+        }
+    )
+    if report.backups:
+        print()
+        rows = [
+            (backup.id, backup.kind, output.format_utc(backup.finished_at), output.format_bytes(backup.size_bytes))
+            for backup in reversed(report.backups)
+        ]
+        output.print_table(("ID", "KIND", "FINISHED", "SIZE"), rows)
+
+
+@click.command("create", cls=CliCommand, example="flynn {engine.command} backups create")
+@resource_option
+@with_app
+def create(session: Session, engine: DatabaseEngine, reference: str | None) -> None:
+    """Take a full backup now, and wait until it has finished."""
+    resource = find_resource(session, reference, engine.provider)
+    path = resource_path(resource.name, "backups")
+    report = session.request("POST", path, BackupReport)
+    report = poll(
+        session,
+        path,
+        BackupReport,
+        report,
+        until=lambda report: not report.is_backup_pending,
+        subject="the backup",
+        progress=lambda report: report.error and f"last error: {report.error}",
+    )
+    if report.error or not report.backups:
+        raise CommandFailed(
+            f"the backup of {resource.name} failed: {report.error or 'no backup was stored'}",
+            f"see `flynn -a {resource.appliance} log`",
+        )
+    print(f"Created backup {report.backups[-1].id}")
+    output.print_fields({"Destination": format_destination(report)})
+
+
+@click.command("verify", cls=CliCommand, example="flynn {engine.command} backups verify")
+@resource_option
+@with_app
+def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> None:
+    """Restore the newest backup into a scratch server and check it.
+
+    This also happens every night. The live database is not affected.
+    """
+    name = find_resource(session, reference, engine.provider).name
+    report = poll(
+        session,
+        resource_path(name, "backups"),
+        BackupReport,
+        session.request("POST", resource_path(name, "verifications"), BackupReport),
+        until=lambda report: not report.is_verification_pending,
+        subject="the test restore",
+    )
+    if report.verification_error or not report.verified_at:
+        raise CommandFailed(
+            f"the test restore of {name} failed: {report.verification_error or 'there is no backup yet'}",
+            f"take a new backup: flynn {engine.command} backups create -r {name}",
+        )
+    print(f"The newest backup of {name} was restored and checked")

@@ -1,0 +1,270 @@
+"""`flynn pg`, `flynn redis` and `flynn mysql`: work with the data in an app's database.
+
+The commands are templates. `_bind` copies one for an engine, which it passes as the parameter `engine` and substitutes
+for `{engine}` in the help and the example.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import getpass
+import os
+import re
+import sys
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import click
+
+from controller.cli import output
+from controller.cli.job import attach_to_job
+from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.resources import backups, operations, transfer
+from controller.cli.resources.backups import resource_option
+from controller.cli.resources.selection import ENGINES, DatabaseEngine, find_resource
+from controller.cli.session import Session
+from controller.resources.types import CopySource, NewResource, NewResourceJob, ResourceInfo
+from controller.types import App
+from discovery.wire import clock
+from discovery.wire.cli import CliCommand, CliGroup, CommandFailed
+from discovery.wire.errors import Invalid
+
+SOURCE_URL_VARIABLE = "FLYNN_SOURCE_URL"
+_SECONDS_PER_UNIT = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
+_AGE_PATTERN = re.compile(r"([0-9]{1,6}) ?([a-z]+?)s? ago")
+_URL_PATTERN = re.compile(r"[a-z][a-z0-9+]*://[!-~]+")
+
+
+def parse_restore_time(text: str, now_s: float) -> tuple[float, bool]:
+    """Parse `latest`, an age such as `10m ago`, or an ISO 8601 time. Raises `Invalid`.
+
+    Return the Unix time (0 for `latest`), and whether UTC was assumed because the time had no zone.
+    """
+    if text == "latest":
+        return 0, False
+    target_at, is_zone_assumed = 0.0, False
+    if match := _AGE_PATTERN.fullmatch(text):
+        for unit, unit_s in _SECONDS_PER_UNIT.items():
+            if unit.startswith(match[2]):
+                target_at = now_s - int(match[1]) * unit_s
+    else:
+        try:
+            moment = datetime.fromisoformat(re.sub(r" ?UTC$", "Z", text))
+            target_at, is_zone_assumed = moment.replace(tzinfo=moment.tzinfo or UTC).timestamp(), not moment.tzinfo
+        except ValueError:
+            target_at = 0
+    if target_at <= 0:
+        hint = "use a time such as 2026-11-23T08:15:00+01:00, an age such as '10m ago', or latest"
+        raise Invalid(f"invalid time {text[:60]!r}", hint=hint)
+    return target_at, is_zone_assumed
+
+
+def read_source_url() -> str:
+    """Read a URL from the environment, a hidden prompt or stdin. Raises `Invalid`, without quoting the URL."""
+    url = os.environ.get(SOURCE_URL_VARIABLE)
+    if url is None and sys.stdin is not None:
+        try:
+            url = getpass.getpass("URL of the source database: ") if sys.stdin.isatty() else sys.stdin.readline()
+        except EOFError:
+            url = ""
+    url = (url or "").strip()
+    if not _URL_PATTERN.fullmatch(url):
+        hint = f"enter SCHEME://USER:PASSWORD@HOST:PORT/NAME at the prompt, on stdin or in {SOURCE_URL_VARIABLE}"
+        raise Invalid("the source URL is missing or malformed", hint=hint)
+    return url
+
+
+@click.command("info", cls=CliCommand, example="flynn {engine.command} info")
+@resource_option
+@json_option
+@with_app
+def info(session: Session, engine: DatabaseEngine, reference: str | None, is_json: bool) -> None:
+    """Show the database's state, servers and backup destination."""
+    operations.print_resource(session, find_resource(session, reference, engine.provider), is_json=is_json)
+
+
+@click.command("console", cls=CliCommand, example="flynn {engine.command} {engine.console} -- --version")
+@click.argument("args", metavar="[-- ARGS...]", nargs=-1, help="Arguments for the client.")
+@resource_option
+@with_app
+def console(session: Session, engine: DatabaseEngine, reference: str | None, args: tuple[str, ...]) -> int:
+    """Open the database's command-line client.
+
+    The client runs in a job on the cluster, so it cannot read local files. Pass scripts on stdin. The exit status is
+    the client's.
+    """
+    from discovery.wire import terminal
+
+    name = find_resource(session, reference, engine.provider).name
+    has_tty = sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
+    rows, columns = terminal.window_size()
+    term = os.environ.get("TERM", "xterm") if has_tty else ""
+    new = NewResourceJob(operation="console", args=args, has_tty=has_tty, term=term, rows=rows, columns=columns)
+    return attach_to_job(session, transfer.start_job(session, name, new), has_tty=has_tty)
+
+
+@click.command("diagnose", cls=CliCommand, example="flynn {engine.command} diagnose")
+@resource_option
+@with_app
+def diagnose(session: Session, engine: DatabaseEngine, reference: str | None) -> int:
+    """Report likely causes of performance problems."""
+    name = find_resource(session, reference, engine.provider).name
+    job_id = transfer.start_job(session, name, NewResourceJob(operation="diagnose"))
+    with Path(os.devnull).open("rb") as null:
+        return attach_to_job(session, job_id, has_tty=False, stdin=null.fileno())
+
+
+@click.command("dump", cls=CliCommand, example="flynn {engine.command} dump -f latest.dump")
+@click.option("-f", "--file", "path", metavar="FILE", default="-", help="File to write. Default: stdout.")
+@resource_option
+@with_app
+def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: str) -> None:
+    """Download a consistent snapshot of the database.
+
+    FILE is replaced only when the dump is complete, and only its owner can read it.
+
+    To copy the data to another app: `flynn {engine.command} dump | flynn -a OTHER {engine.command} restore`
+    """
+    if path == "-" and (sys.stdout is None or sys.stdout.isatty()):
+        raise Invalid("refusing to write a dump to a terminal", hint="pass -f FILE, or redirect the output")
+    name = find_resource(session, reference, engine.provider).name
+    if path == "-":
+        transfer.download(session, name, sys.stdout.buffer)
+        return
+    with transfer.dump_file(Path(path)) as file:
+        size_bytes = transfer.download(session, name, file)
+    output.print_notice(f"Dumped {name} to {path} ({output.format_bytes(size_bytes)})")
+
+
+@click.command("restore", cls=CliCommand, example="flynn {engine.command} restore -f latest.dump")
+@click.option("-f", "--file", "path", metavar="FILE", help="Dump to read. Default: stdin.")
+@click.option("--from-url", "is_from_url", is_flag=True, help="Read from another server instead of a dump.")
+@click.option("--clean", "replaces_data", is_flag=True, help="Replace existing data.")
+@yes_option
+@click.option("--at", "time_text", metavar="TIME", help="Restore the backups into a new resource.")
+@operations.variable_option
+@operations.dedicated_option
+@operations.memory_option
+@operations.disk_option
+@resource_option
+@with_app
+def restore(
+    session: Session,
+    *,
+    engine: DatabaseEngine,
+    reference: str | None,
+    path: str | None,
+    is_from_url: bool,
+    replaces_data: bool,
+    is_confirmed: bool,
+    time_text: str | None,
+    **copy_options: Any,
+) -> None:
+    """Load a dump or another server's data, or restore from the backups.
+
+    Loading requires an empty database, or --clean. A damaged dump changes nothing. With --from-url, the URL is read
+    from FLYNN_SOURCE_URL, a prompt or stdin, because it contains a password.
+
+    --at leaves the database as it is, and restores it into a new resource beside it. TIME is `latest`. For PostgreSQL
+    it can also be an age such as '10m ago', or an ISO 8601 time, which is in UTC unless it has a zone. --as,
+    --dedicated, --memory and --disk apply to the new resource.
+    """
+    if (path is not None) + is_from_url + (time_text is not None) > 1:
+        raise Invalid("-f, --from-url and --at cannot be combined", hint="pass one of them")
+    if time_text is not None:
+        if replaces_data:
+            raise Invalid("--clean cannot be used with --at", hint="--at restores into a new resource; omit --clean")
+        _restore_backup(session, engine, reference, time_text, copy_options)
+        return
+    if any(copy_options.values()):
+        raise Invalid("--as, --dedicated, --memory and --disk require --at", hint="select the target with -r")
+    source_path = os.devnull if is_from_url else "-" if path is None else path
+    if source_path == "-" and (sys.stdin is None or sys.stdin.isatty()):
+        raise Invalid("refusing to read a dump from a terminal", hint="pass -f FILE, --from-url or --at TIME")
+    with ExitStack() as stack:
+        file = sys.stdin.buffer if source_path == "-" else stack.enter_context(Path(source_path).open("rb"))
+        name = find_resource(session, reference, engine.provider).name
+        if replaces_data and not is_confirmed and not output.confirm(f"Replace all data in {name}?"):
+            raise CommandFailed(f"cancelled; {name} was not changed")
+        source_url = read_source_url() if is_from_url else ""
+        new = NewResourceJob(operation="load", source_url=source_url, replaces_data=replaces_data)
+        transfer.upload(session, name, new, file)
+    print(f"Restored {name}")
+
+
+def _restore_backup(
+    session: Session, engine: DatabaseEngine, reference: str | None, time_text: str, copy_options: dict[str, Any]
+) -> None:
+    target_at, is_zone_assumed = parse_restore_time(time_text, clock.now_s())
+    name = find_resource(session, reference, engine.provider).name
+    target = output.format_utc(target_at) if target_at else "the newest state in its backups"
+    note = " (no time zone was given, so UTC is assumed)" if is_zone_assumed else ""
+    output.print_notice(f"Restoring {name} as of {target}{note}")
+    _copy(session, engine, CopySource(resource=name, is_from_backup=True, target_at=target_at), copy_options)
+
+
+@click.command("fork", cls=CliCommand, example="flynn {engine.command} fork")
+@operations.variable_option
+@operations.dedicated_option
+@operations.memory_option
+@operations.disk_option
+@resource_option
+@with_app
+def fork(session: Session, engine: DatabaseEngine, reference: str | None, **copy_options: Any) -> None:
+    """Copy the database into a new resource of the app.
+
+    A running app is restarted only if --as is given. To copy another app's database, pass its name with -r.
+    """
+    name = find_resource(session, reference, engine.provider).name
+    _copy(session, engine, CopySource(resource=name), copy_options)
+
+
+def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_options: dict[str, Any]) -> None:
+    """Create a resource from `source` and explain how to use it. `copy_options` are fields of `NewResource`."""
+    new = NewResource(provider=engine.provider, source=source, **copy_options)
+    resource = operations.create_resource(session, new)
+    app = session.request("GET", session.app_path(), App)
+    resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
+    variables = {item.name: item.attachments.get(app.name, "") for item in resources}
+    name, alias = resource.name, (variables.get(source.resource) or engine.variable).removesuffix("_URL")
+    print(f"{name} is ready, and its URL is in {resource.attachments[app.name]}. {source.resource} is unchanged.")
+    output.print_fields(
+        {
+            "To inspect it": f"flynn -a {app.name} {engine.command} {engine.console} -r {name}",
+            "To switch to it": f"flynn -a {app.name} resource attach {name} --as {alias} --force",
+            "To discard it": f"flynn -a {app.name} resource remove {name} --purge",
+        }
+    )
+    if new.variable:  # The app's code does not know a generated variable, so a restart would gain nothing.
+        operations.redeploy(session, app)
+
+
+def _bind(template: click.Command, engine: DatabaseEngine) -> click.Command:
+    assert isinstance(template, CliCommand)
+    assert template.callback is not None
+    command = copy.copy(template)
+    command.name = engine.console if template is console else template.name
+    command.callback = functools.partial(template.callback, engine=engine)
+    command.help = (template.help or "").format(engine=engine)
+    command.example = template.example.format(engine=engine)
+    return command
+
+
+def _group(engine: DatabaseEngine, *extra_commands: click.Command, aliases: dict[str, str]) -> CliGroup:
+    description = f"Work with an app's {engine.title} database."
+    group = CliGroup(engine.command, help=description, default_command="info", aliases=aliases)
+    for template in (info, console, dump, restore, fork, *extra_commands):
+        group.add_command(_bind(template, engine))
+    backups_group = CliGroup("backups", help="Inspect, take and verify backups.", default_command="list")
+    for template in (backups.list_backups, backups.create, backups.verify):
+        backups_group.add_command(_bind(template, engine))
+    group.add_command(backups_group)
+    return group
+
+
+pg = _group(ENGINES["postgres"], diagnose, aliases={"console": "psql"})
+redis = _group(ENGINES["redis"], aliases={"cli": "console", "redis-cli": "console"})
+mysql = _group(ENGINES["mysql"], aliases={})

@@ -1,0 +1,185 @@
+"""Create resources, wait for them, describe them, and restart the apps that use them."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+import click
+
+from controller.cli import output
+from controller.cli.app import get_release
+from controller.cli.deployment import apply_release, next_release
+from controller.cli.limit import format_size, parse_size_bytes
+from controller.cli.resources.selection import parse_url_variable, resource_path
+from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.resources.types import BackupReport, NewResource, ResourceInfo
+from controller.types import App
+from discovery.wire import clock
+from discovery.wire.cli import CommandFailed
+from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+
+T = TypeVar("T")
+POLL_INTERVAL_S = 0.3
+OPERATION_TIMEOUT_S = 24 * 3600.0
+"""The timeout of operations whose duration depends on the amount of data."""
+UNAVAILABLE_TIMEOUT_S = 120.0
+"""How long to wait for a resource whose server is down."""
+_SIZE_MIN_BYTES = 1024 * 1024
+
+
+def _convert_variable(_: click.Context, __: click.Parameter, text: str | None) -> str:
+    return "" if text is None else parse_url_variable(text)
+
+
+def _convert_size(_: click.Context, __: click.Parameter, text: str | None) -> int:
+    size_bytes = 0 if text is None else parse_size_bytes(text)
+    if 0 < size_bytes < _SIZE_MIN_BYTES:
+        raise Invalid(f"size {text!r} is too small", hint="add a unit, such as 512M or 10G")
+    return size_bytes
+
+
+variable_option = click.option(
+    "--as", "variable", metavar="NAME", callback=_convert_variable, help="Put the URL in the variable NAME_URL."
+)
+dedicated_option = click.option(
+    "--dedicated", "is_dedicated", is_flag=True, help="Use a PostgreSQL cluster of its own instead of the shared one."
+)
+memory_option = click.option(
+    "--memory", "memory_bytes", metavar="SIZE", callback=_convert_size, help="Memory of the server, such as 2G."
+)
+disk_option = click.option(
+    "--disk", "volume_bytes", metavar="SIZE", callback=_convert_size, help="Volume size of the server, such as 50G."
+)
+
+
+def request_with_retry(session: Session, method: str, path: str, into: type[T], body: Any = None) -> T:
+    """Send an idempotent request. Retry it for `RECONNECT_TIMEOUT_S` while the controller is unavailable."""
+    deadline_s = clock.monotonic_s() + RECONNECT_TIMEOUT_S
+    while True:
+        try:
+            return session.client.request(method, path, into=into, body=body)
+        except Unavailable:
+            if clock.monotonic_s() > deadline_s:
+                raise
+        time.sleep(POLL_INTERVAL_S)
+
+
+def poll(
+    session: Session,
+    path: str,
+    into: type[T],
+    current: T,
+    *,
+    until: Callable[[T], bool],
+    subject: str,
+    progress: Callable[[T], str] = lambda _: "",
+) -> T:
+    """Get `path` repeatedly, starting from the value `current`, and return the first value that satisfies `until`.
+
+    Each new `progress` message is printed to stderr. Raises `DeadlineExceeded` after `OPERATION_TIMEOUT_S`.
+    """
+    deadline_s, last_message = clock.monotonic_s() + OPERATION_TIMEOUT_S, ""
+    with output.Spinner(subject) as spinner:
+        while not until(current):
+            if (message := progress(current)) not in ("", last_message):
+                spinner.print_line(f"  {message}", is_notice=True)
+                last_message = message
+            if clock.monotonic_s() > deadline_s:
+                raise DeadlineExceeded(f"timed out waiting for {subject}", hint="the operation continues")
+            time.sleep(POLL_INTERVAL_S)
+            current = request_with_retry(session, "GET", path, into)
+    return current
+
+
+def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
+    """Print a resource's progress until it is ready. Raises `CommandFailed` if it fails or stays unavailable."""
+    deadline_s = math.inf
+
+    def has_settled(info: ResourceInfo) -> bool:
+        nonlocal deadline_s
+        now_s = clock.monotonic_s()
+        deadline_s = min(deadline_s, now_s + UNAVAILABLE_TIMEOUT_S) if info.state == "unavailable" else math.inf
+        return info.state in ("ready", "failed", "removed") or now_s > deadline_s
+
+    name, path = resource.name, resource_path(resource.name)
+    resource = poll(
+        session, path, ResourceInfo, resource, until=has_settled, subject=name, progress=lambda info: info.message
+    )
+    if resource.state == "ready":
+        return resource
+    hint = f"see `flynn resource info {name}` and `flynn -a {resource.appliance} log`"
+    if resource.state == "failed":
+        hint += f"; to start over, run `flynn resource remove {name}`"
+    problem = "failed" if resource.state == "failed" else f"is {resource.state}"
+    raise CommandFailed(f"{name} {problem}" + (f": {resource.message}" if resource.message else ""), hint)
+
+
+def create_resource(session: Session, new: NewResource) -> ResourceInfo:
+    """Add a resource to the app and wait until it is ready."""
+    path = session.app_path("resources")
+    if new.source and not new.variable:  # Such a request is not idempotent, because each copy gets a new variable.
+        resource = session.request("POST", path, ResourceInfo, new)
+    else:
+        with output.Spinner("the controller"):
+            resource = request_with_retry(session, "POST", path, ResourceInfo, new)
+    if resource.state in ("provisioning", "copying"):
+        output.print_notice(f"Creating {resource.name}. This continues if the command is interrupted.")
+    return wait_until_ready(session, resource)
+
+
+def redeploy(session: Session, app: App | None = None) -> None:
+    """Deploy a copy of the app's current release, so that its jobs get the current resource variables."""
+    app = app or session.request("GET", session.app_path(), App)
+    if app.release_id and (release := get_release(session, app.release_id)).artifact_ids:
+        print(f"Restarting {app.name}", flush=True)
+        apply_release(session, release, next_release(release))
+
+
+def format_destination(report: BackupReport) -> str:
+    """Describe where backups are stored."""
+    if report.shares_disk:
+        return (
+            f"{report.destination}, on the SAME DISK as the data. If that disk fails, both are lost. "
+            "Add a node or an S3 bucket."
+        )
+    return report.destination or "no destination yet"
+
+
+def format_state(resource: ResourceInfo) -> str:
+    """Return a resource's state, and for a removed one the time until it is deleted."""
+    if resource.state != "removed":
+        return resource.state
+    hours = math.ceil(resource.expires_in_s / 3600)
+    return f"removed (deleted in {f'{round(hours / 24)} days' if hours > 48 else f'{hours} h'})"
+
+
+def print_resource(session: Session, resource: ResourceInfo, *, is_json: bool) -> None:
+    """Print the details of a resource."""
+    if is_json:
+        output.print_json(resource)
+        return
+    report = session.request("GET", resource_path(resource.name, "backups"), BackupReport)
+    members = [
+        f"{member.number}: {member.role} on {member.host_id}, disk {member.volume_used_percent}% full"
+        for member in resource.members
+    ]
+    print(f"=== {resource.name}")
+    output.print_fields(
+        {
+            "Provider": resource.provider,
+            "State": format_state(resource) + (f": {resource.message}" if resource.message else ""),
+            "Apps": "\n".join(f"{app} as {variable}" for app, variable in sorted(resource.attachments.items())),
+            "Server": f"{resource.appliance} ({'dedicated' if resource.is_dedicated else 'shared'})",
+            "Limits": f"memory {format_size(resource.memory_bytes)}, disk {format_size(resource.volume_bytes)}"
+            + (f", {resource.connections_max} connections" if resource.connections_max else ""),
+            "Members": "\n".join(members),
+            "Guarantee": resource.guarantee,
+            "Backups": format_destination(report),
+            "Backup error": report.error or report.verification_error,
+            "Rotation": f"unfinished; run `flynn resource rotate {resource.name}`" if resource.is_rotating else "",
+            "Created": output.format_age(resource.created_at),
+        }
+    )

@@ -1,0 +1,161 @@
+"""The long-running work of the resource manager: image builds, test restores, copies and deletions in S3."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from controller.apps.jobs import AppJobs
+from controller.resources import planning
+from controller.resources.configs import appliance_config, repository_bucket
+from controller.resources.images import ApplianceImages
+from controller.resources.inventory import InventoryStore, is_applied, resource_url
+from controller.resources.providers.registry import server_provider
+from controller.resources.reports import current_history, is_verification_due
+from controller.resources.tasks import TaskJobs
+from controller.resources.types import (
+    Appliance,
+    ApplianceStatus,
+    ImageStatus,
+    Inventory,
+    Resource,
+    TaskRequest,
+    Verification,
+)
+from controller.scheduler.hosts import HostTracker
+from controller.state.store import ControllerStore
+from controller.types import BucketAccess
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from hostd.errors import ImageNotFound
+
+log = logging.getLogger(__name__)
+RETRY_DELAY_S = 10.0
+BUILD_RETRY_DELAY_S = 60.0
+_VERIFICATION = "verification"
+"""The key of the running test restore. There is one at a time in the cluster, because each needs disk space."""
+
+
+class BackgroundWork:
+    """Start each piece of work once. Its outcome is stored, so a new leader continues with what is left."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker, jobs: AppJobs) -> None:
+        self._hosts = hosts
+        self._inventory = InventoryStore(store.raw)
+        self._images = ApplianceImages(store)
+        self._task_jobs = TaskJobs(store, hosts, jobs)
+        self._running: set[str] = set()
+        self._build_attempts = 0
+        self._jobs_without_image: set[str] = set()
+
+    async def start_due_work(
+        self,
+        group: asyncio.TaskGroup,
+        inventory: Inventory,
+        statuses: Mapping[str, ApplianceStatus],
+        bucket: BucketAccess | None,
+    ) -> None:
+        """Start the work that the inventory calls for and that is not running yet."""
+        work: dict[str, Callable[[], Awaitable[None]]] = {}
+        for image in await self._images_to_build(inventory):
+            work[f"build of {image}"] = partial(self._build, image)
+        for appliance in inventory.appliances.values():
+            status = statuses.get(appliance.id, ApplianceStatus())
+            if not status.has_primary or not planning.should_run(inventory, appliance):
+                continue
+            if is_verification_due(appliance, history := current_history(appliance, status)):
+                work[_VERIFICATION] = partial(self._verify, inventory, appliance, history.backups[-1].id, bucket)
+            for resource in inventory.resources_in(appliance):
+                is_pending = resource.source and not resource.copy_error and resource.database.state == "active"
+                if is_pending and is_applied(resource, status):
+                    work[f"copy to {resource.name}"] = partial(self._copy, inventory, resource, bucket)
+        for resource in inventory.resources.values():
+            if not resource.appliance and resource.database.state == "deleted":
+                work[f"deletion of {resource.name}"] = partial(self._delete_from_bucket, resource, bucket)
+        for key in work.keys() - self._running:
+            self._running.add(key)
+            group.create_task(self._run(key, work[key]), name=key)
+
+    async def _run(self, key: str, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except Exception as error:
+            log.warning("%s failed, will retry: %s", key, error, exc_info=not isinstance(error, ServiceError))
+            await asyncio.sleep(RETRY_DELAY_S)
+        finally:
+            self._running.discard(key)
+
+    async def _images_to_build(self, inventory: Inventory) -> list[str]:
+        """Return the images that are needed and not built, are to be updated, or that no node has any more."""
+        images = {item.id: server_provider(item.provider).image for item in inventory.appliances.values()}
+        for job in list(self._hosts.jobs()):
+            image, is_new = images.get(job.spec.labels.get("app", "")), job.spec.id not in self._jobs_without_image
+            if image and is_new and job.error and job.error.code == ImageNotFound.code:
+                self._jobs_without_image.add(job.spec.id)
+                await self._inventory.set_image(image, ImageStatus())
+        names = {*images.values(), "restic" if inventory.volume_policies else ""} - {""}
+        statuses = {name: await self._inventory.image(name) for name in names}
+        return [name for name, status in statuses.items() if not status.artifact_id or status.is_update_requested]
+
+    async def _build(self, image: str) -> None:
+        hosts = [host for _, host in sorted(self._hosts.by_id.items()) if host.is_current]
+        hosts = [host for host in hosts if not host.conditions] or hosts
+        if not hosts or not await self._images.build(image, hosts[self._build_attempts % len(hosts)]):
+            self._build_attempts += 1  # Try another node next.
+            await asyncio.sleep(BUILD_RETRY_DELAY_S)
+
+    async def _verify(
+        self, inventory: Inventory, appliance: Appliance, backup: str, bucket: BucketAccess | None
+    ) -> None:
+        config = appliance_config(inventory, appliance, bucket)
+        request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
+        error = await self._task_jobs.run(appliance, request, f"verify/{backup}/{appliance.verification_request}")
+        log.info("test restore of backup %s of %s: %s", backup, appliance.name, error or "succeeded")
+        verification = Verification(
+            backup_id=backup,
+            request=appliance.verification_request,
+            error=error,
+            verified_at=appliance.verification.verified_at if error else clock.now_s(),
+        )
+
+        def record(current: Inventory) -> None:
+            if appliance.name in current.appliances:
+                current.appliances[appliance.name] = replace(
+                    current.appliances[appliance.name], verification=verification
+                )
+
+        await self._inventory.update(record)
+
+    async def _copy(self, inventory: Inventory, target: Resource, bucket: BucketAccess | None) -> None:
+        assert target.source is not None
+        source, error = inventory.resources.get(target.source.resource), "its source no longer exists"
+        if source is not None:
+            url = resource_url(inventory, target)
+            request = TaskRequest(provider=target.provider, operation="load", url=url, replaces_data=True)
+            if target.source.is_from_backup:
+                config = appliance_config(inventory, inventory.appliances[source.appliance], bucket)
+                request = replace(request, operation="restore", appliance=config, database=source.database.name)
+                request = replace(request, target_at=target.source.target_at)
+            else:
+                request = replace(request, source_url=resource_url(inventory, source))
+            error = await self._task_jobs.run(inventory.appliances[target.appliance], request, target.database.name)
+
+        def record(current: Inventory) -> None:
+            resource = current.resources.get(target.name)
+            if resource and resource.database.name == target.database.name:
+                current.resources[target.name] = replace(
+                    resource, source=target.source if error else None, copy_error=error
+                )
+
+        await self._inventory.update(record)
+
+    async def _delete_from_bucket(self, repository: Resource, bucket: BucketAccess | None) -> None:
+        if bucket is not None:
+            from controller.blobstore.s3 import Bucket  # The S3 library is large, and most clusters never need it.
+
+            await Bucket(repository_bucket(repository, bucket)).delete_all()
+        await self._inventory.update(lambda current: current.resources.pop(repository.name, None))

@@ -1,0 +1,59 @@
+"""Derive the configuration that an appliance's jobs receive. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from controller.resources.types import Appliance, ApplianceConfig, Inventory, RepositoryAccess, Resource, SftpAccess
+from controller.types import BucketAccess
+from hostd.types import INTERNAL_ROUTER_HOST
+
+
+def repository_bucket(repository: Resource, bucket: BucketAccess) -> BucketAccess:
+    """Return the bucket with the prefix of a repository."""
+    return replace(bucket, prefix=f"{bucket.prefix}/backups/{repository.database.name}")
+
+
+def repository_access(inventory: Inventory, name: str, bucket: BucketAccess | None) -> RepositoryAccess | None:
+    """Return the location and keys of a repository, or `None` if it or its destination does not exist."""
+    repository = inventory.resources.get(name)
+    if repository is None:
+        return None
+    access = RepositoryAccess(name=name, passphrase=repository.passphrase)
+    if not repository.appliance:
+        return replace(access, bucket=repository_bucket(repository, bucket)) if bucket else None
+    backup_store, login = inventory.appliances[repository.appliance], repository.database.logins[0]
+    sftp = SftpAccess(
+        host=INTERNAL_ROUTER_HOST,
+        port=backup_store.port,
+        username=login.username,
+        private_key=login.password,
+        host_key=backup_store.secrets.ssh_public_key,
+    )
+    return replace(access, sftp=sftp)
+
+
+def appliance_config(
+    inventory: Inventory,
+    appliance: Appliance,
+    bucket: BucketAccess | None,
+    addresses: Mapping[int, str] | None = None,
+    leaving_members: Collection[int] = (),
+) -> ApplianceConfig:
+    """Return an appliance's configuration. `addresses` has the IP address of each member's node."""
+    return ApplianceConfig(
+        id=appliance.id,
+        name=appliance.name,
+        provider=appliance.provider,
+        port=appliance.port,
+        secrets=appliance.secrets,
+        volume_bytes=appliance.volume_bytes,
+        members=dict(addresses or {}),
+        leaving_members=tuple(sorted(leaving_members)),
+        databases=tuple(resource.database for resource in inventory.resources_in(appliance)),
+        repository=repository_access(inventory, appliance.repository, bucket),
+        backup_request=appliance.backup_request,
+        needs_full_backup=bool(appliance.verification.error),
+    )

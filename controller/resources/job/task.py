@@ -1,0 +1,53 @@
+"""The main process of a one-off database job. It executes the `TaskRequest` in its secret file."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+import msgspec
+
+from controller.resources.providers.base import Provider
+from controller.resources.providers.registry import find_provider
+from controller.resources.types import TASK_REQUEST_PATH, TaskRequest
+from discovery.wire.errors import ServiceError
+
+
+async def execute(provider: Provider, request: TaskRequest) -> None:
+    """Execute any operation except `console`."""
+    match request.operation, request.appliance:
+        case "diagnose", _:
+            await provider.diagnose(request.url)
+        case "dump", _:
+            await provider.dump(request.url, sys.stdout.fileno())
+        case "load", _ if request.source_url:
+            await provider.copy(request.source_url, request.url, replaces_data=request.replaces_data)
+        case "load", _:
+            await provider.load(request.url, sys.stdin.fileno(), replaces_data=request.replaces_data)
+        case "verify", config if config:
+            await provider.verify(config)
+        case "restore", config if config:
+            await provider.restore(config, request.database, request.target_at, request.url)
+        case _:
+            raise AssertionError(f"incomplete request for {request.operation}")
+
+
+def main() -> int:
+    """Run the task. A failure is reported as the last line on stderr, which the controller stores."""
+    request = msgspec.json.decode(Path(TASK_REQUEST_PATH).read_bytes(), type=TaskRequest)
+    provider = find_provider(request.provider)
+    try:
+        if request.operation == "console":
+            provider.console(request.url, request.args)
+        asyncio.run(execute(provider, request))
+    except ServiceError as error:
+        print(error.message + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        return 130
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

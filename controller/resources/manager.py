@@ -1,0 +1,235 @@
+"""Reconcile appliances with the inventory. Runs in the controller leader, and is idle while there are no resources.
+
+Failover does not depend on this loop. The members elect a primary and announce it to the routers by themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from controller.apps.jobs import AppJobs
+from controller.resources import keys, planning, records
+from controller.resources.background import BackgroundWork
+from controller.resources.configs import appliance_config
+from controller.resources.images import ApplianceImages
+from controller.resources.inventory import InventoryStore
+from controller.resources.members import MemberDeployer
+from controller.resources.observed import ObservedMember, member_name, observe_members
+from controller.resources.planning import PlanningInput
+from controller.resources.providers.registry import server_provider
+from controller.resources.reports import appliance_problems
+from controller.resources.types import Appliance, ApplianceStatus, Inventory
+from controller.resources.volume_backups.types import VOLUME_BACKUPS_PREFIX, VolumeBackupState
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.gc import AgeTracker
+from controller.scheduler.hosts import HostTracker
+from controller.scheduler.loop import UNKNOWN_HOST_TIMEOUT_S
+from controller.scheduler.notifier import ChangeNotifier
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.types import BucketAccess
+from discovery.client import compare_value
+from discovery.types import Delete
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from hostd.types import PROBLEMS_PREFIX, REDUNDANT_VOLUMES_KEY, TERMINAL_JOB_STATUSES, Condition
+from router.client import internal_route_key
+
+log = logging.getLogger(__name__)
+RESYNC_INTERVAL_S = 10.0
+REPLACE_AFTER_S = 600.0
+"""How long a node may be down before its members are replaced and its backup store is given up."""
+EXPIRY_INTERVAL_S = 600.0
+PROBLEM_GRACE_S = 30.0
+"""How long a problem that a failover or a restart can cause must last before it is reported."""
+_TRANSIENT_KINDS = ("database-down", "database-degraded", "backup-failed")
+_PROBLEMS_KEY = PROBLEMS_PREFIX + "resources"
+_BURST_DELAY_S = 0.1
+_RETRY_DELAY_S = 1.0
+
+
+class ResourceManager:
+    """The reconciliation loop for resources."""
+
+    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs) -> None:
+        self._store = store
+        self._desired = desired
+        self._hosts = hosts
+        self._inventory = InventoryStore(store.raw)
+        self._images = ApplianceImages(store)
+        self._deployer = MemberDeployer(store, desired, hosts)
+        self._background = BackgroundWork(store, hosts, jobs)
+        self._notifier = ChangeNotifier()
+        self._published: dict[str, bytes] = {}
+        self._down_node_ages, self._problem_ages = AgeTracker(), AgeTracker()
+        self._last_expiry_s = clock.monotonic_s()
+
+    async def run(self) -> None:
+        """Reconcile until cancelled."""
+        async for event in self._store.raw.watch(keys.INVENTORY_VERSION_KEY):
+            if event.value is not None:
+                break
+        relays: list[Callable[[], Coroutine[Any, Any, None]]] = [
+            partial(self._relay_store_changes, keys.INVENTORY_VERSION_KEY),
+            partial(self._relay_store_changes, keys.APPLIANCE_DATA_PREFIX),
+            partial(self._relay_store_changes, keys.IMAGES_PREFIX),
+            partial(self._relay_changes, self._hosts.notifier),
+        ]
+        async with asyncio.TaskGroup() as group:
+            for relay in relays:
+                group.create_task(relay())
+            while True:
+                version, delay_s = self._notifier.version, _RETRY_DELAY_S
+                try:
+                    if self._desired.is_current and self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S):
+                        await self._reconcile(group)
+                        delay_s = RESYNC_INTERVAL_S
+                except ServiceError as error:
+                    log.warning("failed to reconcile resources: %s", error.message)
+                except Exception:
+                    log.exception("failed to reconcile resources")
+                await asyncio.sleep(_BURST_DELAY_S)
+                await self._notifier.wait(version, delay_s)
+
+    async def _relay_store_changes(self, prefix: str) -> None:
+        async for _ in self._store.raw.watch(prefix):
+            self._notifier.notify()
+
+    async def _relay_changes(self, source: ChangeNotifier) -> None:
+        while True:
+            if await source.wait(source.version, RESYNC_INTERVAL_S):
+                self._notifier.notify()
+
+    async def _reconcile(self, group: asyncio.TaskGroup) -> None:
+        inventory, statuses = await self._inventory.read(), await self._inventory.statuses()
+        bucket = await self._inventory.bucket()
+        observed = await self._observe(inventory, statuses, bucket)
+
+        def apply_plan(current: Inventory) -> Inventory:
+            planning.plan(current, observed)
+            return current
+
+        inventory = await self._inventory.update(apply_plan)
+        if observed.elapsed_s:
+            self._last_expiry_s = clock.monotonic_s()
+        members = {name: self._members(item, statuses) for name, item in inventory.appliances.items()}
+        failures = []
+        for name, appliance in inventory.appliances.items():
+            try:
+                await self._delete_stale_heartbeats(appliance, statuses.get(appliance.id, ApplianceStatus()))
+                await self._reconcile_appliance(inventory, appliance, members[name], bucket)
+            except ServiceError as error:  # One appliance must not block the others.
+                failures.append(error)
+        await self._background.start_due_work(group, inventory, statuses, bucket)
+        await self._publish(REDUNDANT_VOLUMES_KEY, self._redundant_volumes(inventory, members))
+        await self._publish(_PROBLEMS_KEY, self._problems(inventory, members, statuses))
+        if failures:
+            raise failures[0]
+
+    def _members(self, appliance: Appliance, statuses: dict[str, ApplianceStatus]) -> list[ObservedMember]:
+        status = statuses.get(appliance.id, ApplianceStatus())
+        return observe_members(appliance, status, self._desired.volumes, self._hosts)
+
+    async def _observe(
+        self, inventory: Inventory, statuses: dict[str, ApplianceStatus], bucket: BucketAccess | None
+    ) -> PlanningInput:
+        app_ids = {id for resource in inventory.resources.values() for id in resource.attachments}
+        app_ids |= {policy.app_id for policy in inventory.volume_policies.values()}
+        # The watch may lag, so the store has the last word on whether an app exists.
+        deleted_app_ids = [
+            id for id in app_ids - self._desired.apps.keys() if await self._store.raw.get(keyspace.app(id)) is None
+        ]
+        reachable_hosts = [host for host in self._hosts.fleet.hosts_by_load() if host.info.is_reachable]
+        usable_hosts = [host for host in reachable_hosts if not host.info.is_draining and not host.info.is_unhealthy]
+        # After a long time without a successful pass, a resource that was just removed must not be charged all of it.
+        elapsed_s = min(clock.monotonic_s() - self._last_expiry_s, 2 * EXPIRY_INTERVAL_S)
+        return PlanningInput(
+            members={name: self._members(item, statuses) for name, item in inventory.appliances.items()},
+            statuses={name: statuses.get(item.id, ApplianceStatus()) for name, item in inventory.appliances.items()},
+            usable_hosts=[host.id for host in usable_hosts],
+            abandoned_hosts=self._down_node_ages.older_than(REPLACE_AFTER_S, self._hosts.down_nodes()),
+            volume_hosts={
+                key: volume.host_id
+                for key, volume in self._desired.volumes.items()
+                if volume.state == "ready" and self._hosts.node_state(volume.host_id) == "up"
+            },
+            deleted_app_ids=deleted_app_ids,
+            retained_repositories=await self._retained_repositories(inventory),
+            has_bucket=bucket is not None and not bucket.is_draining,
+            elapsed_s=elapsed_s if elapsed_s >= EXPIRY_INTERVAL_S else 0,
+        )
+
+    async def _retained_repositories(self, inventory: Inventory) -> set[str]:
+        repositories = set()
+        for policy in inventory.volume_policies.values():
+            if stored := await self._store.get(VOLUME_BACKUPS_PREFIX + policy.app_id, VolumeBackupState):
+                repositories.add(stored[0].status(policy.name).repository)
+        return repositories
+
+    async def _delete_stale_heartbeats(self, appliance: Appliance, status: ApplianceStatus) -> None:
+        """End the heartbeat of a job that has exited, so that the other members need not wait for it to expire."""
+        for number, report in status.members.items():
+            if (job := self._hosts.job(report.job_id)) and job.status in TERMINAL_JOB_STATUSES:
+                key = keys.heartbeat_key(appliance.id, number)
+                await self._store.raw.txn([compare_value(key, msgspec.json.encode(report))], [Delete(key)])
+
+    async def _reconcile_appliance(
+        self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember], bucket: BucketAccess | None
+    ) -> None:
+        if records.is_obsolete(inventory, appliance):
+            log.info("deleting appliance %s", appliance.name)
+            await self._deployer.delete(appliance)
+            self._published.clear()
+            await self._inventory.update(partial(_drop_appliance, appliance))
+            return
+        artifact_ids = await self._images.artifact_ids(server_provider(appliance.provider).image)
+        running_members = members if planning.should_run(inventory, appliance) else []
+        leaving = await self._deployer.deploy(appliance, running_members, artifact_ids) if artifact_ids else set()
+        addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}
+        await self._publish(
+            keys.config_key(appliance.id), appliance_config(inventory, appliance, bucket, addresses, leaving)
+        )
+        await self._publish(internal_route_key(appliance.port), msgspec.Raw(appliance.name))
+
+    async def _publish(self, key: str, value: object) -> None:
+        encoded = msgspec.json.encode(value)
+        if self._published.get(key) != encoded:
+            self._published.pop(key, None)  # The outcome of a failed write is unknown.
+            await self._store.raw.put(key, encoded)
+            self._published[key] = encoded
+
+    def _redundant_volumes(self, inventory: Inventory, members: dict[str, list[ObservedMember]]) -> list[str]:
+        """Return the IDs of the volumes that can be lost without losing data."""
+        volumes = [volume for item in inventory.appliances.values() for volume in self._deployer.retired_volumes(item)]
+        for name, appliance in inventory.appliances.items():
+            if any(member.role == "primary" for member in members[name]):
+                names = [f"{appliance.id}.{member_name(m.number)}" for m in members[name] if m.role != "primary"]
+                volumes += [self._desired.volumes[name] for name in names if name in self._desired.volumes]
+        return sorted(volume.id for volume in volumes)
+
+    def _problems(
+        self, inventory: Inventory, members: dict[str, list[ObservedMember]], statuses: dict[str, ApplianceStatus]
+    ) -> list[Condition]:
+        problems = {}
+        for name, appliance in inventory.appliances.items():
+            if planning.should_run(inventory, appliance):
+                names = [
+                    resource.name for resource in inventory.resources_in(appliance) if records.is_visible(resource)
+                ]
+                status = statuses.get(appliance.id, ApplianceStatus())
+                for problem in appliance_problems(appliance, members[name], status, names):
+                    problems[f"{name}/{problem.kind}"] = problem
+        lasting = self._problem_ages.older_than(PROBLEM_GRACE_S, problems)
+        return [item for key, item in problems.items() if key in lasting or item.kind not in _TRANSIENT_KINDS]
+
+
+def _drop_appliance(appliance: Appliance, inventory: Inventory) -> None:
+    for resource in inventory.resources_in(appliance):
+        del inventory.resources[resource.name]
+    inventory.appliances.pop(appliance.name, None)

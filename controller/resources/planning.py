@@ -1,0 +1,180 @@
+"""Decide on the members, restarts, backup destinations and expiry of appliances. Uses no clock and no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from controller.resources import records
+from controller.resources.inventory import is_applied
+from controller.resources.observed import ObservedMember
+from controller.resources.providers.registry import server_provider
+from controller.resources.types import BACKUP_PROVIDER, Appliance, ApplianceStatus, Inventory
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanningInput:
+    """The observed state of the cluster.
+
+    Attributes:
+        members, statuses: By appliance name.
+        usable_hosts: The nodes that can take a new member, least loaded first.
+        abandoned_hosts: The nodes that have been down for so long that their members are replaced.
+        volume_hosts: The node of each app volume that is reachable, by `APP_ID.NAME`.
+        retained_repositories: The repositories that hold a volume's newest backups, even if it has a new one.
+        deleted_app_ids: The apps that records refer to and that no longer exist.
+        elapsed_s: The time to subtract from the retention of removed resources.
+    """
+
+    members: Mapping[str, Sequence[ObservedMember]] = field(default_factory=dict)
+    statuses: Mapping[str, ApplianceStatus] = field(default_factory=dict)
+    usable_hosts: Sequence[str] = ()
+    abandoned_hosts: Collection[str] = ()
+    volume_hosts: Mapping[str, str] = field(default_factory=dict)
+    deleted_app_ids: Collection[str] = ()
+    retained_repositories: Collection[str] = ()
+    has_bucket: bool = False
+    elapsed_s: float = 0
+
+
+def plan(inventory: Inventory, observed: PlanningInput) -> None:
+    """Change the inventory by one step toward its desired state."""
+    _detach_deleted_apps(inventory, observed.deleted_app_ids)
+    for name, members in observed.members.items():
+        if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
+            inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
+    _assign_repositories(inventory, observed)
+    _expire(inventory, observed)
+
+
+def should_run(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an appliance needs jobs. A dedicated one is stopped while its database is removed."""
+    resources = inventory.resources_in(appliance)
+    return appliance.is_shared or any(resource.database.state == "active" for resource in resources)
+
+
+def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observed: PlanningInput) -> Appliance:
+    """Return the appliance with at most one member added or retired.
+
+    A retired member's volume is deleted. A member with data is therefore retired only while another one is the primary,
+    which has every acknowledged commit. Unless its data is already lost, its replacement must be streaming first.
+    """
+    members_max = server_provider(appliance.provider).members_max
+    has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
+    staying = [
+        member for member in members if not member.is_draining and member.host_id not in observed.abandoned_hosts
+    ]
+    is_replaced = sum(member.is_healthy for member in staying) >= members_max
+    for member in members:
+        was_never_created = not member.has_volume and member.node_state != "up"
+        is_dispensable = member.is_lost or (is_replaced and member not in staying)
+        if was_never_created or (has_primary and member.role != "primary" and is_dispensable):
+            remaining = {number: host_id for number, host_id in appliance.members.items() if number != member.number}
+            return replace(appliance, members=remaining)
+    spare_hosts = [id for id in observed.usable_hosts if all(member.host_id != id for member in members)]
+    can_grow = members_max > 1 and has_primary and len(staying) < members_max
+    if not spare_hosts or (appliance.members and not can_grow):
+        return appliance
+    host_id = appliance.preferred_host_id if appliance.preferred_host_id in spare_hosts else spare_hosts[0]
+    number = appliance.last_member + 1
+    return replace(appliance, members=appliance.members | {number: host_id}, last_member=number)
+
+
+def plan_restarts(members: Sequence[ObservedMember], outdated: Collection[int]) -> tuple[set[int], set[int]]:
+    """Return the members to restart with their new settings now, and those that should not be the primary.
+
+    Healthy members restart one at a time, and only while all others are healthy. The primary is last, after a
+    switchover.
+    """
+    leaving = {member.number for member in members if member.is_draining or member.number in outdated}
+    unhealthy = {member.number for member in members if not member.is_healthy}
+    if unhealthy:
+        return unhealthy & set(outdated), {member.number for member in members if member.is_draining}
+    restartable = [member for member in members if member.role != "primary" or len(members) == 1]
+    restarts = {member.number for member in restartable if member.number in outdated}
+    if restarts:
+        return {min(restarts)}, {member.number for member in members if member.is_draining}
+    if all(member.number in leaving for member in members):  # Every other node is draining.
+        leaving = set(outdated)
+    return set(), leaving
+
+
+def _detach_deleted_apps(inventory: Inventory, app_ids: Collection[str]) -> None:
+    for name, resource in inventory.resources.items():
+        for app_id in resource.attachments.keys() & set(app_ids):
+            is_disposable = resource.review_app_id == app_id and len(resource.attachments) == 1
+            resource = records.deleted(resource) if is_disposable else records.detached(resource, app_id)
+        inventory.resources[name] = resource
+    inventory.volume_policies = {
+        key: policy for key, policy in inventory.volume_policies.items() if policy.app_id not in app_ids
+    }
+
+
+def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
+    """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
+    for name, members in observed.members.items():
+        appliance = inventory.appliances.get(name)
+        if appliance is None or appliance.provider == BACKUP_PROVIDER or not appliance.members:
+            continue
+        if not appliance.repository or any(member.role == "primary" for member in members):
+            hosts_by_member = appliance.members | {member.number: member.host_id for member in members}
+            data_hosts = [hosts_by_member[number] for number in sorted(appliance.members)]
+            repository = _choose_repository(inventory, appliance.repository, data_hosts, observed)
+            inventory.appliances[name] = replace(appliance, repository=repository)
+    for key, policy in inventory.volume_policies.items():
+        if key in observed.volume_hosts:
+            repository = _choose_repository(inventory, policy.repository, [observed.volume_hosts[key]], observed)
+            inventory.volume_policies[key] = replace(policy, repository=repository)
+
+
+def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[str], observed: PlanningInput) -> str:
+    """Return the current repository if it is still suitable, and otherwise add one."""
+    repository = inventory.resources.get(current)
+    if observed.has_bucket:
+        return current if repository and not repository.appliance else records.add_repository(inventory, "")
+    store_hosts = _backup_store_hosts(inventory, observed)
+    current_host = store_hosts.get(repository.appliance, "") if repository else ""
+    other_hosts = [id for id in observed.usable_hosts if id != data_hosts[0]]
+    if current_host and (set(data_hosts) != {current_host} or not other_hosts):
+        return current
+    candidates = other_hosts or list(observed.usable_hosts)
+    if not candidates:
+        return current
+    stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
+    host_id = min(candidates, key=lambda id: (id in data_hosts, id not in stores_by_host))
+    name = (
+        stores_by_host.get(host_id) or records.add_appliance(inventory, BACKUP_PROVIDER, preferred_host_id=host_id).name
+    )
+    return records.add_repository(inventory, name)
+
+
+def _backup_store_hosts(inventory: Inventory, observed: PlanningInput) -> dict[str, str]:
+    """Return the node of each backup store that can be used, by name."""
+    hosts = {}
+    for name, appliance in inventory.appliances.items():
+        if appliance.provider == BACKUP_PROVIDER and not records.is_obsolete(inventory, appliance):
+            member = next(iter(observed.members.get(name, ())), None)
+            if member is None:
+                hosts[name] = appliance.preferred_host_id
+            elif not member.is_lost and member.host_id not in observed.abandoned_hosts:
+                hosts[name] = member.host_id
+    return hosts
+
+
+def _expire(inventory: Inventory, observed: PlanningInput) -> None:
+    """Retire unused repositories, count down retention times, and drop the records of deleted databases."""
+    used_repositories = {appliance.repository for appliance in inventory.appliances.values()}
+    used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
+    used_repositories |= set(observed.retained_repositories)
+    for name, resource in list(inventory.resources.items()):
+        state = resource.database.state
+        if state == "active" and resource.provider == BACKUP_PROVIDER and name not in used_repositories:
+            inventory.resources[name] = records.disabled(resource)
+        elif state == "disabled" and resource.expires_in_s <= observed.elapsed_s:
+            inventory.resources[name] = records.deleted(resource)
+        elif state == "disabled":
+            inventory.resources[name] = replace(resource, expires_in_s=resource.expires_in_s - observed.elapsed_s)
+        elif state == "deleted" and is_applied(resource, observed.statuses.get(resource.appliance, ApplianceStatus())):
+            del inventory.resources[name]

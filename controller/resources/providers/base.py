@@ -1,0 +1,164 @@
+"""The interface between the platform and a database engine.
+
+A provider is an image recipe in `rootfs/recipes` and a module with a subclass of `Provider`, listed in `registry`. The
+platform schedules the jobs, routes connections, stores credentials and decides when to back up and verify.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import ClassVar, NoReturn
+
+from controller.errors import EngineFailed
+from controller.resources.types import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
+from controller.scheduler.notifier import ChangeNotifier
+from discovery.client import Store
+from discovery.types import Compare
+from discovery.wire.errors import Invalid, ServiceError
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
+
+
+@dataclass(kw_only=True)
+class LocalMember:
+    """The member that runs in this job. `notifier` is notified when `config` or `role` changes.
+
+    `data_dir` is its volume, and `run_dir` is a private directory that ends with the job. Other jobs reach `ports` at
+    `host_ip`. The first port is for clients.
+    """
+
+    number: int
+    config: ApplianceConfig
+    store: Store
+    data_dir: Path
+    run_dir: Path
+    host_ip: str
+    ports: tuple[int, ...]
+    memory_bytes: int
+    role: MemberRole = "starting"
+    primary_guards: Sequence[Compare] = ()
+    """Conditions that the store must meet for this member to receive the appliance's connections."""
+    notifier: ChangeNotifier = field(default_factory=ChangeNotifier)
+
+    def set_role(self, role: MemberRole) -> None:
+        """Report the server's role. A primary receives all connections, and manages databases and backups."""
+        if role != self.role:
+            self.role = role
+            self.notifier.notify()
+
+    async def changed(self, timeout_s: float = 60.0) -> None:
+        """Wait until `config` or `role` changes, or for `timeout_s`."""
+        await self.notifier.wait(self.notifier.version, timeout_s)
+
+
+class ServerProvider(ABC):
+    """The methods that run in a member's job. They raise `EngineFailed`, and must clean up when they are cancelled."""
+
+    name: ClassVar[str]
+    image: ClassVar[str]
+    """The name of its on-demand image, or empty for the system image."""
+    members_max: ClassVar[int] = 1
+    port_count: ClassVar[int] = 1
+    default_memory_bytes: ClassVar[int] = 1024 * MIB
+    default_volume_bytes: ClassVar[int] = 10240 * MIB
+
+    @abstractmethod
+    async def serve(self, member: LocalMember) -> None:
+        """Run the server and report its role. Stop it cleanly when cancelled. Returning or raising ends the job."""
+
+    @abstractmethod
+    async def ensure_database(self, member: LocalMember, database: Database) -> None:
+        """Make a database and its logins match `database`, and end the sessions of other logins. Idempotent."""
+
+
+class Provider(ServerProvider):
+    """A database engine that apps can use."""
+
+    url_scheme: ClassVar[str]
+    variable: ClassVar[str]
+    """The variable that holds the URL by default."""
+    is_shareable: ClassVar[bool] = False
+
+    # In the controller
+
+    def url(self, database: Database, port: int) -> str:
+        """Return the URL that apps connect to."""
+        login = database.logins[0]
+        return f"{self.url_scheme}://{login.username}:{login.password}@{INTERNAL_ROUTER_HOST}:{port}/{database.name}"
+
+    def client_env(self, url: str) -> dict[str, str]:
+        """Return further variables for an app that has the URL in the default variable."""
+        return {}
+
+    def connections_max(self, *, is_shared: bool) -> int:
+        """Return the connection limit of a new database, or 0 for the server's."""
+        return 0
+
+    # In the primary's job
+
+    @abstractmethod
+    async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
+        """Take a backup, initializing the repository if necessary, and delete expired backups."""
+
+    @abstractmethod
+    async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
+        """Return the usable backups. An uninitialized repository has none."""
+
+    # In a one-off job, with a writable /tmp as large as the volume
+
+    @abstractmethod
+    async def verify(self, config: ApplianceConfig) -> None:
+        """Restore the newest backup into a scratch server, and check that it contains a recent marker."""
+
+    @abstractmethod
+    async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
+        """Copy a database from the backups into the one at `url`. `target_at` is 0 for the newest state."""
+
+    @abstractmethod
+    def console(self, url: str, args: Sequence[str]) -> NoReturn:
+        """Replace this process with the engine's interactive client."""
+
+    @abstractmethod
+    async def dump(self, url: str, output_fd: int) -> None:
+        """Write a consistent snapshot of a database."""
+
+    @abstractmethod
+    async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        """Load a dump. A damaged dump must change nothing. Raises `Conflict` if data exists and may not be replaced."""
+
+    async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        """Load the contents of another database, which may be on any server."""
+        await pipe_between(
+            lambda fd: self.dump(source_url, fd), lambda fd: self.load(url, fd, replaces_data=replaces_data)
+        )
+
+    async def diagnose(self, url: str) -> None:
+        """Print likely causes of performance problems."""
+        raise Invalid(f"provider {self.name} has no diagnostics")
+
+
+async def pipe_between(write: Callable[[int], Awaitable[None]], read: Callable[[int], Awaitable[None]]) -> None:
+    """Run two operations on the ends of a pipe. Raises the error of the one that fails first."""
+
+    async def run_and_close(operation: Callable[[int], Awaitable[None]], fd: int) -> None:
+        try:
+            await operation(fd)
+        finally:
+            os.close(fd)
+
+    read_fd, write_fd = os.pipe()
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run_and_close(write, write_fd))
+            group.create_task(run_and_close(read, read_fd))
+    except* ServiceError as errors:
+        raise errors.exceptions[0] from None
+
+
+async def wait_for_exit(process: asyncio.subprocess.Process, name: str) -> NoReturn:
+    """Wait for a server that is not expected to exit. Raises `EngineFailed`."""
+    raise EngineFailed(f"{name} exited with status {await process.wait()}")

@@ -1,0 +1,281 @@
+"""MariaDB: one server that syncs InnoDB's log at every commit. Dumps are the SQL of `mariadb-dump`.
+
+The administrator is the job's own user, identified by the kernel on a private socket. It has no network login.
+A revoked login is locked, not dropped, because views, triggers and routines run as the account that defined them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import pwd
+import re
+import secrets
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NoReturn
+from urllib.parse import unquote, urlsplit
+
+from controller.errors import EngineFailed
+from controller.resources.providers.base import LocalMember, wait_for_exit
+from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running
+from controller.resources.providers.snapshots import (
+    SnapshotProvider,
+    ensure_initialized,
+    scratch_directory,
+    server_memory_bytes,
+    spool,
+    wait_until_ready,
+)
+from controller.resources.types import Database, Login
+from discovery.wire.errors import Conflict, Invalid
+from hostd.types import MIB
+
+_MARKER_DATABASE = "flynn_backup"
+_PACKET_OPTION = "--max-allowed-packet=1G"
+_DUMP_OPTIONS = ("--single-transaction", "--routines", "--events", "--hex-blob", "--no-tablespaces", _PACKET_OPTION)
+_LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
+_STRIP_DEFINERS = ("sed", "-E", r"s#^(CREATE |/\*![0-9]+ (CREATE\*/ /\*![0-9]+ )?)DEFINER=`[^`]*`(@`[^`]*`)?#\1#")
+"""Only an administrator may name another account as the definer. No line of table data can match this pattern."""
+
+
+@dataclass(frozen=True)
+class MariadbCli:
+    """The options and environment with which MariaDB's client programs reach one server, and a default database."""
+
+    options: tuple[str, ...]
+    database: str = ""
+    env: dict[str, str] = field(default_factory=dict, repr=False)
+
+    @classmethod
+    def for_url(cls, url: str) -> MariadbCli:
+        """Raises `Invalid` unless `url` is a MySQL URL with a database name."""
+        parts = urlsplit(url)
+        database = unquote(parts.path[1:])
+        if parts.scheme not in ("mysql", "mysql2", "mariadb") or not re.fullmatch(r"\w[\w$-]*", database):
+            raise Invalid("the URL is not a MySQL URL", hint="use mysql://USER:PASSWORD@HOST:PORT/DATABASE")
+        options = (
+            f"--host={parts.hostname}",
+            f"--port={parts.port or 3306}",
+            f"--user={unquote(parts.username or '')}",
+        )
+        # Servers have self-signed certificates by default. TLS is used if the server offers it.
+        return cls(
+            ("--protocol=tcp", "--skip-ssl-verify-server-cert", *options),
+            database,
+            {"MYSQL_PWD": unquote(parts.password or "")},
+        )
+
+    @classmethod
+    def for_socket(cls, run_dir: Path, database: str = "", login: Login | None = None) -> MariadbCli:
+        """Return a client for a local server, by default the administrator's."""
+        options = (
+            f"--socket={run_dir}/mariadb.sock",
+            "--skip-ssl",
+            f"--user={login.username if login else _os_user()}",
+        )
+        return cls(options, database, {"MYSQL_PWD": login.password} if login else {})
+
+    def command(self, program: str, *args: str) -> list[str]:
+        """Return the command line of a client program."""
+        options = ("--no-defaults", "--default-character-set=utf8mb4", *self.options, *args)
+        return [program, *options, *filter(None, [self.database])]
+
+    async def query(self, sql: str) -> str:
+        """Run statements and return their rows as tab-separated lines."""
+        args = self.command("mariadb", "--skip-column-names", "--skip-print-query-on-error")
+        return (await run_program(args, env=self.env, input_text=sql)).strip()
+
+    async def run_file(self, path: Path) -> None:
+        """Run the statements of a dump, which may not run programs or read local files."""
+        options = ("--binary-mode", "--sandbox", "--local-infile=0", "--skip-print-query-on-error", _PACKET_OPTION)
+        with path.open("rb") as file:
+            args = self.command("mariadb", *options)
+            await run_program(args, env=self.env, stdin=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def dump(self, output_fd: int) -> None:
+        """Write a dump of the default database."""
+        args = self.command("mariadb-dump", *_DUMP_OPTIONS)
+        await run_program(args, env=self.env, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
+
+
+class MariadbProvider(SnapshotProvider):
+    name = "mysql"
+    image = "mariadb"
+    url_scheme = "mysql"
+    variable = "DATABASE_URL"
+
+    async def serve(self, member: LocalMember) -> None:
+        data_dir = member.data_dir / "mariadb"
+        await ensure_initialized(data_dir, _initialize)
+        args = [
+            *_server_args(data_dir, member.run_dir),
+            f"--port={member.ports[0]}",
+            "--innodb-flush-log-at-trx-commit=1",
+            # The other half is for sessions and the server's fixed needs.
+            f"--innodb-buffer-pool-size={max(server_memory_bytes(member) // 2 // MIB, 16)}M",
+            f"--max-connections={max(server_memory_bytes(member) // (4 * MIB), 25)}",
+        ]
+        async with running(args, stop_signal=signal.SIGTERM) as server:
+            await wait_until_ready(server, lambda: MariadbCli.for_socket(member.run_dir).query("SELECT 1"))
+            with contextlib.suppress(EngineFailed):  # a server with a full volume must still start
+                await _load_time_zones(member.run_dir)
+            member.set_role("primary")
+            await wait_for_exit(server, "mariadbd")
+
+    async def ensure_database(self, member: LocalMember, database: Database) -> None:
+        admin = MariadbCli.for_socket(member.run_dir)
+        logins = database.logins if database.state == "active" else ()
+        if logins:
+            await admin.query(_grant_sql(database.name, logins))
+        accounts = (await admin.query("SELECT user FROM mysql.global_priv WHERE host = '%'")).split()
+        for username in set(accounts) - {login.username for login in logins}:
+            await admin.query(f"ALTER USER '{_name(username)}'@'%' ACCOUNT LOCK; KILL USER '{username}'")
+        if database.state == "deleted":
+            await admin.query(f"DROP DATABASE IF EXISTS `{_name(database.name)}`")
+
+    async def write_marker(self, member: LocalMember, marker: str) -> None:
+        await MariadbCli.for_socket(member.run_dir).query(
+            f"CREATE DATABASE IF NOT EXISTS {_MARKER_DATABASE}; USE {_MARKER_DATABASE};"  # noqa: S608
+            "CREATE TABLE IF NOT EXISTS marker (id INT PRIMARY KEY, value TEXT);"
+            f"REPLACE INTO marker VALUES (1, '{_name(marker)}')"
+        )
+
+    def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
+        names = [_name(database.name) for database in member.config.databases if database.state != "deleted"]
+        admin = MariadbCli.for_socket(member.run_dir)
+        # The marker comes last, so a truncated dump cannot contain it.
+        return admin.command("mariadb-dump", *_DUMP_OPTIONS, "--databases", *names, _MARKER_DATABASE), {}
+
+    async def read_marker(self, dump: Path) -> str:
+        async with _server_from_backup(dump) as run_dir:
+            return await MariadbCli.for_socket(run_dir, _MARKER_DATABASE).query("SELECT value FROM marker")
+
+    async def load_backup(self, dump: Path, database: str, url: str) -> None:
+        with dump.with_name("database.sql").open("w+b") as file:
+            async with _server_from_backup(dump) as run_dir:
+                await MariadbCli.for_socket(run_dir, _name(database)).dump(file.fileno())
+            file.seek(0)
+            await _replace_data(MariadbCli.for_url(url), await spool(file.fileno(), dump, _STRIP_DEFINERS))
+
+    def console(self, url: str, args: Sequence[str]) -> NoReturn:
+        client = MariadbCli.for_url(url)
+        os.execvpe("mariadb", client.command("mariadb", *args), engine_env(client.env))  # noqa: S606
+
+    async def dump(self, url: str, output_fd: int) -> None:
+        await MariadbCli.for_url(url).dump(output_fd)
+
+    async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        target = MariadbCli.for_url(url)
+        if not replaces_data and await target.query("SHOW TABLES; SHOW EVENTS;" + _LIST_ROUTINES):
+            raise Conflict("the database is not empty", hint="load into a new resource, or replace the data")
+        with scratch_directory() as directory:
+            dump = await spool(input_fd, directory / "dump.sql", _STRIP_DEFINERS)
+            _check_complete(dump)
+            # DDL is not transactional, so the load is rehearsed with the same name and privileges.
+            async with _scratch_server() as run_dir:
+                login = Login("rehearsal", secrets.token_hex(16))
+                await MariadbCli.for_socket(run_dir).query(_grant_sql(target.database, [login]))
+                await MariadbCli.for_socket(run_dir, target.database, login).run_file(dump)
+            await _replace_data(target, dump)
+
+
+def _os_user() -> str:
+    return pwd.getpwuid(os.getuid()).pw_name
+
+
+def _name(name: str) -> str:
+    """Return a generated name, after checking that it needs no escaping in SQL."""
+    if not re.fullmatch(r"[a-z0-9_]+", name):
+        raise EngineFailed(f"{name!r} is not a valid database or user name")
+    return name
+
+
+def _grant_sql(database: str, logins: Sequence[Login]) -> str:
+    """Return the statements that create a database, and logins with privileges on nothing else."""
+    pattern = _name(database).replace("_", r"\_")  # GRANT treats an underscore as a wildcard
+    statements = [f"CREATE DATABASE IF NOT EXISTS `{database}`"]
+    for login in logins:
+        # This is the hash of mysql_native_password, which all drivers support. It keeps the password out of errors.
+        digest = hashlib.sha1(hashlib.sha1(login.password.encode()).digest()).hexdigest().upper()  # noqa: S324
+        account = f"'{_name(login.username)}'@'%'"
+        statements += [
+            f"GRANT ALL ON `{pattern}`.* TO {account} IDENTIFIED BY PASSWORD '*{digest}'",
+            f"ALTER USER {account} ACCOUNT UNLOCK",
+        ]
+    return ";".join(statements)
+
+
+def _check_complete(dump: Path) -> None:
+    """Raise `Invalid` unless a dump has its last line. One that is cut between statements would load without error."""
+    with dump.open("rb") as file:
+        file.seek(max(0, dump.stat().st_size - 100))
+        if b"\n-- Dump completed" not in file.read():
+            raise Invalid(
+                "the dump is truncated, or is not the uncompressed output of mariadb-dump or mysqldump",
+                hint="it must end with the comment `Dump completed`; run other SQL files in the console",
+            )
+
+
+async def _replace_data(target: MariadbCli, dump: Path) -> None:
+    await target.query(f"DROP DATABASE `{target.database}`; CREATE DATABASE `{target.database}`")
+    await target.run_file(dump)
+
+
+async def _initialize(data_dir: Path) -> None:
+    options = ["--skip-test-db", "--skip-name-resolve", f"--auth-root-socket-user={_os_user()}"]
+    await run_program(["mariadb-install-db", "--no-defaults", f"--datadir={data_dir}", *options], timeout_s=600)
+
+
+async def _load_time_zones(run_dir: Path) -> None:
+    """Load the image's time zone rules. Django needs them to group by date outside UTC."""
+    sql = await run_program(["mariadb-tzinfo-to-sql", "/usr/share/zoneinfo"])
+    await MariadbCli.for_socket(run_dir, "mysql").query(sql)
+
+
+def _server_args(data_dir: Path, run_dir: Path) -> list[str]:
+    return [
+        "mariadbd",
+        "--no-defaults",
+        f"--datadir={data_dir}",
+        f"--socket={run_dir}/mariadb.sock",
+        f"--pid-file={run_dir}/mariadb.pid",
+        "--skip-name-resolve",  # also prevents blocking the router's address after aborted connections
+        "--max-allowed-packet=64M",
+        "--key-buffer-size=8M",
+        "--aria-pagecache-buffer-size=16M",
+    ]
+
+
+@contextlib.asynccontextmanager
+async def _scratch_server() -> AsyncIterator[Path]:
+    """Run an empty server that listens only on a socket in the private directory that is returned."""
+    with scratch_directory() as run_dir:
+        await _initialize(run_dir / "data")
+        options = [
+            "--skip-networking",
+            "--skip-ssl",
+            "--innodb-flush-log-at-trx-commit=0",
+            f"--log-error={run_dir}/log.err",
+        ]
+        async with running([*_server_args(run_dir / "data", run_dir), *options], stderr=subprocess.DEVNULL) as server:
+            await wait_until_ready(
+                server, lambda: MariadbCli.for_socket(run_dir).query("SELECT 1"), run_dir / "log.err"
+            )
+            yield run_dir
+
+
+@contextlib.asynccontextmanager
+async def _server_from_backup(dump: Path) -> AsyncIterator[Path]:
+    """Like `_scratch_server`, with a backup loaded. Deletes `dump` to make room."""
+    with dump.open("rb") as file:
+        dump.unlink()
+        await spool(file.fileno(), dump, _STRIP_DEFINERS)
+    async with _scratch_server() as run_dir:
+        await MariadbCli.for_socket(run_dir).run_file(dump)
+        dump.unlink()
+        yield run_dir

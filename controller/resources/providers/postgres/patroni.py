@@ -1,0 +1,231 @@
+"""Run Patroni for one member, follow its state in the store, and make failover fast.
+
+Patroni's lease cannot be shorter than 20 s. Each member's agent has a heartbeat with a shorter lease, which the
+controller also deletes as soon as the job exits. When a heartbeat ends, the other members revoke that member's Patroni
+lease, and Patroni elects a new primary at once.
+
+This is safe even if the member is still alive, because no guarantee depends on the lease's duration:
+
+1. A commit is acknowledged only once one of the standbys listed in Patroni's `sync` key has it on disk.
+2. A standby is promoted only if it is at least as far ahead as enough listed standbys that one of them must have every
+   acknowledged commit (Patroni's `quorum.py` proves the invariant).
+3. A primary can shrink that list only by a compare-and-swap in the store while it holds the leader key.
+
+A deposed primary can therefore get an acknowledgement only from a standby that has not yet followed the new primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import signal
+import ssl
+from typing import Any
+
+import msgspec
+
+from controller.errors import EngineFailed
+from controller.resources import keys
+from controller.resources.providers.base import LocalMember, wait_for_exit
+from controller.resources.providers.commands import running
+from controller.resources.providers.postgres import settings
+from controller.resources.providers.postgres.pgbackrest import PgBackRest
+from controller.resources.providers.postgres.settings import patroni_name
+from controller.resources.types import MemberRole
+from discovery.client import compare_value
+from discovery.errors import LeaseNotFound
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from discovery.wire.files import write_private
+from discovery.wire.http.client import HttpClient
+
+log = logging.getLogger(__name__)
+REINITIALIZE_AFTER_S = 120.0
+"""How long a standby may neither stream nor replay WAL before it is copied from the primary again."""
+_CHECK_INTERVAL_S = 2.0
+_PROMOTION_POLL_INTERVAL_S = 0.1
+_API_TIMEOUT_S = 60.0
+_REVOKE_ATTEMPTS_MAX = 10
+
+
+class _PatroniMember(msgspec.Struct):
+    """The value of a member's key."""
+
+    role: str = ""
+    state: str = ""
+    replication_state: str = ""
+    xlog_location: int = 0
+
+
+def backup_tool(member: LocalMember) -> PgBackRest:
+    """Return pgBackRest for a member's server."""
+    return PgBackRest(member.run_dir, settings.data_directory(member), member.ports[0])
+
+
+class PatroniSupervisor:
+    """One member's Patroni process, and the decisions that Patroni leaves to its operator."""
+
+    def __init__(self, member: LocalMember) -> None:
+        self._member = member
+        self._name = patroni_name(member.number)
+        self._prefix = keys.patroni_prefix(member.config.id)
+        self._leader = ""
+        self._peers: dict[str, _PatroniMember] = {}
+        """All members that Patroni lists, including this one."""
+        self._is_elected = asyncio.Event()
+        self._applied_settings: dict[str, Any] = {}
+        member.primary_guards = [compare_value(self._prefix + "leader", self._name.encode())]
+
+    async def run(self) -> None:
+        """Run Patroni until cancelled. A primary then shuts down cleanly and releases the leader key."""
+        member = self._member
+        write_private(member.run_dir / "tls.crt", member.config.secrets.certificate)
+        write_private(member.run_dir / "tls.key", member.config.secrets.private_key)
+        config = settings.patroni_config(member, os.environ, backup_tool(member).command)
+        write_private(member.run_dir / "patroni.yml", json.dumps(config))  # JSON is valid YAML.
+        # A member that finds its own name in the leader key is promoted without comparing WAL positions.
+        while not await self._revoke_lease(self._name):
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+        args = ("python3", "-m", "patroni", member.run_dir / "patroni.yml")
+        async with running(args, stop_signal=signal.SIGTERM) as process, asyncio.TaskGroup() as group:
+            group.create_task(self._watch_cluster(), name="patroni state")
+            group.create_task(self._confirm_promotion(), name="promotion")
+            group.create_task(self._watch_heartbeats(), name="heartbeats")
+            group.create_task(self._configure_archiving(), name="archiving")
+            group.create_task(self._manage_cluster(), name="cluster")
+            group.create_task(self._repair_standby(), name="standby")
+            await wait_for_exit(process, "Patroni")
+
+    async def _watch_cluster(self) -> None:
+        async for event in self._member.store.watch(self._prefix):
+            kind, _, name = event.key.removeprefix(self._prefix).partition("/")
+            if kind == "leader":
+                self._leader = (event.value or b"").decode()
+            elif kind == "members" and event.value:
+                self._peers[name] = msgspec.json.decode(event.value, type=_PatroniMember)
+            elif kind == "members":
+                self._peers.pop(name, None)
+            self._member.set_role(self._role())
+            if self._leader == self._name:
+                self._is_elected.set()
+
+    def _role(self) -> MemberRole:
+        """Return the role according to Patroni's keys. Only `_confirm_promotion` makes a member the primary."""
+        own = self._peers.get(self._name)
+        holds_key = self._leader == self._name and (own is None or own.state == "running")
+        # A healthy primary whose lease was revoked takes a new one without a restart.
+        is_renewing_key = not self._leader and (own is None or own.role == "primary")
+        if self._member.role == "primary" and (holds_key or is_renewing_key):
+            return "primary"
+        return "standby" if own and own.role == "replica" and own.replication_state == "streaming" else "starting"
+
+    async def _confirm_promotion(self) -> None:
+        """Poll Patroni after an election, because its member key reports the promotion up to a second later."""
+        while await self._is_elected.wait():
+            self._is_elected.clear()
+            while self._leader == self._name and self._member.role != "primary":
+                with contextlib.suppress(EngineFailed):
+                    await self._request("GET", "/primary")
+                    if self._leader == self._name:
+                        self._member.set_role("primary")
+                await asyncio.sleep(_PROMOTION_POLL_INTERVAL_S)
+
+    async def _watch_heartbeats(self) -> None:
+        prefix = keys.heartbeat_key(self._member.config.id)
+        async for event in self._member.store.watch(prefix):
+            number = event.key.removeprefix(prefix)
+            if not event.is_current and event.value is None and number != str(self._member.number):
+                log.info("the heartbeat of member %s has ended", number)
+                for _ in range(_REVOKE_ATTEMPTS_MAX):
+                    if await self._revoke_lease(patroni_name(int(number))):
+                        break
+                    await asyncio.sleep(0.2)
+
+    async def _revoke_lease(self, name: str) -> bool:
+        """Revoke the lease of a member's keys, including the leader key. Return whether the store confirmed it."""
+        store = self._member.store
+        try:
+            for item in (await store.range(self._prefix)).items:
+                is_leader_key = item.key == self._prefix + "leader" and item.value == name.encode()
+                if item.lease and (is_leader_key or item.key == f"{self._prefix}members/{name}"):
+                    with contextlib.suppress(LeaseNotFound):
+                        await store.lease_revoke(item.lease)
+        except ServiceError as error:
+            log.warning("failed to revoke the lease of %s: %s", name, error.message)
+            return False
+        return True
+
+    async def _configure_archiving(self) -> None:
+        while True:
+            config = self._member.config
+            if config.repository:
+                queue_max_bytes = settings.wal_limit_bytes(config.volume_bytes)
+                backup_tool(self._member).configure(config.repository, queue_max_bytes)
+            await self._member.changed()
+
+    async def _manage_cluster(self) -> None:
+        """On the primary, keep the shared settings current and hand over when asked to."""
+        member = self._member
+        while True:
+            await member.changed(_CHECK_INTERVAL_S if member.role == "primary" else 60.0)
+            if member.role != "primary":
+                self._applied_settings = {}
+                continue
+            standbys = [n for n in member.config.members if self._is_streaming(patroni_name(n))]
+            candidates = [number for number in standbys if number not in member.config.leaving_members]
+            try:
+                await self._apply_settings(has_standby=bool(standbys))
+                if member.number in member.config.leaving_members and candidates:
+                    log.info("handing over to member %d", candidates[0])
+                    body = {"leader": self._name, "candidate": patroni_name(candidates[0])}
+                    await self._request("POST", "/switchover", body)
+            except EngineFailed as error:
+                log.warning("%s", error.message)
+
+    def _is_streaming(self, name: str) -> bool:
+        return name != self._name and self._peers.get(name, _PatroniMember()).replication_state == "streaming"
+
+    async def _apply_settings(self, *, has_standby: bool) -> None:
+        """With three members, never acknowledge a commit that is on one disk only. With fewer, stay available."""
+        desired = settings.cluster_settings(self._member.config.volume_bytes)
+        is_strict = len(self._member.config.members) >= 3
+        if has_standby or not is_strict:
+            desired["synchronous_mode_strict"] = is_strict
+        if not desired.items() <= self._applied_settings.items():
+            await self._request("PATCH", "/config", desired)
+            self._applied_settings = desired
+
+    async def _repair_standby(self) -> None:
+        """Copy the data again if this standby is stuck, for example because the WAL that it needs is gone."""
+        last_progress_s, last_position = clock.monotonic_s(), 0
+        while True:
+            await asyncio.sleep(5 * _CHECK_INTERVAL_S)
+            own, leader = self._peers.get(self._name, _PatroniMember()), self._peers.get(self._leader)
+            has_source = self._leader != self._name and leader and (leader.role, leader.state) == ("primary", "running")
+            is_stuck = has_source and self._member.role == "starting" and own.state in ("running", "start failed")
+            if not is_stuck or own.xlog_location != last_position:
+                last_progress_s, last_position = clock.monotonic_s(), own.xlog_location
+            elif clock.monotonic_s() - last_progress_s > REINITIALIZE_AFTER_S:
+                log.warning("this standby makes no progress, so its data is copied from the primary again")
+                last_progress_s = clock.monotonic_s()
+                try:
+                    await self._request("POST", "/reinitialize", {"force": True})
+                except EngineFailed as error:
+                    log.warning("%s", error.message)
+
+    async def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
+        """Call the local Patroni's REST API. Raises `EngineFailed`."""
+        certificate = self._member.run_dir / "tls.crt"
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = False
+        context.load_verify_locations(certificate)
+        context.load_cert_chain(certificate, self._member.run_dir / "tls.key")
+        address = f"https://127.0.0.1:{self._member.ports[1]}"
+        try:
+            async with HttpClient(address, tls=context, timeout_s=_API_TIMEOUT_S) as client:
+                await client.request(method, path, body=body)
+        except ServiceError as error:
+            raise EngineFailed(f"Patroni refused {method} {path}: {error.message}") from error

@@ -1,0 +1,255 @@
+"""The PostgreSQL provider.
+
+Each resource is a database and a group role of the same name, which owns everything in it. Logins are members of that
+role and switch to it when they connect, so objects keep their owner when a password is rotated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import signal
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NoReturn
+
+from controller.errors import EngineFailed
+from controller.resources.providers.base import LocalMember, Provider, pipe_between
+from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running, summarize
+from controller.resources.providers.postgres import client, settings
+from controller.resources.providers.postgres.client import BIN_DIR, query, session_env
+from controller.resources.providers.postgres.patroni import PatroniSupervisor, backup_tool
+from controller.resources.providers.postgres.pgbackrest import PgBackRest, usable_backups
+from controller.resources.types import ApplianceConfig, BackupHistory, Database, RepositoryAccess
+from discovery.wire import clock
+from discovery.wire.files import write_private
+from hostd.types import INTERNAL_ROUTER_HOST
+
+SHARED_CONNECTIONS_MAX = 50
+ARCHIVE_TIMEOUT_S = 60.0
+"""How long a marker may take to reach the repository."""
+_FULL_BACKUP_INTERVAL_S = 6.5 * 86400
+_POLL_INTERVAL_S = 0.25
+_ADMIN_OPTIONS = "-c log_min_error_statement=panic -c pg_stat_statements.track=none -c client_min_messages=error"
+"""The administrator's statements contain passwords, so they are neither logged nor recorded."""
+_SCRATCH_SETTINGS = """
+listen_addresses = ''
+hot_standby = off
+fsync = off
+max_wal_size = 256MB
+max_locks_per_transaction = 1024
+log_min_messages = error
+"""
+_MARKER_SQL = """
+CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
+DELETE FROM marker WHERE written_at < now() - interval '1 day';
+INSERT INTO marker VALUES ('{token}');
+SELECT pg_walfile_name(pg_switch_wal() - 1);
+"""
+
+
+def database_sql(database: Database) -> str:
+    """Return an idempotent psql script that gives a database its desired state. All inserted values are generated."""
+    name, logins = database.name, database.logins if database.state == "active" else ()
+    usernames = ", ".join(f"'{login.username}'" for login in logins)
+    other_logins = (
+        f"FROM pg_roles WHERE starts_with(rolname, '{name}_') AND rolname <> ALL (ARRAY[{usernames}]::name[])"
+    )
+    # An old login may own objects, so it is disabled instead of dropped.
+    lines = [
+        f"SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) {other_logins} AND rolcanlogin \\gexec",
+        f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename IN (SELECT rolname {other_logins});",  # noqa: S608
+    ]
+    if database.state == "deleted":
+        lines += [f"DROP DATABASE IF EXISTS {name} WITH (FORCE);"]
+        lines += [f"SELECT format('DROP ROLE %I', rolname) {other_logins} \\gexec", f"DROP ROLE IF EXISTS {name};"]
+    if database.state != "active":
+        return "\n".join(lines)
+    for role in (name, *(login.username for login in logins)):
+        lines += [f"SELECT 'CREATE ROLE {role}' WHERE to_regrole('{role}') IS NULL \\gexec"]
+    lines += [
+        f"SELECT 'CREATE DATABASE {name} OWNER {name}' WHERE '{name}' NOT IN (SELECT datname FROM pg_database) \\gexec",  # noqa: S608
+        f"BEGIN; REVOKE ALL ON DATABASE {name} FROM PUBLIC;",
+    ]
+    for login in logins:
+        lines += [
+            f"GRANT {name} TO {login.username}; ALTER ROLE {login.username} SET role = {name};",
+            f"ALTER ROLE {login.username} LOGIN CONNECTION LIMIT {database.connections_max}",
+            f"    PASSWORD '{login.password}';",
+        ]
+    return "\n".join([*lines, "COMMIT;"])
+
+
+class PostgresProvider(Provider):
+    """PostgreSQL 17 with up to three members."""
+
+    name = image = url_scheme = "postgres"
+    variable = "DATABASE_URL"
+    members_max = 3
+    port_count = 2
+    is_shareable = True
+
+    def client_env(self, url: str) -> dict[str, str]:
+        return client.libpq_env(url)
+
+    def connections_max(self, *, is_shared: bool) -> int:
+        return SHARED_CONNECTIONS_MAX if is_shared else settings.CONNECTIONS_MAX - 20
+
+    async def serve(self, member: LocalMember) -> None:
+        await PatroniSupervisor(member).run()
+
+    async def ensure_database(self, member: LocalMember, database: Database) -> None:
+        await query(_socket_env(member.run_dir, member.ports[0]), database_sql(database))
+
+    async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
+        tool = backup_tool(member)
+        full_times = [backup.timestamp.stop for backup in await tool.backups() if backup.type == "full"]
+        has_recent_full = any(0 <= clock.now_s() - time_s < _FULL_BACKUP_INTERVAL_S for time_s in full_times)
+        kind = "diff" if has_recent_full and not is_full else "full"
+        await tool.run("backup", f"--type={kind}", timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
+        if repository.bucket and not repository.bucket.url.startswith("https:"):
+            raise EngineFailed(
+                f"pgBackRest cannot use {repository.bucket.url}; set an https URL with `hostd blobstore s3`"
+            )
+        tool = backup_tool(member)
+        tool.configure(repository, settings.wal_limit_bytes(member.config.volume_bytes))
+        await tool.run("stanza-create")  # Idempotent. Unlike `info`, it fails if the repository is unreachable.
+        marked_at = clock.now_s()
+        await _archive_marker(_socket_env(member.run_dir, member.ports[0]), tool)
+        backups = await tool.backups()
+        error = "the newest backup has pages with a wrong checksum" if backups and backups[-1].error else ""
+        usable = tuple(usable_backups(backups, await tool.segments()))
+        return BackupHistory(backups=usable, restorable_until_at=marked_at if usable else 0, error=error)
+
+    async def verify(self, config: ApplianceConfig) -> None:
+        with _scratch_tool(config) as (tool, directory):
+            token = await _archive_marker(_primary_env(config, directory), tool)
+            async with _restored_server(tool, directory, 0) as env:
+                if await query(env, f"SELECT count(*) FROM marker WHERE token = '{token}'") != "1":  # noqa: S608
+                    last_time = await query(env, "SELECT date_trunc('second', max(written_at)) FROM marker")
+                    raise EngineFailed(f"the restore stopped near {last_time}, because the WAL archive has a hole")
+                for name in (await query(env, "SELECT datname FROM pg_database WHERE datname ~ '^db_'")).split():
+                    await query(env | {"PGDATABASE": name}, "SELECT pg_catalog.count(*) FROM pg_catalog.pg_class")
+
+    async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
+        with _scratch_tool(config) as (tool, directory):
+            # Recovery to a time fails unless a later commit is archived. Without a primary, the archive is used as is.
+            token = ""
+            try:
+                token = await _archive_marker(_primary_env(config, directory), tool)
+            except EngineFailed as error:
+                print(f"the newest changes may not be archived: {error.message}", file=sys.stderr)
+            async with _restored_server(tool, directory, target_at) as env:
+                marker_sql = f"SELECT count(*) FROM marker WHERE token = '{token}'"  # noqa: S608
+                if token and not target_at and await query(env, marker_sql) != "1":
+                    raise EngineFailed("the WAL archive has a hole", hint="restore to an earlier time")
+                await _copy(env | {"PGDATABASE": database}, session_env(url), replaces_data=True)
+
+    def console(self, url: str, args: Sequence[str]) -> NoReturn:
+        os.execve(BIN_DIR / "psql", ["psql", *args], engine_env(session_env(url)))  # noqa: S606
+
+    async def dump(self, url: str, output_fd: int) -> None:
+        await client.dump(session_env(url), output_fd)
+
+    async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        await client.load(session_env(url), input_fd, replaces_data=replaces_data)
+
+    async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        await _copy(session_env(source_url), session_env(url), replaces_data=replaces_data)
+
+    async def diagnose(self, url: str) -> None:
+        # As the login itself, because the group role cannot see the login's queries.
+        env = session_env(url) | {"PGOPTIONS": "-c role=none"}
+        script = Path(__file__).with_name("diagnose.sql")
+        args = (BIN_DIR / "psql", "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1", f"--file={script}")
+        await run_program(args, env=env, stdout=sys.stdout.fileno())
+
+
+async def _copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *, replaces_data: bool) -> None:
+    await pipe_between(
+        lambda fd: client.dump(source_env, fd, is_compressed=False),
+        lambda fd: client.load(target_env, fd, replaces_data=replaces_data),
+    )
+
+
+def _socket_env(socket_dir: Path, port: int) -> dict[str, str]:
+    return {
+        "PGHOST": str(socket_dir),
+        "PGPORT": str(port),
+        "PGUSER": "postgres",
+        "PGDATABASE": "postgres",
+        "PGOPTIONS": _ADMIN_OPTIONS,
+    }
+
+
+def _primary_env(config: ApplianceConfig, directory: Path) -> dict[str, str]:
+    write_private(directory / "tls.crt", config.secrets.certificate)
+    url = f"postgres://postgres:{config.secrets.admin_password}@{INTERNAL_ROUTER_HOST}:{config.port}/postgres"
+    tls = {"PGSSLMODE": "verify-ca", "PGSSLROOTCERT": str(directory / "tls.crt")}
+    return session_env(url) | tls | {"PGOPTIONS": _ADMIN_OPTIONS}
+
+
+async def _archive_marker(env: Mapping[str, str], tool: PgBackRest) -> str:
+    """Commit a marker row on the primary, wait until its WAL is in the repository, and return the row's token.
+
+    The repository itself is checked, because pgBackRest reports success for WAL that it drops from a full queue.
+    """
+    token = secrets.token_hex(8)
+    segment = await query(env, _MARKER_SQL.format(token=token), timeout_s=ARCHIVE_TIMEOUT_S)
+    deadline_s, delay_s = clock.monotonic_s() + ARCHIVE_TIMEOUT_S, _POLL_INTERVAL_S
+    while True:
+        await asyncio.sleep(delay_s)
+        if segment in await tool.segments():
+            return token
+        if clock.monotonic_s() > deadline_s:
+            raise EngineFailed(f"WAL segment {segment} did not reach the repository within {ARCHIVE_TIMEOUT_S:g} s")
+        delay_s = min(2 * delay_s, 4.0)
+
+
+@contextlib.contextmanager
+def _scratch_tool(config: ApplianceConfig) -> Iterator[tuple[PgBackRest, Path]]:
+    """Yield pgBackRest for a temporary data directory, and the directory that contains it."""
+    if config.repository is None:
+        raise EngineFailed(f"{config.name} has no backup repository")
+    with tempfile.TemporaryDirectory() as name:
+        tool = PgBackRest(Path(name), Path(name, "pgdata"))
+        tool.configure(config.repository)
+        yield tool, Path(name)
+
+
+@contextlib.asynccontextmanager
+async def _restored_server(tool: PgBackRest, directory: Path, target_at: float) -> AsyncIterator[dict[str, str]]:
+    """Restore a backup, replay its WAL to `target_at` (0 for all of it), and yield the variables to connect with.
+
+    The server does not archive. Its new timeline would make later restores from the same repository lose rows.
+    """
+    target_time = f"{datetime.fromtimestamp(target_at, UTC):%Y-%m-%d %H:%M:%S.%f}+00"
+    target = ("--type=time", f"--target={target_time}", "--target-action=promote") if target_at else ()
+    await tool.run("restore", "--archive-mode=off", *target, timeout_s=TRANSFER_TIMEOUT_S)
+    write_private(directory / "pgdata/pg_hba.conf", "local all postgres trust\n")
+    write_private(
+        directory / "pgdata/postgresql.conf", _SCRATCH_SETTINGS + f"unix_socket_directories = '{directory}'\n"
+    )
+    args, log_path = (BIN_DIR / "postgres", "-D", directory / "pgdata"), directory / "server.log"
+    with log_path.open("wb") as log:
+        async with running(args, stop_signal=signal.SIGQUIT, stdout=log, stderr=log) as server:
+            while not _is_ready(directory / "pgdata/postmaster.pid"):
+                if server.returncode is not None:
+                    errors = b" ".join(line for line in log_path.read_bytes().splitlines() if b"FATAL" in line)
+                    raise EngineFailed(f"the restored server did not start: {summarize(errors)}")
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            yield _socket_env(directory, 5432)
+
+
+def _is_ready(pid_file: Path) -> bool:
+    """Return whether a server accepts connections. `pg_ctl --wait` would already return during recovery."""
+    with contextlib.suppress(FileNotFoundError):
+        return pid_file.read_text().split()[-1:] == ["ready"]
+    return False

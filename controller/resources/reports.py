@@ -1,0 +1,147 @@
+"""Describe resources to users, and appliance problems to `hostd doctor`. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Literal
+
+from controller.resources.inventory import is_applied
+from controller.resources.observed import ObservedMember, member_name
+from controller.resources.types import (
+    Appliance,
+    ApplianceStatus,
+    BackupHistory,
+    DatabaseStatus,
+    ImageStatus,
+    MemberInfo,
+    Resource,
+    ResourceInfo,
+)
+from hostd.types import Condition
+
+VOLUME_WARNING_PERCENT = 80
+ResourceState = Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]
+
+
+def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
+    """State what an appliance survives with its currently healthy members."""
+    healthy_count = sum(member.is_healthy for member in members)
+    if members_max == 1:
+        return "One instance. It is unavailable while its node is down. If its disk is lost, restore the last backup."
+    if healthy_count >= 3:
+        return "Three members. Every commit is on two nodes, and failover is automatic if any one node fails."
+    if healthy_count == 2 and len(members) >= 3:
+        return "Two of three members are healthy. Every commit is on both. Writes stop if one of them fails."
+    if healthy_count == 2:
+        return (
+            "Two members. Commits are on both nodes while both are up, and on one otherwise. "
+            "Automatic failover after the loss of any node needs a third node."
+        )
+    growth = "More members are starting." if len(members) > 1 else "Members are added as nodes join."
+    return f"One member, without failover. If its disk is lost, restore the last backup. {growth}"
+
+
+def current_history(appliance: Appliance, status: ApplianceStatus) -> BackupHistory:
+    """Return the reported backups, unless the report is about a former repository."""
+    return status.history if status.history.repository == appliance.repository else BackupHistory()
+
+
+def is_verification_due(appliance: Appliance, history: BackupHistory) -> bool:
+    """Return whether the newest backup has not been restored yet, or a user asked for a test restore."""
+    last = appliance.verification
+    return bool(history.backups) and (last.backup_id, last.request) != (
+        history.backups[-1].id,
+        appliance.verification_request,
+    )
+
+
+def resource_state(
+    resource: Resource, members: Sequence[ObservedMember], status: ApplianceStatus, image: ImageStatus
+) -> tuple[ResourceState, str]:
+    """Return the state of a resource, and the progress or reason."""
+    report = status.databases.get(resource.database.name, DatabaseStatus())
+    has_primary = any(member.role == "primary" for member in members)
+    if resource.database.state != "active":
+        return "removed", ""
+    if resource.copy_error:
+        return "failed", f"the copy failed: {resource.copy_error}"
+    if has_primary and is_applied(resource, status):
+        return ("copying", f"copying the data of {resource.source.resource}") if resource.source else ("ready", "")
+    if has_primary:
+        return ("unavailable", report.error) if report.error else ("provisioning", "creating the database")
+    if not image.artifact_id and image.error:
+        return "failed", image.error
+    if not image.artifact_id and (image.progress or not report.digest):
+        return "provisioning", f"building the image {image.progress}".strip()
+    if not report.digest and not any(member.is_lost for member in members):
+        return "provisioning", "starting the server" if members else "waiting for a healthy node"
+    return "unavailable", "no member accepts writes: " + ", ".join(map(_describe_member, members))
+
+
+def _describe_member(member: ObservedMember) -> str:
+    if member.is_lost:
+        return f"the volume of {member_name(member.number)} on node {member.host_id} is lost"
+    if member.node_state == "down":
+        return f"node {member.host_id} of {member_name(member.number)} is down"
+    return f"{member_name(member.number)} on node {member.host_id} is {member.role}"
+
+
+def resource_info(
+    resource: Resource,
+    appliance: Appliance,
+    members: Sequence[ObservedMember],
+    state: tuple[ResourceState, str],
+    *,
+    app_names: Mapping[str, str],
+    members_max: int,
+) -> ResourceInfo:
+    """Return the representation of a resource in the API. `state` is the result of `resource_state`."""
+    return ResourceInfo(
+        name=resource.name,
+        provider=resource.provider,
+        state=state[0],
+        message=state[1],
+        appliance=appliance.name,
+        is_dedicated=not appliance.is_shared,
+        attachments={app_names[id]: variable for id, variable in resource.attachments.items() if id in app_names},
+        members=tuple(
+            MemberInfo(number=m.number, host_id=m.host_id, role=m.role, volume_used_percent=m.volume_used_percent)
+            for m in members
+        ),
+        guarantee=guarantee_of(members, members_max),
+        memory_bytes=appliance.memory_bytes,
+        volume_bytes=appliance.volume_bytes,
+        connections_max=resource.database.connections_max,
+        is_rotating=len(resource.database.logins) > 1,
+        expires_in_s=resource.expires_in_s,
+        created_at=resource.created_at,
+    )
+
+
+def appliance_problems(
+    appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus, resource_names: Sequence[str]
+) -> Iterator[Condition]:
+    """Yield the current problems of an appliance, including those that a restart or failover causes for a moment."""
+    listed_names = ", ".join(resource_names[:3]) + (", ..." if len(resource_names) > 3 else "")
+    subject = f"Database server {appliance.name} ({listed_names})" if listed_names else f"Backup store {appliance.name}"
+    log_hint = f"See `flynn -a {appliance.name} log -n 100`."
+
+    def problem(kind: str, text: str, hint: str) -> Condition:
+        return Condition(kind, f"{subject} {text.removesuffix('.')}.", hint, app=appliance.name)
+
+    unhealthy = ", ".join(_describe_member(member) for member in members if not member.is_healthy)
+    if members and all(member.is_lost for member in members):
+        hint = "Bring the disk back, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
+        yield problem("database-lost", f"has no data: {unhealthy}", hint)
+    elif not any(member.role == "primary" for member in members):
+        yield problem("database-down", f"accepts no writes: {unhealthy or 'it has no member'}", log_hint)
+    elif unhealthy:
+        yield problem("database-degraded", f"is degraded: {unhealthy}", log_hint)
+    if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:
+        hint = "Delete data, or enlarge it with `flynn resource resize NAME --disk SIZE`."
+        yield problem("database-volume", f"has used {used_percent}% of its volume", hint)
+    if error := current_history(appliance, status).error:
+        yield problem("backup-failed", f"is not being backed up: {error}", log_hint)
+    if appliance.verification.error:
+        hint = "Take a new full backup with `flynn pg|redis|mysql backups create`. It is then restored as a test."
+        yield problem("backup-unproven", f"failed its test restore: {appliance.verification.error}", hint)

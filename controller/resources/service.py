@@ -1,0 +1,380 @@
+"""The operations of the resource API. They only change records, so an interrupted one is either complete or absent."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Collection
+from datetime import UTC, datetime
+
+from msgspec.structs import replace
+
+from controller.apps.jobs import AppJobs
+from controller.errors import ResourceNotFound, ResourceNotReady
+from controller.resources import records, reports
+from controller.resources.inventory import InventoryStore, resource_url
+from controller.resources.observed import ObservedMember, observe_members
+from controller.resources.providers.base import Provider
+from controller.resources.providers.registry import find_provider
+from controller.resources.records import find_resource
+from controller.resources.tasks import TaskJobs
+from controller.resources.types import (
+    Appliance,
+    ApplianceResize,
+    BackupReport,
+    CopySource,
+    ImageStatus,
+    Inventory,
+    NewAttachment,
+    NewResource,
+    NewResourceJob,
+    Resource,
+    ResourceInfo,
+    TaskRequest,
+)
+from controller.scheduler.hosts import HostTracker
+from controller.scheduler.translate import app_job_of
+from controller.state.store import ControllerStore, event_put
+from controller.types import REVIEW_PARENT_META_KEY, App, AppJob, NewJob
+from discovery.wire import clock
+from discovery.wire.errors import Conflict, Invalid
+
+ADD_WAIT_S = 2.0
+LOGIN_WAIT_S = 20.0
+_POLL_INTERVAL_S = 0.04
+
+
+class ResourceService:
+    """Manage resources. Any controller may call these methods. They raise `ResourceNotFound` for an unknown name."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker, jobs: AppJobs) -> None:
+        self._store = store
+        self._hosts = hosts
+        self._jobs = jobs
+        self.inventory = InventoryStore(store.raw)
+        self._task_jobs = TaskJobs(store, hosts, jobs)
+
+    # Queries
+
+    async def list_resources(self, app: App | None = None) -> list[ResourceInfo]:
+        """List all resources, or those that are attached to an app or were removed from it."""
+        inventory = await self.inventory.read()
+        return [
+            await self._describe(inventory, item)
+            for _, item in sorted(inventory.resources.items())
+            if records.is_visible(item) and (app is None or app.id in (item.attachments or [item.last_app_id]))
+        ]
+
+    async def get(self, name: str) -> ResourceInfo:
+        """Return the state of a resource."""
+        inventory = await self.inventory.read()
+        return await self._describe(inventory, find_resource(inventory, name))
+
+    async def _describe(self, inventory: Inventory, resource: Resource) -> ResourceInfo:
+        appliance, provider = inventory.appliances[resource.appliance], find_provider(resource.provider)
+        status, members = await self.inventory.status(appliance.id), await self._members(appliance)
+        state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
+        app_names = {app.id: app.name for app in await self._store.apps()}
+        return reports.resource_info(
+            resource, appliance, members, state, app_names=app_names, members_max=provider.members_max
+        )
+
+    async def _members(self, appliance: Appliance) -> list[ObservedMember]:
+        await self._jobs.wait_for_hosts()
+        status = await self.inventory.status(appliance.id)
+        return observe_members(appliance, status, await self._store.volumes(appliance.id), self._hosts)
+
+    async def _wait_until_applied(self, name: str, timeout_s: float) -> ResourceInfo:
+        deadline_s = clock.monotonic_s() + timeout_s
+        while (info := await self.get(name)).state == "provisioning" and clock.monotonic_s() < deadline_s:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+        return info
+
+    # Lifecycle
+
+    async def add(self, app: App, new: NewResource) -> ResourceInfo:
+        """Create a resource and attach it to an app. See `NewResource`.
+
+        Raises:
+            Invalid: An option is out of range, or the source has no backup of the requested time.
+            Conflict: The variable is already set, or the source cannot be copied.
+        """
+        provider = find_provider(new.provider)
+        records.check_limits(new.memory_bytes, new.volume_bytes)
+        if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
+            raise Invalid("memory and disk limits apply to a whole server", hint="add --dedicated")
+        variable = new.variable or ("" if new.source else provider.variable)
+        if variable:
+            await self._check_variable(app, variable)
+        inventory = await self.inventory.read()
+        if new.source and not records.attached_as(inventory, app.id, variable):
+            await self._check_source(inventory, provider, new.source)
+        lost_names = [
+            name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
+        ]
+        name = await self.inventory.update(
+            lambda current: _add(current, app, replace(new, variable=variable), lost_names)
+        )
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_WAIT_S)
+
+    async def _is_lost(self, appliance: Appliance) -> bool:
+        members = await self._members(appliance)
+        return bool(members) and all(member.is_lost for member in members)
+
+    async def _check_variable(self, app: App, variable: str) -> None:
+        """Refuse to hide a variable that the user has set, because the app would silently switch databases."""
+        records.check_variable(variable)
+        env = (await self._store.release(app.id, app.release_id)).env if app.release_id else {}
+        if variable in env and variable not in await self._store.resource_env(app.id):
+            raise Conflict(
+                f"{app.name} already sets {variable}",
+                hint=f"run `flynn env unset {variable}`, or choose another variable with --as",
+            )
+
+    async def _check_source(self, inventory: Inventory, provider: Provider, source: CopySource) -> None:
+        resource = find_resource(inventory, source.resource)
+        if resource.provider != provider.name:
+            raise Invalid(f"{resource.name} is a {resource.provider} resource and cannot be copied to {provider.name}")
+        if not source.is_from_backup:
+            await self._require_ready(resource.name)
+            return
+        report = await self.backups(resource.name)
+        if not report.backups:
+            raise Conflict(f"{resource.name} has no backup yet", hint=report.error or "wait for the first backup")
+        first_at, now_s = max(report.backups[0].finished_at, resource.created_at), clock.now_s()
+        if source.target_at and not first_at <= source.target_at <= now_s:
+            raise Invalid(
+                f"{resource.name} cannot be restored to that time",
+                hint=f"choose a time from {_format_time(first_at + 1)} to {_format_time(now_s)}",
+            )
+
+    async def _require_ready(self, name: str) -> None:
+        info = await self.get(name)
+        if info.state in ("removed", "failed"):
+            hint = info.message or f"recover it with `flynn resource attach {name}`"
+            raise Conflict(f"resource {name} has the state {info.state}", hint=hint)
+        if info.state != "ready":
+            raise ResourceNotReady(f"resource {name} is not ready: {info.message}", hint="see `flynn resource info`")
+
+    async def attach(self, app: App, name: str, new: NewAttachment) -> ResourceInfo:
+        """Attach a resource to an app, and recover it if it was removed. Raises `Conflict` if the variable is set."""
+        provider = find_provider(find_resource(await self.inventory.read(), name).provider)
+        variable = new.variable or provider.variable
+        await self._check_variable(app, variable)
+
+        def attach(inventory: Inventory) -> None:
+            resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
+            if resource.source and app.id in resource.attachments:
+                raise Conflict(f"the copy to {name} has not succeeded", hint=f"see `flynn resource info {name}`")
+            if holder and holder.name != name:
+                if not new.may_displace:
+                    hint = "choose another variable with --as, or replace that resource with --force"
+                    raise Conflict(f"{variable} of {app.name} is set by resource {holder.name}", hint=hint)
+                if records.attached_as(inventory, app.id, own_variable := records.own_variable(holder.name)):
+                    hint = f"attach {holder.name} under another variable first"
+                    raise Conflict(f"{own_variable} of {app.name} is already set", hint=hint)
+                attachments = holder.attachments | {app.id: own_variable}
+                inventory.resources[holder.name] = replace(holder, attachments=attachments)
+            database = replace(resource.database, state="active")
+            attachments = resource.attachments | {app.id: variable}
+            inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
+
+        await self.inventory.update(attach)
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_WAIT_S)
+
+    async def detach(self, app: App, name: str) -> ResourceInfo:
+        """Detach a resource from an app. Without any app, it is kept for `RETENTION_S` and then deleted."""
+
+        def detach(resource: Resource) -> Resource:
+            if app.id not in (resource.attachments or [resource.last_app_id]):
+                raise _not_attached(app, name)
+            return records.detached(resource, app.id) if resource.attachments else resource
+
+        await self._change(name, detach)
+        await self._record_event("resource_deleted", app, name)
+        return await self.get(name)
+
+    async def purge(self, name: str) -> None:
+        """Delete a removed resource now. Raises `Conflict` if an app uses it."""
+
+        def purge(resource: Resource) -> Resource:
+            if resource.attachments:
+                raise Conflict(f"resource {name} is still attached", hint="remove it from all its apps first")
+            return records.deleted(resource)
+
+        await self._change(name, purge)
+
+    async def _change(self, name: str, change: Callable[[Resource], Resource]) -> None:
+        def apply(inventory: Inventory) -> None:
+            inventory.resources[name] = change(find_resource(inventory, name))
+
+        await self.inventory.update(apply)
+
+    async def _change_appliance(self, name: str, change: Callable[[Appliance], Appliance]) -> None:
+        def apply(inventory: Inventory) -> None:
+            appliance = inventory.appliances[find_resource(inventory, name).appliance]
+            inventory.appliances[appliance.name] = change(appliance)
+
+        await self.inventory.update(apply)
+
+    async def _record_event(self, kind: str, app: App, name: str) -> None:
+        await self._store.add_events([event_put(kind, app.id, name)])
+
+    async def resize(self, name: str, limits: ApplianceResize) -> ResourceInfo:
+        """Change the limits of a resource's appliance. Raises `Invalid` if out of range or the volume would shrink."""
+        records.check_limits(limits.memory_bytes, limits.volume_bytes)
+
+        def resize(appliance: Appliance) -> Appliance:
+            if 0 < limits.volume_bytes < appliance.volume_bytes:
+                raise Invalid(f"the volume of {name} cannot shrink", hint="fork it to a smaller dedicated server")
+            memory_bytes = limits.memory_bytes or appliance.memory_bytes
+            return replace(
+                appliance, memory_bytes=memory_bytes, volume_bytes=limits.volume_bytes or appliance.volume_bytes
+            )
+
+        await self._change_appliance(name, resize)
+        return await self.get(name)
+
+    # Password rotation
+
+    async def add_login(self, name: str) -> ResourceInfo:
+        """Add a second login, and give it to the apps once the server accepts it. Raises `ResourceNotReady`."""
+
+        def add(resource: Resource) -> Resource:
+            database = resource.database
+            if len(database.logins) > 1:
+                return resource
+            login = records.new_login(database.name)
+            return replace(
+                resource, database=replace(database, logins=(*database.logins, login)), next_login=login.username
+            )
+
+        def promote(resource: Resource) -> Resource:
+            logins = sorted(resource.database.logins, key=lambda login: login.username != resource.next_login)
+            return replace(resource, database=replace(resource.database, logins=tuple(logins)), next_login="")
+
+        for step in (add, promote):
+            await self._require_ready(name)
+            await self._change(name, step)
+            info = await self._wait_until_applied(name, LOGIN_WAIT_S)
+        return info
+
+    async def revoke_old_login(self, name: str) -> ResourceInfo:
+        """Revoke the login that apps are no longer given. Raises `ResourceNotReady` if the server does not confirm."""
+        await self._change(
+            name,
+            lambda item: replace(item, database=replace(item.database, logins=item.database.logins[:1]), next_login=""),
+        )
+        info = await self._wait_until_applied(name, LOGIN_WAIT_S)
+        await self._require_ready(name)
+        return info
+
+    # Backups and jobs
+
+    async def backups(self, name: str) -> BackupReport:
+        """Return the backups of a resource's appliance."""
+        inventory = await self.inventory.read()
+        appliance = inventory.appliances[find_resource(inventory, name).appliance]
+        history = reports.current_history(appliance, await self.inventory.status(appliance.id))
+        repository, destination, shares_disk = inventory.resources.get(appliance.repository), "not chosen yet", False
+        if repository and repository.appliance:
+            backup_store = inventory.appliances[repository.appliance]
+            host_id = next((m.host_id for m in await self._members(backup_store)), backup_store.preferred_host_id)
+            destination = f"node {host_id}"
+            shares_disk = {member.host_id for member in await self._members(appliance)} == {host_id}
+        elif repository and (bucket := await self.inventory.bucket()):
+            destination = f"S3 bucket {bucket.url}"
+        return BackupReport(
+            destination=destination,
+            shares_disk=shares_disk,
+            backups=history.backups,
+            restorable_until_at=history.restorable_until_at,
+            error=history.error,
+            verified_at=appliance.verification.verified_at,
+            verification_error=appliance.verification.error,
+            is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),
+            is_verification_pending=reports.is_verification_due(appliance, history),
+        )
+
+    async def request_backup(self, name: str) -> BackupReport:
+        """Request a full backup. Raises `ResourceNotReady`."""
+        await self._require_ready(name)
+        await self._change_appliance(name, lambda item: replace(item, backup_request=secrets.token_hex(8)))
+        return await self.backups(name)
+
+    async def request_verification(self, name: str) -> BackupReport:
+        """Request a test restore of the newest backup. Raises `ResourceNotReady`, or `Conflict` without a backup."""
+        await self._require_ready(name)
+        if not (report := await self.backups(name)).backups:
+            raise Conflict(f"{name} has no usable backup", hint=report.error or "wait for the first backup")
+        await self._change_appliance(name, lambda item: replace(item, verification_request=secrets.token_hex(8)))
+        return await self.backups(name)
+
+    async def start_job(self, app: App, name: str, new: NewResourceJob) -> AppJob:
+        """Start a client as a one-off job of an app that has the resource. The job waits for a client to attach."""
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        if app.id not in resource.attachments:
+            raise _not_attached(app, name)
+        await self._require_ready(name)
+        request = TaskRequest(
+            provider=resource.provider,
+            operation=new.operation,
+            url=resource_url(inventory, resource),
+            args=new.args,
+            source_url=new.source_url,
+            replaces_data=new.replaces_data,
+        )
+        env = {"TERM": new.term} if new.term else {}
+        job = NewJob(args=(), env=env, has_tty=new.has_tty, rows=new.rows, columns=new.columns, has_log=False)
+        return app_job_of(await self._task_jobs.start(app, inventory.appliances[resource.appliance], request, job))
+
+    async def request_image_update(self, provider_name: str) -> ImageStatus:
+        """Request a rebuild of a provider's image with the newest packages. Raises `Conflict` if it is not in use."""
+        provider = find_provider(provider_name)
+        if all(item.provider != provider.name for item in (await self.inventory.read()).appliances.values()):
+            raise Conflict(f"no resource uses the provider {provider.name}", hint="its image is built on first use")
+        status = replace(await self.inventory.image(provider.image), is_update_requested=True, error="")
+        await self.inventory.set_image(provider.image, status)
+        return status
+
+
+def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str]) -> str:
+    provider = find_provider(new.provider)
+    is_shared = provider.is_shareable and not new.is_dedicated
+    if existing := records.attached_as(inventory, app.id, new.variable):
+        if (existing.provider, inventory.appliances[existing.appliance].is_shared) != (provider.name, is_shared):
+            hint = "choose another variable with --as, or remove that resource"
+            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+        return existing.name
+    shared_appliances = (
+        item
+        for item in inventory.appliances.values()
+        if is_shared and item.is_shared and item.provider == provider.name
+        if item.name not in lost_appliances and not records.is_obsolete(inventory, item)
+    )
+    appliance = next(shared_appliances, None) or records.add_appliance(
+        inventory, provider.name, is_shared=is_shared, memory_bytes=new.memory_bytes, volume_bytes=new.volume_bytes
+    )
+    name = records.unused_name(inventory, f"{app.name}-{provider.name}")
+    inventory.resources[name] = Resource(
+        name=name,
+        provider=provider.name,
+        appliance=appliance.name,
+        database=records.new_database(provider.connections_max(is_shared=is_shared)),
+        attachments={app.id: new.variable or records.own_variable(name)},
+        review_app_id=app.id if REVIEW_PARENT_META_KEY in app.meta else "",
+        source=new.source,
+        created_at=clock.now_s(),
+    )
+    return name
+
+
+def _not_attached(app: App, name: str) -> ResourceNotFound:
+    return ResourceNotFound(f"resource {name} is not attached to {app.name}", hint="run `flynn resource list`")
+
+
+def _format_time(timestamp: float) -> str:
+    return f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%dT%H:%M:%SZ}"

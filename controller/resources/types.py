@@ -1,0 +1,404 @@
+"""The records, status reports and API bodies of resources.
+
+An *appliance* is one database service: a Patroni cluster, a single server, or a backup store. It runs as a system app,
+with one job and one volume for each *member*. A *resource* is a database in an appliance. A *repository* holds the
+backups of one appliance or volume. It is a resource too, of the internal provider `backups`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Literal
+
+import msgspec
+
+from controller.types import BucketAccess
+from hostd.types import StrictStruct
+
+BACKUP_PROVIDER = "backups"
+RETENTION_S = 7 * 86400.0
+"""How long a removed resource can be recovered, and how far back backups reach."""
+JOB_UID = 65534
+"""The user and group that database servers and their clients run as."""
+TASK_REQUEST_PATH = "/run/secrets/task.json"
+
+# Records
+
+
+class Login(StrictStruct, frozen=True):
+    """Credentials for a database. The password of a repository is an SSH private key."""
+
+    username: str
+    password: str
+
+    def __repr__(self) -> str:
+        return f"Login({self.username!r})"
+
+
+class Database(StrictStruct, frozen=True, kw_only=True):
+    """The desired state of one database in a server.
+
+    `name` and the user names are generated, and consist of `a-z 0-9 _`. Apps are given the first login. A second one
+    exists only during a password rotation. A `disabled` database keeps its data and refuses all logins. Data is dropped
+    only for the state `deleted`, never because a database is unlisted, so an outdated store cannot destroy data.
+    """
+
+    name: str
+    state: Literal["active", "disabled", "deleted"] = "active"
+    logins: tuple[Login, ...]
+    connections_max: int = 0
+
+
+def database_digest(database: Database) -> str:
+    """Return the digest that the primary reports once it has applied this state."""
+    return hashlib.sha256(msgspec.json.encode(database)).hexdigest()[:32]
+
+
+class CopySource(StrictStruct, frozen=True, kw_only=True):
+    """The data to copy into a new resource: that of `resource`, either live or from its backups.
+
+    `target_at` is the time to restore to. 0 selects the newest state in the backups.
+    """
+
+    resource: str
+    is_from_backup: bool = False
+    target_at: float = 0
+
+
+class Resource(StrictStruct, frozen=True, kw_only=True):
+    """A database and the apps that use it.
+
+    Attributes:
+        appliance: The name of its appliance. Empty for a repository in the S3 bucket.
+        attachments: By app ID, the variable that holds its URL.
+        last_app_id: The app that it was last removed from.
+        review_app_id: The review app that it was created for. It is deleted with that app, without a retention time.
+        next_login: The user name of a new login that apps are not given yet.
+        source: Set until the initial copy has succeeded. `copy_error` is set if the copy failed.
+        expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
+            monotonic clock, so that a wrong wall clock cannot delete data early.
+        passphrase: The encryption key of a repository.
+    """
+
+    name: str
+    provider: str
+    appliance: str
+    database: Database
+    attachments: dict[str, str] = {}
+    last_app_id: str = ""
+    review_app_id: str = ""
+    next_login: str = ""
+    source: CopySource | None = None
+    copy_error: str = ""
+    expires_in_s: float = 0
+    passphrase: str = ""
+    created_at: float = 0
+
+
+class ApplianceSecrets(StrictStruct, frozen=True, kw_only=True):
+    """An appliance's administrator password, self-signed TLS certificate (PEM) and SSH host key (OpenSSH formats)."""
+
+    admin_password: str
+    certificate: str
+    private_key: str
+    ssh_private_key: str
+    ssh_public_key: str
+
+    def __repr__(self) -> str:
+        return "ApplianceSecrets()"
+
+
+class Verification(StrictStruct, frozen=True, kw_only=True):
+    """The outcome of the last test restore. `verified_at` is the time of the last one that succeeded."""
+
+    backup_id: str = ""
+    request: str = ""
+    error: str = ""
+    verified_at: float = 0
+
+
+class Appliance(StrictStruct, frozen=True, kw_only=True):
+    """A database service. `id` and `name` are also those of its system app.
+
+    Attributes:
+        port: Its fixed port at `hostd.types.INTERNAL_ROUTER_HOST`.
+        members: By member number, the node on which to create that member's volume. Numbers are never reused.
+        preferred_host_id: The node for the first member, or empty.
+        repository: The name of the resource that holds its backups.
+        backup_request, verification_request, restart_request: Random tokens. Changing one triggers that action.
+    """
+
+    id: str
+    name: str
+    provider: str
+    port: int
+    secrets: ApplianceSecrets
+    memory_bytes: int
+    volume_bytes: int
+    is_shared: bool = False
+    members: dict[int, str] = {}
+    last_member: int = 0
+    preferred_host_id: str = ""
+    repository: str = ""
+    backup_request: str = ""
+    verification_request: str = ""
+    restart_request: str = ""
+    verification: Verification = Verification()
+
+
+class VolumeBackupPolicy(StrictStruct, frozen=True, kw_only=True):
+    """The scheduled backups of the volume `name` of an app. `repository` is assigned by the controller.
+
+    With `has_failover`, the volume is restored on another node once its own has been down for `failover_grace_s`.
+    """
+
+    app_id: str
+    name: str
+    interval_s: float
+    has_failover: bool = False
+    failover_grace_s: float = 300.0
+    repository: str = ""
+
+
+class Inventory(msgspec.Struct, kw_only=True):
+    """A working copy of all records. Volume backup policies are keyed by `APP_ID.NAME`, the others by name."""
+
+    resources: dict[str, Resource] = {}
+    appliances: dict[str, Appliance] = {}
+    volume_policies: dict[str, VolumeBackupPolicy] = {}
+
+    def resources_in(self, appliance: Appliance) -> list[Resource]:
+        """Return the resources of an appliance."""
+        return [resource for resource in self.resources.values() if resource.appliance == appliance.name]
+
+
+# Configuration and status of appliance jobs
+
+
+class SftpAccess(StrictStruct, frozen=True, kw_only=True):
+    """A backup store's address and host key, and a client's private key. The client sees its repository as `/`."""
+
+    host: str
+    port: int
+    username: str
+    private_key: str
+    host_key: str
+
+
+class RepositoryAccess(StrictStruct, frozen=True, kw_only=True):
+    """The location of a repository: either `sftp`, or `bucket` with the repository at exactly `bucket.prefix`."""
+
+    name: str
+    passphrase: str
+    sftp: SftpAccess | None = None
+    bucket: BucketAccess | None = None
+
+    def __repr__(self) -> str:
+        return f"RepositoryAccess({self.name!r})"
+
+
+class ApplianceConfig(StrictStruct, frozen=True, kw_only=True):
+    """The desired state of an appliance, as its jobs receive it.
+
+    `members` maps member numbers to the IP addresses of their nodes. A primary that is in `leaving_members` hands over
+    to another member. `needs_full_backup` is set while the last test restore has failed.
+    """
+
+    id: str
+    name: str
+    provider: str
+    port: int
+    secrets: ApplianceSecrets
+    volume_bytes: int
+    members: dict[int, str] = {}
+    leaving_members: tuple[int, ...] = ()
+    databases: tuple[Database, ...] = ()
+    repository: RepositoryAccess | None = None
+    backup_request: str = ""
+    needs_full_backup: bool = False
+
+
+MemberRole = Literal["starting", "primary", "standby"]
+"""A `standby` is streaming from the primary. A member that is still copying or recovering data is `starting`."""
+
+
+class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A running member's report. It is stored under a lease, and therefore also serves as a heartbeat."""
+
+    job_id: str
+    role: MemberRole = "starting"
+    volume_used_percent: int = 0
+
+
+class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The digest of the `Database` that the primary last applied, and the error if it could not apply a newer one."""
+
+    digest: str = ""
+    error: str = ""
+
+
+class StoredBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """One backup. `size_bytes` is the size of the data, before compression and deduplication."""
+
+    id: str
+    kind: str
+    finished_at: float
+    size_bytes: int = 0
+
+
+class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """The usable backups in a repository, oldest first.
+
+    `restorable_until_at` is set for continuous backups, which can restore any time since the end of the first backup.
+    `error` describes a current problem. `repository` and `request` are copied from the `ApplianceConfig` that was
+    served.
+    """
+
+    backups: tuple[StoredBackup, ...] = ()
+    restorable_until_at: float = 0
+    error: str = ""
+    repository: str = ""
+    request: str = ""
+
+
+class ApplianceStatus(msgspec.Struct, kw_only=True):
+    """All reports of an appliance's jobs. Members are keyed by number, and databases by name."""
+
+    members: dict[int, MemberReport] = {}
+    databases: dict[str, DatabaseStatus] = {}
+    history: BackupHistory = BackupHistory()
+
+    @property
+    def has_primary(self) -> bool:
+        """Whether a member accepts writes."""
+        return any(member.role == "primary" for member in self.members.values())
+
+
+class ImageStatus(StrictStruct, frozen=True, kw_only=True):
+    """The build state of an on-demand image. `artifact_id` is empty until the first build has succeeded."""
+
+    artifact_id: str = ""
+    is_update_requested: bool = False
+    progress: str = ""
+    error: str = ""
+
+
+class TaskRequest(StrictStruct, frozen=True, kw_only=True):
+    """The input of a one-off job that runs `controller.resources.job.task`.
+
+    Attributes:
+        url: The database to work on, or the target of a copy.
+        source_url: The database to read for `load`, instead of standard input.
+        replaces_data: Whether `load` may replace existing data.
+        appliance: The appliance whose backups `verify` and `restore` read.
+        database, target_at: The database that `restore` extracts, and its time (0 for the newest state).
+    """
+
+    provider: str
+    operation: Literal["console", "diagnose", "dump", "load", "verify", "restore"]
+    url: str = ""
+    args: tuple[str, ...] = ()
+    source_url: str = ""
+    replaces_data: bool = False
+    appliance: ApplianceConfig | None = None
+    database: str = ""
+    target_at: float = 0
+
+
+# API
+
+
+class NewResource(StrictStruct, frozen=True, kw_only=True):
+    """A request to add a resource to an app.
+
+    `variable` receives the URL. It defaults to the provider's usual one, or for a copy to one derived from the new
+    resource's name. `memory_bytes` and `volume_bytes` apply to a dedicated appliance, where 0 selects the default.
+    Repeating a request with the same provider and variable returns the existing resource.
+    """
+
+    provider: str
+    variable: str = ""
+    is_dedicated: bool = False
+    memory_bytes: int = 0
+    volume_bytes: int = 0
+    source: CopySource | None = None
+
+
+class NewAttachment(StrictStruct, frozen=True, kw_only=True):
+    """A request to attach a resource as `variable`, by default the provider's usual one.
+
+    A resource that holds that variable stays attached under a variable derived from its name, if `may_displace` is set.
+    """
+
+    variable: str = ""
+    may_displace: bool = False
+
+
+class ApplianceResize(StrictStruct, frozen=True, kw_only=True):
+    """A request to change the limits of a resource's appliance. 0 keeps a value. Volumes can only grow."""
+
+    memory_bytes: int = 0
+    volume_bytes: int = 0
+
+
+class NewResourceJob(StrictStruct, frozen=True, kw_only=True):
+    """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`."""
+
+    operation: Literal["console", "diagnose", "dump", "load"]
+    args: tuple[str, ...] = ()
+    source_url: str = ""
+    replaces_data: bool = False
+    has_tty: bool = False
+    term: str = ""
+    rows: int = 24
+    columns: int = 80
+
+
+class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of an appliance. Its `role` is a `MemberRole`, or `down`."""
+
+    number: int
+    host_id: str
+    role: str
+    volume_used_percent: int = 0
+
+
+class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a resource, without its credentials.
+
+    `message` gives the progress while it is `provisioning` or `copying`, and the reason if it is `unavailable` or
+    `failed`. `attachments` maps app names to variables. `guarantee` states what its current members can survive.
+    """
+
+    name: str
+    provider: str
+    state: Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]
+    message: str = ""
+    appliance: str
+    is_dedicated: bool
+    attachments: dict[str, str] = {}
+    members: tuple[MemberInfo, ...] = ()
+    guarantee: str = ""
+    memory_bytes: int
+    volume_bytes: int
+    connections_max: int = 0
+    is_rotating: bool = False
+    expires_in_s: float = 0
+    created_at: float = 0
+
+
+class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The backups of a resource's appliance.
+
+    `destination` is `node NAME` or `S3 bucket URL`. `shares_disk` is set if the only copy of the data is on that node.
+    """
+
+    destination: str
+    shares_disk: bool = False
+    backups: tuple[StoredBackup, ...] = ()
+    restorable_until_at: float = 0
+    error: str = ""
+    verified_at: float = 0
+    verification_error: str = ""
+    is_backup_pending: bool = False
+    is_verification_pending: bool = False

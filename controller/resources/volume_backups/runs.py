@@ -1,0 +1,220 @@
+"""Prepare runs, start their jobs and read their results.
+
+The jobs have no `app` label, so they belong to no app. The controller's API can therefore neither list them, attach to
+them nor read their logs, and the scheduler leaves them alone. Credentials are passed in a secret file.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Sequence
+
+import msgspec
+
+from controller.errors import EngineFailed, NoHosts, ResourceNotReady, VolumeUnavailable
+from controller.resources.configs import repository_access
+from controller.resources.images import ApplianceImages
+from controller.resources.inventory import InventoryStore, is_applied
+from controller.resources.types import StoredBackup
+from controller.resources.volume_backups import planning
+from controller.resources.volume_backups.planning import VolumeSituation
+from controller.resources.volume_backups.service import repository_host
+from controller.resources.volume_backups.types import (
+    MOUNTS_DIR,
+    REQUEST_PATH,
+    VolumeBackupState,
+    VolumeJobItem,
+    VolumeJobRequest,
+    VolumeJobResult,
+    VolumeRun,
+    VolumeRunItem,
+    VolumeRunKind,
+)
+from controller.scheduler import translate
+from controller.scheduler.hosts import HostTracker
+from controller.scheduler.observed import claim_of
+from controller.scheduler.placement import PlacementConstraints, explain_unplaceable, place, rejection_reason
+from controller.scheduler.volumes import new_volume_id
+from controller.state.store import ControllerStore, encode
+from controller.types import ProcessType
+from discovery.wire.errors import NotFound, Unavailable
+from hostd.client import HostClient
+from hostd.errors import HostFull
+from hostd.types import MIB, Job, JobSpec, Resources, SecretFile, VolumeMount, VolumeName
+
+IMAGE = "restic"
+HOST_TIMEOUT_S = 10.0
+FREE_DISK_RESERVE = 0.1
+"""The fraction of a node's disk that a test restore must leave free."""
+_JOB_ARGS = ("python3", "-m", "controller.resources.volume_backups.job")
+
+
+class VolumeRuns:
+    """The runs of all apps. `ResourceNotReady` means that a run must wait for its image, repository or volume."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+        self._store = store
+        self._hosts = hosts
+        self._inventory = InventoryStore(store.raw)
+        self._images = ApplianceImages(store)
+
+    async def prepare(
+        self, situation: VolumeSituation, state: VolumeBackupState, kind: VolumeRunKind, name: str
+    ) -> VolumeRun:
+        """Choose the node, volumes and backups of a run, without changing anything. Raises `ServiceError`."""
+        if kind == "backup":
+            host_id, items = await self._prepare_backup(situation, state, name)
+        elif name not in situation.volumes or not state.status(name).backups:
+            raise NotFound(f"volume {name} has no backup")
+        elif kind == "verify":
+            items = [_restore_item(situation, state, name, state.status(name).backups[-1])]
+            host_id = await self._place_test_restore(state.status(name).backups[-1])
+        else:
+            host_id, items = await self._prepare_restore(situation, state, kind, name)
+        await self._artifact_ids()
+        job_id = translate.job_id(situation.volumes[name].app_name, f"volume-{kind}", secrets.token_hex(5))
+        return VolumeRun(kind=kind, job_id=job_id, host_id=host_id, items=tuple(items))
+
+    async def _prepare_backup(
+        self, situation: VolumeSituation, state: VolumeBackupState, name: str
+    ) -> tuple[str, list[VolumeRunItem]]:
+        if obstacle := planning.backup_obstacle(situation, name):
+            raise VolumeUnavailable(obstacle)
+        volume, repository = situation.volumes[name], situation.policies[name].repository
+        client = self._client(volume.host_id)
+        inventory = await self._inventory.read()
+        resource = inventory.resources.get(repository)
+        appliance = inventory.appliances.get(resource.appliance) if resource else None
+        if resource is None or (appliance and not is_applied(resource, await self._inventory.status(appliance.id))):
+            raise ResourceNotReady("the backup destination is being set up")
+        on_host = await client.get_volume(volume.name_on_host)
+        if on_host.is_placeholder:  # A backup job must not be the first to mount it.
+            raise ResourceNotReady(f"no job has mounted volume {name} yet")
+        item = VolumeRunItem(
+            name=name,
+            volume_id=volume.id,
+            repository=repository,
+            name_on_host=volume.name_on_host,
+            size_bytes=on_host.size_bytes,
+            needs_repair=state.status(name).needs_repair,
+        )
+        return volume.host_id, [item]
+
+    async def _prepare_restore(
+        self, situation: VolumeSituation, state: VolumeBackupState, kind: VolumeRunKind, name: str
+    ) -> tuple[str, list[VolumeRunItem]]:
+        if kind == "restore":
+            request = state.status(name).pending_restore
+            if request is None or request.volume_id != situation.volumes[name].id:
+                raise VolumeUnavailable(f"volume {name} was moved or replaced in the meantime")
+            items = [_restore_item(situation, state, name, request.backup)]
+        else:
+            group = planning.failover_group(situation, state, name)
+            items = [_restore_item(situation, state, v.name, state.status(v.name).backups[-1]) for v in group]
+        if host_id := planning.required_host(situation, name):
+            return host_id, items
+        # Prefer a node other than the one with the backups, so that losing one more node loses nothing.
+        backup_host = await repository_host(self._store, await self._inventory.read(), items[0].repository)
+        return self._place(situation.mounted_with(name)[1], backup_host), items
+
+    def _place(self, users: Sequence[ProcessType], avoided_host: str = "") -> str:
+        """Return a node on which each of the process types can run."""
+        hosts = list(self._hosts.fleet.hosts_by_load())
+        for process in users or [ProcessType()]:
+            claim = claim_of(process.ports, (), process.resources)
+            constraints = PlacementConstraints(("", ""), claim, process.tags)
+            if not (eligible := [host for host in hosts if not rejection_reason(constraints, host)]):
+                raise NoHosts(explain_unplaceable(constraints, hosts))
+            hosts = eligible
+        return place(PlacementConstraints(("", ""), failures={avoided_host: 1}), hosts) or hosts[0].id
+
+    async def _place_test_restore(self, backup: StoredBackup) -> str:
+        """Return the least loaded node with room for the data, because a full disk would harm the node's apps."""
+        for host in list(self._hosts.fleet.hosts_by_load()):
+            if host.info.is_reachable and (tracked := self._hosts.by_id.get(host.id)):
+                report = await tracked.client.report(timeout_s=HOST_TIMEOUT_S)
+                if report.disk_free_bytes - backup.size_bytes >= report.disk_bytes * FREE_DISK_RESERVE:
+                    return host.id
+        raise HostFull(f"no node has {backup.size_bytes // MIB} MiB of disk space to spare for a temporary copy")
+
+    def _client(self, host_id: str) -> HostClient:
+        if host_id not in self._hosts.by_id:
+            raise Unavailable(f"node {host_id} is down")
+        return self._hosts.by_id[host_id].client
+
+    async def _artifact_ids(self) -> tuple[str, ...]:
+        if artifact_ids := await self._images.artifact_ids(IMAGE):
+            return artifact_ids
+        image = await self._inventory.image(IMAGE)
+        if image.error:
+            raise EngineFailed(image.error)
+        raise ResourceNotReady(f"the {IMAGE} image is being built")
+
+    async def start(self, run: VolumeRun) -> None:
+        """Create the run's new volumes and start its job. The call is idempotent. Raises `ServiceError`."""
+        client, is_backup = self._client(run.host_id), run.kind == "backup"
+        artifacts = await self._store.artifacts(await self._artifact_ids())
+        spec = JobSpec(
+            id=run.job_id,
+            layers=translate.layers_of(artifacts),
+            # The job changes the flags of the volume's mount, for which it needs a mount namespace that it owns.
+            args=("unshare", "--mount", *_JOB_ARGS) if is_backup else _JOB_ARGS,
+            can_bind_mount=is_backup,
+            env={"PATH": translate.DEFAULT_PATH} | translate.config_of(artifacts).env,
+            working_dir=translate.config_of(artifacts).working_dir or "/",
+            user="0",  # to read and set every owner
+            volumes=tuple(
+                VolumeMount(
+                    name=item.name_on_host,
+                    path=f"{MOUNTS_DIR}/{item.name}",
+                    is_read_only=is_backup,
+                    size_bytes=0 if is_backup else item.size_bytes,
+                )
+                for item in run.items
+            ),
+            secrets=(SecretFile(path=REQUEST_PATH, content=encode(await self._request(run)).decode()),),
+            read_only_paths=("/",),
+            resources=Resources(cpu_weight=100 if run.kind in ("backup", "verify") else 1000),
+            is_singleton=True,  # A node that loses contact with the cluster must stop writing to the repository.
+            labels={"volume_backup": run.kind},
+        )
+        for item in () if is_backup else run.items:
+            await client.reserve_volume(item.name_on_host)
+        await self._hosts.start(run.host_id, spec)
+
+    async def _request(self, run: VolumeRun) -> VolumeJobRequest:
+        inventory, bucket = await self._inventory.read(), await self._inventory.bucket()
+        items = []
+        for item in run.items:
+            if (access := repository_access(inventory, item.repository, bucket)) is None:
+                raise NotFound(f"the backup destination of volume {item.name} no longer exists")
+            backup_id = item.backup.id if item.backup else ""
+            items.append(
+                VolumeJobItem(name=item.name, repository=access, backup_id=backup_id, needs_repair=item.needs_repair)
+            )
+        return VolumeJobRequest(kind=run.kind, items=tuple(items))
+
+    async def result(self, job: Job) -> VolumeJobResult:
+        """Return the result of a job that has ended. Raises `ServiceError` if its host does not respond."""
+        if job.error is not None:
+            return VolumeJobResult(error=f"its job could not start on node {job.host_id}: {job.error.message}")
+        lines = [line async for line in self._client(job.host_id).log(job.spec.id)]
+        try:
+            return msgspec.json.decode("".join(line.text for line in lines if line.stream == 1), type=VolumeJobResult)
+        except msgspec.MsgspecError:
+            ending = f"{job.end_reason or 'exited'}, status {job.exit_status}"
+            return VolumeJobResult(error=f"job {job.spec.id} on node {job.host_id} ended without a result ({ending})")
+
+
+def _restore_item(
+    situation: VolumeSituation, state: VolumeBackupState, name: str, backup: StoredBackup
+) -> VolumeRunItem:
+    volume, status = situation.volumes[name], state.status(name)
+    return VolumeRunItem(
+        name=name,
+        volume_id=volume.id,
+        repository=status.repository,
+        name_on_host=str(VolumeName(volume.app_name, name, new_volume_id())),
+        size_bytes=situation.size_bytes(name, status),
+        backup=backup,
+    )

@@ -1,0 +1,160 @@
+"""The operator's commands for volume backups. Any controller records requests, and the leader carries them out."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+from msgspec.structs import asdict, replace
+
+from controller.errors import VolumeNotFound
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import Inventory, StoredBackup, VolumeBackupPolicy
+from controller.resources.volume_backups.planning import unsupported_reason
+from controller.resources.volume_backups.reports import build_report
+from controller.resources.volume_backups.types import (
+    VOLUME_BACKUPS_PREFIX,
+    NewVolumeBackupPolicy,
+    NewVolumeRestore,
+    PendingRestore,
+    VolumeBackupReport,
+    VolumeBackupState,
+)
+from controller.state import keyspace
+from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode
+from controller.types import App
+from discovery.client import compare_exists, compare_revision
+from discovery.types import Put
+from discovery.wire import clock
+from discovery.wire.errors import Conflict, Invalid, NotFound
+
+DEFAULT_INTERVAL_S = 3600.0
+_DURATION_RANGES_S = {
+    "interval_s": ("backup interval", 60, 7 * 86400, "1 minute to 7 days"),
+    "failover_grace_s": ("grace period", 10, 7 * 86400, "10 seconds to 7 days"),
+}
+
+
+async def repository_host(store: ControllerStore, inventory: Inventory, repository: str) -> str:
+    """Return the node that stores a repository. Empty if it is in S3, or if its store has not started yet."""
+    resource = inventory.resources.get(repository)
+    appliance = inventory.appliances.get(resource.appliance) if resource else None
+    volumes = (await store.volumes(appliance.id)).values() if appliance else ()
+    return next((volume.host_id for volume in volumes if volume.has_data), "")
+
+
+def select_backup(backups: Sequence[StoredBackup], name: str, id_prefix: str) -> StoredBackup:
+    """Return the backup with this ID prefix, or the newest if it is empty. Raises `NotFound` or `Invalid`."""
+    matches = [backup for backup in backups if backup.id.startswith(id_prefix)]
+    hint = f"run `flynn volume backups {name}` to list its backups"
+    if not matches:
+        raise NotFound(f"volume {name} has no backup {repr(id_prefix[:80]) if id_prefix else 'yet'}", hint=hint)
+    if id_prefix and len(matches) > 1:
+        raise Invalid(f"{len(matches)} backups of volume {name} start with {id_prefix!r}", hint=hint)
+    return matches[-1]
+
+
+class VolumeBackupService:
+    """The volume backups of all apps. Commands other than `enable` raise `NotFound` if backups are disabled."""
+
+    def __init__(self, store: ControllerStore) -> None:
+        self._store = store
+        self._inventory = InventoryStore(store.raw)
+
+    async def reports(self, app: App) -> list[VolumeBackupReport]:
+        """Report on each volume that has backups enabled, or a copy that is kept aside."""
+        inventory, (state, _) = await self._inventory.read(), await self._state(app)
+        policies = {policy.name: policy for policy in inventory.volume_policies.values() if policy.app_id == app.id}
+        volumes = {volume.name: volume for volume in (await self._store.volumes(app.id)).values()}
+        reports = []
+        for name in sorted(policies.keys() | {name for name, status in state.volumes.items() if status.kept_copies}):
+            report = build_report(name, policies.get(name), state, clock.now_s())
+            repository = state.status(name).repository or (policies[name].repository if name in policies else "")
+            if report.pending and name in volumes and (move := volumes[name].move):
+                report = replace(report, waiting_reason=f"volume {name} is being moved to node {move.host_id}")
+            if host_id := await repository_host(self._store, inventory, repository):
+                shares_disk = name in volumes and volumes[name].host_id == host_id
+                report = replace(report, destination=f"node {host_id}", shares_disk=shares_disk)
+            elif repository in inventory.resources and not inventory.resources[repository].appliance:
+                bucket = await self._inventory.bucket()
+                report = replace(report, destination=f"S3 bucket {bucket.url}" if bucket else "")
+            reports.append(report)
+        return reports
+
+    async def enable(self, app: App, name: str, new: NewVolumeBackupPolicy) -> None:
+        """Create or change a volume's policy. Raises `VolumeNotFound` or `Invalid`."""
+        changes = {field: value for field, value in asdict(new).items() if value is not None}
+        for field, (label, minimum_s, maximum_s, allowed) in _DURATION_RANGES_S.items():
+            if field in changes and not minimum_s <= changes[field] <= maximum_s:
+                raise Invalid(f"a {label} of {changes[field]:g} s is out of range", hint=f"use {allowed}")
+        key = f"{app.id}.{name}"
+        processes = (await self._store.release(app.id, app.release_id)).processes.values() if app.release_id else ()
+        mounted = {mount.name for process in processes for mount in process.volumes}
+        if key not in mounted and key not in await self._store.volumes(app.id):
+            hint = "run `flynn volume` to list the app's volumes"
+            raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r}", hint=hint)
+        if reason := unsupported_reason(app.id, name, processes):
+            raise Invalid(reason)
+
+        def change(inventory: Inventory) -> None:
+            default = VolumeBackupPolicy(app_id=app.id, name=name, interval_s=DEFAULT_INTERVAL_S)
+            inventory.volume_policies[key] = replace(inventory.volume_policies.get(key, default), **changes)
+
+        await self._inventory.update(change)
+
+    async def disable(self, app: App, name: str) -> None:
+        """Remove a volume's policy."""
+        if (
+            await self._inventory.update(lambda inventory: inventory.volume_policies.pop(f"{app.id}.{name}", None))
+            is None
+        ):
+            raise _not_enabled(app, name)
+
+    async def request(self, app: App, name: str, kind: Literal["backup", "verify"]) -> None:
+        """Request a backup or a test restore. It is pending until a run that begins later has ended."""
+
+        def change(state: VolumeBackupState) -> VolumeBackupState:
+            if kind == "backup":
+                return state.with_status(name, is_backup_requested=True)
+            select_backup(state.status(name).backups, name, "")
+            return state.with_status(name, is_verification_requested=True)
+
+        await self._change(app, name, change)
+
+    async def restore(self, app: App, name: str, new: NewVolumeRestore) -> None:
+        """Request a restore. Raises `NotFound` or `Invalid` for the backup, and `Conflict` if the volume is busy."""
+        volume = (await self._store.volumes(app.id)).get(f"{app.id}.{name}")
+
+        def change(state: VolumeBackupState) -> VolumeBackupState:
+            backup = select_backup(state.status(name).backups, name, new.backup_id)
+            if volume is None:
+                raise VolumeNotFound(f"volume {name} has not been created", hint="start a process that mounts it")
+            if volume.move:
+                raise Conflict(f"volume {name} is being moved", hint="try again when the move has finished")
+            if {"restore", "failover"} & set(build_report(name, None, state, clock.now_s()).pending):
+                raise Conflict(f"volume {name} is already being restored", hint=f"see `flynn volume backups {name}`")
+            return state.with_status(name, pending_restore=PendingRestore(backup=backup, volume_id=volume.id))
+
+        await self._change(app, name, change)
+
+    async def _state(self, app: App) -> tuple[VolumeBackupState, int]:
+        return await self._store.get(VOLUME_BACKUPS_PREFIX + app.id, VolumeBackupState) or (VolumeBackupState(), 0)
+
+    async def _change(self, app: App, name: str, change: Callable[[VolumeBackupState], VolumeBackupState]) -> None:
+        if f"{app.id}.{name}" not in (await self._inventory.read()).volume_policies:
+            raise _not_enabled(app, name)
+        key = VOLUME_BACKUPS_PREFIX + app.id
+        for _ in range(CAS_ATTEMPTS_MAX):
+            state, revision = await self._state(app)
+            guards = [compare_revision(key, revision), compare_exists(keyspace.app(app.id))]
+            if (await self._store.raw.txn(guards, [Put(key, encode(change(state)))])).succeeded:
+                return
+            await self._store.app_with_revision(app.id)
+        raise Conflict(f"the backups of volume {name} are being modified concurrently", retry=True)
+
+
+def _not_enabled(app: App, name: str) -> NotFound:
+    return NotFound(
+        f"backups are not enabled for volume {name[:80]!r} of {app.name}",
+        hint="enable them with `flynn volume backups enable NAME`",
+    )

@@ -1,0 +1,184 @@
+"""The status records, job messages and API bodies of volume backups."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from controller.resources.types import RepositoryAccess, StoredBackup
+from hostd.types import PROBLEMS_PREFIX, StrictStruct
+
+VOLUME_BACKUPS_PREFIX = "/controller/volume_backups/"
+"""Key prefix of each `VolumeBackupState`, followed by the app ID."""
+VOLUME_BACKUP_PROBLEMS_KEY = PROBLEMS_PREFIX + "volume-backups"
+REQUEST_PATH = "/run/secrets/request.json"
+MOUNTS_DIR = "/volumes"
+
+VolumeRunKind = Literal["backup", "verify", "restore", "failover"]
+
+# Records
+
+
+class PendingRestore(StrictStruct, frozen=True, kw_only=True):
+    """A request to replace the copy `volume_id`. It is void once the volume has another ID."""
+
+    backup: StoredBackup
+    volume_id: str
+
+
+class CompletedRestore(StrictStruct, frozen=True, kw_only=True):
+    """A restore onto `host_id`, which replaced the copy `old_volume_id` on `old_host_id`."""
+
+    backup: StoredBackup
+    is_failover: bool
+    host_id: str
+    old_host_id: str
+    old_volume_id: str
+    restored_at: float
+
+
+class VolumeBackupStatus(StrictStruct, frozen=True, kw_only=True):
+    """The backups of one volume.
+
+    Attributes:
+        repository: The repository that holds `backups`. It follows the policy's after the first backup into that one.
+        backups: The backups that the leader accepted, in that order. Snapshots of failed or abandoned runs are omitted.
+        volume_id, size_bytes: The ID and capacity of the copy that was last backed up.
+        needs_repair: Set from a failed test restore until the next backup, which then reads all files again.
+        kept_copies: Replaced copies that only an operator deletes. It maps their names to their hosts.
+    """
+
+    repository: str = ""
+    backups: tuple[StoredBackup, ...] = ()
+    volume_id: str = ""
+    size_bytes: int = 0
+    is_backup_requested: bool = False
+    backup_attempted_at: float = 0
+    backup_error: str = ""
+    is_verification_requested: bool = False
+    verification_attempted_at: float = 0
+    verification_error: str = ""
+    verified_at: float = 0
+    needs_repair: bool = False
+    pending_restore: PendingRestore | None = None
+    restore_error: str = ""
+    failover_attempted_at: float = 0
+    failover_error: str = ""
+    last_restore: CompletedRestore | None = None
+    kept_copies: dict[str, str] = {}
+
+
+class VolumeRunItem(StrictStruct, frozen=True, kw_only=True):
+    """One volume of a run. `volume_id` is the volume's ID when the run began.
+
+    The job mounts `name_on_host`. For a backup that is the volume. Otherwise it is a new one, which receives `backup`.
+    """
+
+    name: str
+    volume_id: str
+    repository: str
+    name_on_host: str
+    size_bytes: int = 0
+    backup: StoredBackup | None = None
+    needs_repair: bool = False
+
+
+class VolumeRun(StrictStruct, frozen=True, kw_only=True):
+    """A job in progress. Only a failover has more than one item."""
+
+    kind: VolumeRunKind
+    job_id: str
+    host_id: str
+    items: tuple[VolumeRunItem, ...]
+
+
+class VolumeBackupState(StrictStruct, frozen=True, kw_only=True):
+    """The volume backups of one app, which has one run at a time.
+
+    `waiting_reason` is why a due run cannot start yet. `garbage` maps the names of volumes to delete to their hosts.
+    """
+
+    volumes: dict[str, VolumeBackupStatus] = {}
+    run: VolumeRun | None = None
+    waiting_reason: str = ""
+    garbage: dict[str, str] = {}
+
+    def status(self, name: str) -> VolumeBackupStatus:
+        """Return the status of a volume, which is empty if nothing has been recorded."""
+        return self.volumes.get(name, VolumeBackupStatus())
+
+    def with_status(self, name: str, **changes: object) -> VolumeBackupState:
+        """Return a copy in which the given fields of a volume's status are changed."""
+        status = msgspec.structs.replace(self.status(name), **changes)
+        return msgspec.structs.replace(self, volumes=self.volumes | {name: status})
+
+
+# Input and output of the job
+
+
+class VolumeJobItem(StrictStruct, frozen=True, kw_only=True):
+    """A volume that is mounted at `MOUNTS_DIR/NAME`, and the backup to restore into it."""
+
+    name: str
+    repository: RepositoryAccess
+    backup_id: str = ""
+    needs_repair: bool = False
+
+
+class VolumeJobRequest(StrictStruct, frozen=True, kw_only=True):
+    """The content of `REQUEST_PATH`."""
+
+    kind: VolumeRunKind
+    items: tuple[VolumeJobItem, ...]
+
+
+class VolumeJobResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The job's standard output. With a `new_backup`, `remaining_ids` lists all snapshots in the repository."""
+
+    error: str = ""
+    new_backup: StoredBackup | None = None
+    remaining_ids: tuple[str, ...] = ()
+
+
+# API
+
+
+class NewVolumeBackupPolicy(StrictStruct, frozen=True, kw_only=True):
+    """A request to enable or change the backups of a volume. `None` keeps the current value, or selects the default."""
+
+    interval_s: float | None = None
+    has_failover: bool | None = None
+    failover_grace_s: float | None = None
+
+
+class NewVolumeRestore(StrictStruct, frozen=True, kw_only=True):
+    """A request to restore a volume. `backup_id` may be a unique prefix. If it is empty, the newest backup is used."""
+
+    backup_id: str = ""
+
+
+class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):
+    """The backups of a volume, oldest first.
+
+    Attributes:
+        interval_s: 0 if backups are disabled.
+        destination: `node NAME` or `S3 bucket URL`, or empty until one is assigned.
+        shares_disk: Whether the backups are on the volume's own node.
+        pending: The operations that are requested or running. `waiting_reason` is why they cannot start yet.
+        errors: The error of the last attempt of each operation that failed.
+        notes: Sentences on the last restore or failover, and on the copies that are kept aside.
+    """
+
+    name: str
+    interval_s: float = 0
+    has_failover: bool = False
+    failover_grace_s: float = 0
+    destination: str = ""
+    shares_disk: bool = False
+    backups: tuple[StoredBackup, ...] = ()
+    verified_at: float = 0
+    pending: tuple[VolumeRunKind, ...] = ()
+    waiting_reason: str = ""
+    errors: dict[VolumeRunKind, str] = {}
+    notes: tuple[str, ...] = ()

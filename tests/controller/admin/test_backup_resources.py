@@ -1,0 +1,118 @@
+"""The resource records in a backup, and their adaptation to the cluster that they are restored on."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import AsyncIterator
+
+import pytest
+from msgspec.structs import replace
+
+from controller.admin.backup import archive
+from controller.admin.backup.inventory import inventory_values, restorable_inventory, switch_variables
+from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
+from controller.admin.backup.restore_resources import saved_inventory
+from controller.admin.backup.save import BackupRecord, portable_records
+from controller.admin.rootcommand import RootClients
+from controller.resources import keys, records
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
+from controller.state import keyspace
+from controller.state.store import encode
+from discovery.client import Services, Store
+from discovery.wire.errors import Conflict
+from hostd.client import HostClient
+from hostd.types import REDUNDANT_VOLUMES_KEY
+from router.client import internal_route_key
+from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
+from tests.controller.conftest import DiscoveryDaemon
+
+
+def add_resource(inventory: Inventory, name: str, attachments: dict[str, str]) -> Resource:
+    appliance = records.add_appliance(inventory, "redis")
+    inventory.resources[name] = Resource(
+        name=name, provider="redis", appliance=appliance.name, database=records.new_database(0), attachments=attachments
+    )
+    return inventory.resources[name]
+
+
+@pytest.fixture
+async def clients(discovery: DiscoveryDaemon, raw_store: Store) -> AsyncIterator[RootClients]:
+    async with HostClient("unix:///nonexistent") as hostd, Services(discovery.address) as services:
+        yield RootClients(discovery.directory, hostd, raw_store, services)
+
+
+def test_backup_keeps_active_databases_without_members_or_repositories() -> None:
+    inventory = Inventory()
+    repository = records.add_repository(inventory, records.add_appliance(inventory, BACKUP_PROVIDER).name)
+    resource = add_resource(inventory, "main", {APP_ID: "REDIS_URL", DELETED_APP_ID: "REDIS_URL"})
+    appliance = inventory.appliances[resource.appliance]
+    inventory.appliances[appliance.name] = replace(appliance, members={3: "c"}, last_member=3, repository=repository)
+    inventory.resources["removed"] = records.disabled(add_resource(inventory, "removed", {}))
+    fork = add_resource(inventory, "fork", {APP_ID: "FORK_URL"})
+    inventory.resources["fork"] = replace(fork, source=CopySource(resource="main"))
+    policy = VolumeBackupPolicy(app_id=APP_ID, name="data", interval_s=60)
+    inventory.volume_policies[f"{APP_ID}.data"] = replace(policy, repository=repository)
+    excluded_keys = [
+        keys.config_key(appliance.id),
+        keys.patroni_prefix(appliance.id) + "initialize",
+        keys.IMAGES_PREFIX + "valkey",
+        keyspace.volume(appliance.id, "member-3"),
+        keyspace.resource_env(APP_ID),
+        internal_route_key(appliance.port),
+        REDUNDANT_VOLUMES_KEY,
+    ]
+    values = dict.fromkeys([keyspace.app(APP_ID), *excluded_keys], b"{}") | inventory_values(inventory)
+
+    saved_records = portable_records([key_value(key, value) for key, value in values.items()])
+
+    assert not {record.key for record in saved_records} & set(excluded_keys)
+    saved = saved_inventory(saved_records)
+    assert saved.resources == {"main": replace(resource, attachments={APP_ID: "REDIS_URL"})}
+    assert (saved.appliances, list(saved.volume_policies.values())) == ({appliance.name: appliance}, [policy])
+    restored = restorable_inventory(saved, ["main"], lambda: "new")
+    assert restored.appliances == {appliance.name: replace(appliance, id="new")}
+
+
+def test_only_backups_with_databases_need_the_new_format() -> None:
+    formats = [archive.BackupWriter(io.BytesIO()).finish(has_databases=flag).format for flag in (False, True)]
+    assert formats == [2, 3]
+
+
+def test_restored_resources_never_share_a_variable_with_the_displaced_ones() -> None:
+    inventory = Inventory()
+    add_resource(inventory, "live", {APP_ID: "REDIS_URL", "other": "REDIS_URL"})
+    add_resource(inventory, "fork", {APP_ID: "FORK_URL"})
+    add_resource(inventory, "a", {APP_ID: "RESTORING_A_URL"})
+    add_resource(inventory, "b", {APP_ID: "RESTORING_B_URL"})
+    switch_variables(inventory, APP_ID, {"a": "REDIS_URL", "b": "FORK_URL"})
+    assert {name: resource.attachments for name, resource in inventory.resources.items()} == {
+        "live": {APP_ID: "LIVE_URL", "other": "REDIS_URL"},
+        "fork": {APP_ID: "FORK_OLD_1_URL"},
+        "a": {APP_ID: "REDIS_URL"},
+        "b": {APP_ID: "FORK_URL"},
+    }
+
+
+async def test_removed_database_is_deleted_only_with_remove_apps(clients: RootClients) -> None:
+    def add_removed(inventory: Inventory) -> None:
+        inventory.resources["old"] = records.disabled(add_resource(inventory, "old", {}))
+
+    await InventoryStore(clients.store).update(add_removed)
+    with pytest.raises(Conflict, match="can still be recovered, including old"):
+        await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=False)
+    assert await clients.store.get(IN_PROGRESS_KEY) is None
+    await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=True)
+    assert await InventoryStore(clients.store).read() == Inventory()
+
+
+async def test_app_without_its_database_gets_no_jobs(clients: RootClients) -> None:
+    other_key = keyspace.formation("4" * 32, "release")
+    job_records = [
+        BackupRecord(other_key, b"{}"),
+        BackupRecord(keyspace.formation(APP_ID, "release"), b"{}"),
+        BackupRecord(keyspace.schedule(APP_ID, "nightly"), b"{}"),
+        BackupRecord(keyspace.deployment("d" * 32), encode({"app_id": APP_ID})),
+    ]
+    await ClusterRestore(clients).start_apps(job_records, {APP_ID})
+    assert [item.key for item in (await clients.store.range(keyspace.DESIRED_PREFIX)).items] == [other_key]

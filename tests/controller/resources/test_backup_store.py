@@ -1,0 +1,179 @@
+"""The backup store, with asyncssh as the client."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast
+
+import asyncssh
+import pytest
+from msgspec.structs import replace
+
+from controller.errors import EngineFailed
+from controller.resources.providers import backup_store
+from controller.resources.providers.backup_store import BackupStoreProvider
+from controller.resources.providers.base import LocalMember
+from controller.resources.types import ApplianceConfig, ApplianceSecrets, Database, Login
+from discovery.client import Store
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
+
+
+def new_key() -> str:
+    return asyncssh.generate_private_key("ssh-ed25519").export_private_key().decode()
+
+
+HOST_KEY = new_key()
+ONE, TWO = (Database(name=name, logins=(Login(name, new_key()),)) for name in ("one", "two"))
+
+
+class RunningBackupStore:
+    def __init__(self, directory: Path) -> None:
+        self.provider, self.port, self.directory = BackupStoreProvider(), free_port(), directory
+        secrets = ApplianceSecrets(
+            admin_password="", certificate="", private_key="", ssh_private_key=HOST_KEY, ssh_public_key=""
+        )
+        config = ApplianceConfig(
+            id="id", name="store", provider="backups", port=1, secrets=secrets, volume_bytes=0, databases=(ONE, TWO)
+        )
+        self.member = LocalMember(
+            number=1,
+            config=config,
+            store=cast(Store, None),
+            data_dir=directory,
+            run_dir=directory,
+            host_ip="127.0.0.1",
+            ports=(self.port,),
+            memory_bytes=0,
+        )
+
+    def connect(self, login: Login = ONE.logins[0]) -> Any:
+        return asyncssh.connect(
+            "127.0.0.1",
+            self.port,
+            config=None,
+            agent_path=None,
+            username=login.username,
+            client_keys=[asyncssh.import_private_key(login.password)],
+            known_hosts=([asyncssh.import_private_key(HOST_KEY).convert_to_public()], [], []),
+        )
+
+    @contextlib.asynccontextmanager
+    async def sftp(self) -> AsyncIterator[asyncssh.SFTPClient]:
+        async with self.connect() as connection, connection.start_sftp_client() as sftp:
+            yield sftp
+
+    async def apply(self, database: Database) -> None:
+        await self.provider.ensure_database(self.member, database)
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[RunningBackupStore]:
+    server = RunningBackupStore(tmp_path)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.provider.serve(server.member))
+        await async_wait_until("the store listens", lambda: server.member.role == "primary")
+        yield server
+        task.cancel()
+
+
+async def write(sftp: asyncssh.SFTPClient, path: str, data: bytes = b"data") -> None:
+    async with sftp.open(path, "wb") as file:
+        await file.write(data)
+
+
+async def test_client_is_confined_to_its_directory(server: RunningBackupStore) -> None:
+    secret = server.directory / "two" / "secret"
+    secret.write_text("secret")
+    async with server.sftp() as sftp:
+        for path in ("../two/secret", "/../two/secret", "//../two/secret", str(secret), f"/{secret}"):
+            with pytest.raises(asyncssh.SFTPNoSuchFile):
+                await sftp.open(path)
+        await write(sftp, "/../file")
+        await sftp.rename("file", "../../renamed")
+        for link in (sftp.symlink, sftp.link):
+            with pytest.raises(asyncssh.SFTPOpUnsupported):
+                await link("renamed", "link")
+        await sftp.chmod("/", 0)
+    assert sorted(os.listdir(server.directory)) == ["one", "two"]
+    assert os.listdir(server.directory / "one") == ["renamed"]
+    assert (server.directory / "one").stat().st_mode & 0o777 == 0o700
+
+
+async def test_only_sftp_is_offered(server: RunningBackupStore) -> None:
+    async with server.connect() as connection:
+        for request in (
+            lambda: connection.run("id"),
+            connection.create_process,
+            lambda: connection.open_connection("127.0.0.1", server.port),
+            lambda: connection.open_unix_connection("/run/socket"),
+            lambda: connection.forward_remote_port("", 0, "127.0.0.1", 1),
+        ):
+            with pytest.raises((asyncssh.ChannelOpenError, asyncssh.ChannelListenError)):
+                await request()
+
+
+async def test_key_opens_only_its_own_repository(server: RunningBackupStore) -> None:
+    for username in ("two", "..", "unknown"):
+        with pytest.raises(asyncssh.PermissionDenied):
+            await server.connect(Login(username, ONE.logins[0].password))
+    with pytest.raises(EngineFailed):
+        await server.apply(replace(ONE, name="..", state="deleted"))
+
+
+async def test_disabled_repository_keeps_data_and_deleted_one_does_not(server: RunningBackupStore) -> None:
+    async with server.connect() as connection, server.connect(TWO.logins[0]) as other:
+        await write(await connection.start_sftp_client(), "file")
+        await server.apply(replace(ONE, state="disabled"))
+        await asyncio.wait_for(connection.wait_closed(), 10)
+        await write(await other.start_sftp_client(), "file")
+    with pytest.raises(asyncssh.PermissionDenied):
+        await server.connect()
+    await server.apply(ONE)
+    async with server.sftp() as sftp:
+        assert await sftp.exists("file")
+    for _ in range(2):
+        await server.apply(replace(ONE, state="deleted"))
+    assert os.listdir(server.directory) == ["two"]
+
+
+async def test_changes_are_synced_before_the_reply(server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[str] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(f"/proc/self/fd/{fd}").readlink().name))
+    async with server.sftp() as sftp:
+        await sftp.mkdir("dir")
+        assert synced == ["one"]
+        await write(sftp, "dir/file")
+        assert synced[1:] == ["file", "dir"]
+        await sftp.rename("dir/file", "file")
+        assert sorted(synced[3:]) == ["dir", "one"]
+
+
+async def test_short_write_is_an_error(server: RunningBackupStore) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    limit_bytes = 2**30  # above the size of any log file that pytest writes meanwhile
+    async with server.sftp() as sftp, sftp.open("file", "wb") as file:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes, limits[1]))
+        try:
+            with pytest.raises(asyncssh.SFTPFailure, match="File too large"):
+                await file.write(b"data", limit_bytes - 2)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        await sftp.remove("file")
+
+
+async def test_idle_connections_cannot_lock_clients_out(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_store, "UNAUTHENTICATED_CONNS_MAX", 2)
+    idle = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(2)]
+    async with server.sftp() as sftp:
+        await write(sftp, "file")
+    await asyncio.wait_for(idle[0][0].read(), 10)
+    for _, writer in idle:
+        writer.close()

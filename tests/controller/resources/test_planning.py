@@ -1,0 +1,195 @@
+"""The planner changes members one at a time, and deletes data only when it is redundant or has expired."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from controller.resources import records
+from controller.resources.observed import ObservedMember
+from controller.resources.planning import PlanningInput, plan, plan_members, plan_restarts, should_run
+from controller.resources.types import RETENTION_S, Inventory
+from tests.controller.resources.inventories import add_resource, add_server, applied_status, member
+
+PRIMARY = member(1, "primary")
+THIRD_DOWN = member(3, "down", node_state="down")
+
+
+def planned_members(members: list[ObservedMember], provider: str = "postgres", **observed: Any) -> dict[int, str]:
+    appliance = add_server(Inventory(), *members, provider=provider)
+    return plan_members(appliance, members, PlanningInput(**observed)).members
+
+
+def test_members_are_added_one_at_a_time_up_to_three() -> None:
+    assert planned_members([]) == {}
+    assert planned_members([], usable_hosts="ba") == {1: "b"}
+    assert planned_members([PRIMARY], usable_hosts="abcd") == {1: "a", 2: "b"}
+    assert len(planned_members([PRIMARY, member(2), member(3)], usable_hosts="abcd")) == 3
+
+
+def test_no_member_is_added_without_a_primary_to_copy() -> None:
+    assert planned_members([member(1, "starting")], usable_hosts="abc") == {1: "a"}
+
+
+@pytest.mark.parametrize("provider", ["postgres", "redis"])
+def test_lost_only_member_is_not_replaced_by_an_empty_one(provider: str) -> None:
+    for lost in (member(1, "down", node_state="removed"), member(1, "down", is_volume_missing=True)):
+        assert planned_members([lost], provider, usable_hosts="bc", abandoned_hosts="a") == {1: "a"}
+
+
+def test_member_whose_node_failed_before_it_had_a_volume_is_retired() -> None:
+    assert planned_members([member(1, "down", node_state="down", has_volume=False)], usable_hosts="b") == {}
+
+
+def test_abandoned_member_is_retired_only_once_its_replacement_streams() -> None:
+    members, observed = [PRIMARY, member(2), THIRD_DOWN], {"usable_hosts": "abd", "abandoned_hosts": "c"}
+    assert list(planned_members(members, usable_hosts="abd")) == [1, 2, 3]
+    assert list(planned_members(members, "postgres", **observed)) == [1, 2, 3, 4]
+    assert list(planned_members([*members, member(4, "starting")], "postgres", **observed)) == [1, 2, 3, 4]
+    assert list(planned_members([*members, member(4)], "postgres", **observed)) == [1, 2, 4]
+
+
+def test_number_of_a_retired_member_is_not_reused() -> None:
+    members = [PRIMARY, member(2, "down", is_volume_missing=True)]
+    appliance, observed = add_server(Inventory(), *members), PlanningInput(usable_hosts="ab")
+    appliance = plan_members(appliance, members, observed)
+    assert plan_members(appliance, [PRIMARY], observed).members == {1: "a", 3: "b"}
+
+
+def test_member_with_a_volume_is_retired_only_while_another_intact_member_is_the_primary() -> None:
+    conditions: list[dict[str, Any]] = [
+        {},
+        {"is_draining": True},
+        {"is_volume_missing": True},
+        {"node_state": "down"},
+        {"node_state": "removed"},
+    ]
+    states = list(itertools.product(("primary", "standby", "down"), conditions))
+    appliance = add_server(Inventory(), member(1), member(2), member(3))
+    for combination in itertools.product(states, repeat=3):
+        members = [member(number, role, **fields) for number, (role, fields) in enumerate(combination, 1)]
+        down_hosts = [item.host_id for item in members if item.node_state == "down"]
+        kept = plan_members(appliance, members, PlanningInput(usable_hosts="d", abandoned_hosts=down_hosts)).members
+        if retired := [item for item in members if item.number not in kept]:
+            assert [item.is_lost for item in retired] == [True], members
+            assert any(item.role == "primary" and not item.is_lost and item.number in kept for item in members), members
+
+
+@pytest.mark.parametrize(
+    ("members", "outdated", "restarts", "leaving"),
+    [
+        pytest.param([PRIMARY], {1}, {1}, set(), id="only-member"),
+        pytest.param([PRIMARY, member(2), member(3)], {1, 2, 3}, {2}, set(), id="standby-first"),
+        pytest.param([PRIMARY, member(2), member(3)], {1}, set(), {1}, id="primary-hands-over"),
+        pytest.param([PRIMARY, member(2), member(3, "starting")], {1, 2}, set(), set(), id="wait-while-degraded"),
+        pytest.param([PRIMARY, member(2), THIRD_DOWN], {1, 2, 3}, {3}, set(), id="unhealthy-at-once"),
+        pytest.param([member(1, "primary", is_draining=True), member(2)], set(), set(), {1}, id="draining-primary"),
+        pytest.param([PRIMARY, member(2, is_draining=True)], {1}, set(), {1}, id="hand-over-to-draining"),
+    ],
+)
+def test_restart_order(
+    members: list[ObservedMember], outdated: set[int], restarts: set[int], leaving: set[int]
+) -> None:
+    assert plan_restarts(members, outdated) == (restarts, leaving)
+
+
+def test_resource_of_a_deleted_app_is_kept_for_the_retention_time() -> None:
+    inventory = Inventory()
+    appliance = add_server(inventory)
+    add_resource(inventory, appliance)
+    plan(inventory, PlanningInput(deleted_app_ids=["shop"]))
+    assert not should_run(inventory, appliance)
+    plan(inventory, PlanningInput(elapsed_s=RETENTION_S - 1))
+    assert inventory.resources["db"].database.state == "disabled"
+    plan(inventory, PlanningInput(elapsed_s=1))
+    assert records.is_obsolete(inventory, appliance)
+
+
+def test_attached_resource_never_expires() -> None:
+    inventory = Inventory()
+    add_resource(inventory, add_server(inventory), attachments={"shop": "A_URL", "blog": "B_URL"})
+    plan(inventory, PlanningInput(deleted_app_ids=["shop"], elapsed_s=2 * RETENTION_S))
+    resource = inventory.resources["db"]
+    assert (resource.database.state, resource.attachments) == ("active", {"blog": "B_URL"})
+
+
+@pytest.mark.parametrize(
+    ("deletions", "state"),
+    [
+        pytest.param([["review"]], "deleted", id="used-by-no-other-app"),
+        pytest.param([["review"], ["shop"]], "disabled", id="review-app-first"),
+        pytest.param([["shop"], ["review"]], "disabled", id="review-app-last"),
+        pytest.param([["shop", "review"]], "disabled", id="both-at-once"),
+    ],
+)
+def test_resource_of_a_review_app_is_deleted_at_once_unless_shared(deletions: list[list[str]], state: str) -> None:
+    inventory, attachments = Inventory(), {id: "DATABASE_URL" for ids in deletions for id in ids}
+    add_resource(inventory, add_server(inventory), attachments=attachments, review_app_id="review")
+    for app_ids in deletions:
+        plan(inventory, PlanningInput(deleted_app_ids=app_ids))
+    assert inventory.resources["db"].database.state == state
+
+
+def test_record_is_dropped_only_after_the_server_has_dropped_the_database() -> None:
+    inventory = Inventory()
+    appliance = add_server(inventory, is_shared=True)
+    active = add_resource(inventory, appliance)
+    deleted = inventory.resources["db"] = records.deleted(active)
+    plan(inventory, PlanningInput(statuses={appliance.name: applied_status(active)}))
+    assert "db" in inventory.resources
+    plan(inventory, PlanningInput(statuses={appliance.name: applied_status(deleted)}))
+    assert "db" not in inventory.resources
+
+
+def planned_destination(inventory: Inventory, members: list[ObservedMember], **observed: Any) -> tuple[str, str]:
+    """Plan for the server of resource `db`, with running backup stores. Return its repository and where that is."""
+    name = inventory.resources["db"].appliance
+    all_members = {
+        key: [ObservedMember(number=1, host_id=item.preferred_host_id)]
+        for key, item in inventory.appliances.items()
+        if item.members
+    }
+    plan(inventory, PlanningInput(members=all_members | {name: members}, **observed))
+    repository = inventory.resources[inventory.appliances[name].repository]
+    if not repository.appliance:
+        return repository.name, "bucket"
+    backup_store = inventory.appliances[repository.appliance]
+    backup_store.members[1] = backup_store.preferred_host_id
+    return repository.name, backup_store.preferred_host_id
+
+
+@pytest.fixture
+def inventory() -> Inventory:
+    """Return records with the resource `db`, whose only member is on node `a`."""
+    inventory = Inventory()
+    add_resource(inventory, add_server(inventory, PRIMARY, provider="redis"))
+    return inventory
+
+
+def test_backups_move_off_the_data_node_when_a_second_node_joins(inventory: Inventory) -> None:
+    first, host_id = planned_destination(inventory, [PRIMARY], usable_hosts="a")
+    assert host_id == "a"
+    assert planned_destination(inventory, [PRIMARY], usable_hosts="a") == (first, "a")
+    second, host_id = planned_destination(inventory, [PRIMARY], usable_hosts="ab")
+    assert host_id == "b"
+    assert planned_destination(inventory, [PRIMARY], usable_hosts="cab") == (second, "b")
+    former = inventory.resources[first]
+    assert (former.database.state, former.expires_in_s) == ("disabled", RETENTION_S)
+
+
+def test_backups_move_to_a_bucket_once(inventory: Inventory) -> None:
+    planned_destination(inventory, [PRIMARY], usable_hosts="ab")
+    name, destination = planned_destination(inventory, [PRIMARY], usable_hosts="ab", has_bucket=True)
+    assert destination == "bucket"
+    assert planned_destination(inventory, [PRIMARY], usable_hosts="ab", has_bucket=True) == (name, "bucket")
+
+
+def test_repository_is_kept_while_the_data_is_unavailable(inventory: Inventory) -> None:
+    name, _ = planned_destination(inventory, [PRIMARY], usable_hosts="ab")
+    lost = [member(1, "down", node_state="removed")]
+    for _ in range(2):
+        after = planned_destination(inventory, lost, abandoned_hosts="b", has_bucket=True, elapsed_s=RETENTION_S)
+        assert after == (name, "b")
+    assert inventory.resources[name].database.state == "active"

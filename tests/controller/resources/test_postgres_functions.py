@@ -1,0 +1,139 @@
+"""The pure functions of the PostgreSQL provider: usable backups, dump entries, URLs and settings."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from controller.resources.configs import appliance_config
+from controller.resources.keys import patroni_prefix
+from controller.resources.providers.base import LocalMember
+from controller.resources.providers.postgres import settings
+from controller.resources.providers.postgres.client import libpq_env, select_entries
+from controller.resources.providers.postgres.pgbackrest import BackupSet, usable_backups
+from controller.resources.records import APPLIANCE_VOLUME_MIN_BYTES, MEMORY_MIN_BYTES
+from controller.resources.types import Inventory
+from discovery.client import Store
+from discovery.wire.errors import Invalid
+from hostd.types import MIB
+from tests.controller.resources.inventories import add_server
+
+
+def segment(number: int, timeline: int = 1) -> str:
+    return f"{timeline:08X}{number // 256:08X}{number % 256:08X}"
+
+
+def backup_set(label: str, start: str | None) -> BackupSet:
+    fields = {"label": label, "type": "full", "archive": {"start": start}, "timestamp": {"stop": 1}, "info": {}}
+    return msgspec.convert(fields, BackupSet)
+
+
+@pytest.mark.parametrize(
+    ("segments", "labels"),
+    [
+        pytest.param([segment(n) for n in range(254, 259)], ["old", "new"], id="across-log-boundary"),
+        pytest.param(
+            [segment(254), segment(255), *(segment(n, 2) for n in (255, 256, 257))], ["old", "new"], id="failover"
+        ),
+        pytest.param([segment(n) for n in (254, 255, 257, 258)], ["new"], id="hole-between-backups"),
+        pytest.param([segment(n) for n in (254, 255, 256, 257, 259)], [], id="hole-after-backups"),
+        pytest.param([], [], id="empty-archive"),
+    ],
+)
+def test_backup_is_usable_only_with_all_later_wal(segments: list[str], labels: list[str]) -> None:
+    backups = [backup_set("offline", None), backup_set("old", segment(254)), backup_set("new", segment(257))]
+    assert [backup.id for backup in usable_backups(backups, segments)] == labels
+
+
+def test_entries_with_user_data_are_restored() -> None:
+    listing = (
+        "; Selected TOC Entries:\n"
+        "6; 2615 16390 SCHEMA - public_archive owner\n"
+        "7; 2615 16391 SCHEMA - _heroku_old owner\n"
+        "2; 3079 16392 EXTENSION - vector \n"
+        "3400; 0 16400 TABLE DATA public _heroku owner\n"
+        "3401; 0 16401 TABLE DATA _heroku_old users owner\n"
+        "3402; 0 16402 TABLE DATA public SUBSCRIPTION owner\n"
+        "3403; 0 0 COMMENT public TABLE users owner\n"
+        "3404; 0 0 BLOBS - 16500..16501 owner\n"
+    )
+    assert select_entries(listing) == (listing, [])
+
+
+def test_entries_that_the_owner_cannot_restore_are_skipped_with_their_comments() -> None:
+    listing = (
+        "5; 2615 2200 SCHEMA - public owner\n"
+        "3500; 0 0 COMMENT - SCHEMA public owner\n"
+        "3501; 0 0 COMMENT - EXTENSION vector \n"
+        "8; 2615 16393 SCHEMA - _heroku heroku_admin\n"
+        "3502; 0 0 COMMENT - SCHEMA _heroku heroku_admin\n"
+        "230; 1255 16394 FUNCTION _heroku create_ext() heroku_admin\n"
+        "3300; 3466 16395 EVENT TRIGGER - audit postgres\n"
+        "3503; 0 0 COMMENT - EVENT TRIGGER audit postgres\n"
+        "3301; 6100 16396 SUBSCRIPTION - feed postgres\n"
+        "3504; 0 0 COMMENT - SUBSCRIPTION feed postgres\n"
+    )
+    assert select_entries(listing) == ("", ["event trigger audit", "subscription feed"])
+
+
+def test_url_is_decoded_into_libpq_variables() -> None:
+    assert libpq_env("postgresql://a%40b:p%2F+w@[::1]/my%20db?sslmode=require") == {
+        "PGHOST": "::1",
+        "PGPORT": "5432",
+        "PGUSER": "a@b",
+        "PGPASSWORD": "p/+w",
+        "PGDATABASE": "my db",
+        "PGSSLMODE": "require",
+    }
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "mysql://user:hunter2@host/db",
+        "postgres://user:hunter2@/db",
+        "postgres://user:hunter2/x@host/db",
+        "postgres://user:hunter2@host:99999/db",
+        "postgres://user:hunter2@host/db%00",
+        "postgres://user:hunter2@host/db?sslkey=/run/secrets/task.json",
+    ],
+)
+def test_invalid_url_is_refused_without_quoting_the_password(url: str) -> None:
+    with pytest.raises(Invalid) as caught:
+        libpq_env(url)
+    assert "hunter2" not in f"{caught.value.message} {caught.value.hint}"
+
+
+def test_smallest_appliance_has_room_for_its_buffers_and_wal() -> None:
+    parameters = settings.server_parameters(MEMORY_MIN_BYTES, APPLIANCE_VOLUME_MIN_BYTES)
+    sizes = {name: int(str(value)[:-2]) * MIB for name, value in parameters.items() if str(value).endswith("MB")}
+    assert sizes["shared_buffers"] <= MEMORY_MIN_BYTES // 4
+    assert sizes["min_wal_size"] <= sizes["max_wal_size"]
+    assert sizes["max_wal_size"] + sizes["max_slot_wal_keep_size"] <= APPLIANCE_VOLUME_MIN_BYTES // 2
+
+
+def test_member_replicates_synchronously_archives_and_keeps_its_data_on_the_volume() -> None:
+    inventory = Inventory()
+    appliance = add_server(inventory)
+    member = LocalMember(
+        number=2,
+        config=appliance_config(inventory, appliance, None),
+        store=Store("http://127.0.0.1:1"),
+        data_dir=Path("/data"),
+        run_dir=Path("/tmp/run"),
+        host_ip="192.0.2.1",
+        ports=(5000, 5001),
+        memory_bytes=appliance.memory_bytes,
+    )
+    env = {"STORE_URL": "https://192.0.2.1:2379", "STORE_CA": "ca", "STORE_CERT": "cert", "STORE_KEY": "key"}
+    config = settings.patroni_config(member, env, ["pgbackrest", "--config=/a b"])
+    assert f"{config['namespace']}{config['scope']}/" == patroni_prefix(appliance.id)
+    assert config["bootstrap"]["dcs"]["synchronous_mode"] == "quorum"
+    assert "synchronous_mode_strict" not in config["bootstrap"]["dcs"]
+    assert "data-checksums" in config["bootstrap"]["initdb"]
+    server = config["postgresql"]
+    assert server["data_dir"] == "/data/pgdata"
+    assert server["parameters"]["archive_command"] == "pgbackrest '--config=/a b' archive-push %p"
+    assert all(rule.endswith("scram-sha-256") for rule in server["pg_hba"] if not rule.startswith("local "))

@@ -1,0 +1,106 @@
+"""Reports claim no more than the members and backups provide."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from controller.resources import records, reports
+from controller.resources.observed import ObservedMember
+from controller.resources.types import (
+    ApplianceStatus,
+    BackupHistory,
+    CopySource,
+    ImageStatus,
+    Inventory,
+    StoredBackup,
+    Verification,
+)
+from tests.controller.resources.inventories import add_resource, add_server, applied_status, member
+
+PRIMARY = member(1, "primary")
+BUILT = ImageStatus(artifact_id="image")
+
+
+@pytest.mark.parametrize(
+    ("roles", "members_max", "start"),
+    [
+        ("primary", 1, "One instance."),
+        ("primary starting starting", 3, "One member, without failover."),
+        ("primary standby", 3, "Two members."),
+        ("primary standby down", 3, "Two of three"),
+        ("primary standby standby", 3, "Three members."),
+    ],
+)
+def test_guarantee_counts_only_healthy_members(roles: str, members_max: int, start: str) -> None:
+    members = [member(number, role) for number, role in enumerate(roles.split(), 1)]
+    assert reports.guarantee_of(members, members_max).startswith(start)
+
+
+def test_new_resource_is_ready_only_after_the_primary_has_created_it() -> None:
+    inventory, empty = Inventory(), ApplianceStatus()
+    resource = add_resource(inventory, add_server(inventory))
+    assert reports.resource_state(resource, [], empty, ImageStatus(error="no space")) == ("failed", "no space")
+    assert reports.resource_state(resource, [], empty, ImageStatus()) == ("provisioning", "building the image")
+    assert reports.resource_state(resource, [], empty, BUILT) == ("provisioning", "waiting for a healthy node")
+    assert reports.resource_state(resource, [PRIMARY], empty, BUILT) == ("provisioning", "creating the database")
+    assert reports.resource_state(resource, [PRIMARY], applied_status(resource), BUILT) == ("ready", "")
+
+
+def test_unfinished_removed_or_unreachable_resource_is_not_ready() -> None:
+    inventory = Inventory()
+    copy = add_resource(inventory, add_server(inventory), source=CopySource(resource="other"))
+    status = applied_status(copy)
+    assert reports.resource_state(copy, [PRIMARY], status, BUILT)[0] == "copying"
+    assert reports.resource_state(replace(copy, copy_error="no space"), [PRIMARY], status, BUILT)[0] == "failed"
+    assert reports.resource_state(records.disabled(copy), [PRIMARY], status, BUILT)[0] == "removed"
+    state = reports.resource_state(copy, [member(1, "down", node_state="down")], status, BUILT)
+    assert state == ("unavailable", "no member accepts writes: node a of member-1 is down")
+
+
+def test_resource_info_has_app_names_and_no_password() -> None:
+    inventory = Inventory()
+    appliance = add_server(inventory, PRIMARY)
+    resource = add_resource(inventory, appliance, attachments={"id": "A_URL", "deleted": "B_URL"})
+    info = reports.resource_info(resource, appliance, [PRIMARY], ("ready", ""), app_names={"id": "shop"}, members_max=3)
+    assert info.attachments == {"shop": "A_URL"}
+    assert resource.database.logins[0].password not in msgspec.json.encode(info).decode()
+
+
+def test_backups_of_a_former_repository_are_not_reported() -> None:
+    appliance = replace(add_server(Inventory()), repository="new")
+    history = BackupHistory(backups=(StoredBackup(id="1", kind="full", finished_at=1),), repository="old")
+    assert not reports.current_history(appliance, ApplianceStatus(history=history)).backups
+    assert reports.current_history(appliance, ApplianceStatus(history=replace(history, repository="new"))).backups
+
+
+def test_each_new_backup_and_each_request_is_verified_once() -> None:
+    appliance = replace(add_server(Inventory()), verification=Verification(backup_id="1"))
+    first, second = (StoredBackup(id=id, kind="full", finished_at=1) for id in "12")
+    assert not reports.is_verification_due(appliance, BackupHistory())
+    assert not reports.is_verification_due(appliance, BackupHistory(backups=(first,)))
+    assert reports.is_verification_due(appliance, BackupHistory(backups=(first, second)))
+    assert reports.is_verification_due(replace(appliance, verification_request="x"), BackupHistory(backups=(first,)))
+
+
+@pytest.mark.parametrize(
+    ("members", "kinds"),
+    [
+        ([PRIMARY, member(2, volume_used_percent=79)], []),
+        ([PRIMARY, member(2, volume_used_percent=80)], ["database-volume"]),
+        ([PRIMARY, member(2, "starting")], ["database-degraded"]),
+        ([member(1, "down", node_state="removed"), member(2, "down", node_state="down")], ["database-down"]),
+        ([member(1, "down", node_state="removed"), member(2, "down", is_volume_missing=True)], ["database-lost"]),
+    ],
+)
+def test_problems_of_members(members: list[ObservedMember], kinds: list[str]) -> None:
+    problems = reports.appliance_problems(add_server(Inventory(), *members), members, ApplianceStatus(), ["db"])
+    assert [problem.kind for problem in problems] == kinds
+
+
+def test_failed_backup_and_failed_test_restore_are_problems() -> None:
+    appliance = replace(add_server(Inventory(), PRIMARY), verification=Verification(error="damaged"))
+    status = ApplianceStatus(history=BackupHistory(error="no space"))
+    problems = reports.appliance_problems(appliance, [PRIMARY], status, ["db"])
+    assert [problem.kind for problem in problems] == ["backup-failed", "backup-unproven"]

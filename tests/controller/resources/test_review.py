@@ -1,0 +1,79 @@
+"""The resources of review apps, against a real controller. No database server runs."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from buildpack.errors import PushRefused
+from buildpack.receive.review_resources import wait_for_resources
+from controller.resources.inventory import InventoryStore
+from controller.resources.service import ResourceService
+from controller.resources.types import CopySource, Inventory, NewResource
+from controller.state.store import ControllerStore
+from controller.types import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
+from discovery.wire.errors import Conflict
+from discovery.wire.http.client import HttpClient
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY
+
+
+@pytest.fixture
+async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) -> App:
+    async def accept(*_: object) -> None:
+        """Accept a copy's source although its server does not run."""
+
+    monkeypatch.setattr("controller.resources.service.ADD_WAIT_S", 0.0)
+    monkeypatch.setattr(ResourceService, "_check_source", accept)
+    meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
+    app = await client.create_app(NewApp(name="shop", meta=meta))
+    async with HttpClient(client.address, key=KEY) as http:
+        for new in (
+            NewResource(provider="postgres", is_dedicated=True),
+            NewResource(provider="redis", variable="CACHE_URL"),
+        ):
+            await http.request("POST", "/apps/shop/resources", body=new)
+    return app
+
+
+async def test_review_app_gets_its_own_resources_once(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    for _ in range(2):
+        app = await client.ensure_review_app(parent.id, "fix")
+    env, parent_env = await store.resource_env(app.id), await store.resource_env(parent.id)
+    assert env.keys() == parent_env.keys()
+    assert all(env[name] != parent_env[name] for name in ("DATABASE_URL", "CACHE_URL", "PGPASSWORD"))
+    inventory = await InventoryStore(store.raw).read()
+    postgres, redis = (inventory.resources[item.name] for item in await client.review_resources(app.id))
+    assert (postgres.source, redis.source) == (CopySource(resource="shop-postgres"), None)
+    assert inventory.appliances[postgres.appliance].is_shared
+    assert await client.review_resources(parent.id) == []
+
+
+async def test_failed_copy_refuses_the_push_and_the_next_push_retries(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def fail_copy(inventory: Inventory) -> None:
+        name = "shop-review-fix-postgres"
+        inventory.resources[name] = replace(inventory.resources[name], copy_error="disk full")
+
+    async def report(_: str) -> None:
+        """Discard the progress."""
+
+    app = await client.ensure_review_app(parent.id, "fix")
+    await InventoryStore(store.raw).update(fail_copy)
+    with pytest.raises(PushRefused, match="disk full"):
+        await wait_for_resources(client, app, report)
+    await client.ensure_review_app(parent.id, "fix")
+    resources = await client.review_resources(app.id)
+    assert [item.variable for item in resources] == ["DATABASE_URL", "CACHE_URL"]
+    assert "disk full" not in resources[0].message
+
+
+async def test_only_a_resource_of_the_parent_is_copied(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    await store.change_app(parent.id, lambda app: replace(app, meta=app.meta | {REVIEW_COPY_META_KEY: "other-redis"}))
+    with pytest.raises(Conflict, match="no longer attached"):
+        await client.ensure_review_app(parent.id, "fix")

@@ -1,0 +1,205 @@
+"""Sessions that write to PostgreSQL constantly from lab machines, and the history of their acknowledged commits."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import threading
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Any
+
+import psycopg
+
+from discovery.wire.errors import ServiceError
+from hostd.types import HostStatus, Job
+from netns import syscalls
+from vagrant.lab.machine import Machine
+
+WRITE_INTERVAL_S = 0.05
+RECONNECT_DELAY_S = 0.1
+LOOKUP_DELAY_S = 0.5
+_CONNECTION_OPTIONS: dict[str, Any] = {
+    "autocommit": True,
+    "prepare_threshold": None,
+    "connect_timeout": 3,
+    # These end only sessions whose peer has vanished. A commit that waits for a standby keeps waiting.
+    "keepalives_idle": 2,
+    "keepalives_interval": 1,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 5000,
+}
+_INSERT_SQL = """
+INSERT INTO ledger VALUES ({id})
+RETURNING left(pg_walfile_name(pg_current_wal_insert_lsn()), 8), host(inet_server_addr()),
+    pg_logical_emit_message(true, 'padding', repeat('x', {padding_bytes}))
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class AcknowledgedInsert:
+    """A committed row. `server` is the node that acknowledged it. Times are on the monotonic clock."""
+
+    id: int
+    started_s: float
+    acknowledged_s: float
+    timeline: int
+    server: str
+    session: str
+    is_direct: bool
+
+
+def split_brain_problems(inserts: Iterable[AcknowledgedInsert]) -> Iterator[str]:
+    """Yield the evidence that two primaries acknowledged commits.
+
+    A commit that was already under way at a failover may be acknowledged late. It must then exist on the new primary.
+    """
+    earliest: dict[int, AcknowledgedInsert] = {}
+    latest: dict[int, AcknowledgedInsert] = {}
+    servers: dict[int, set[str]] = {}
+    for insert in inserts:
+        servers.setdefault(insert.timeline, set()).add(insert.server)
+        if insert.acknowledged_s <= earliest.get(insert.timeline, insert).acknowledged_s:
+            earliest[insert.timeline] = insert
+        if insert.started_s >= latest.get(insert.timeline, insert).started_s:
+            latest[insert.timeline] = insert
+    for timeline, names in servers.items():
+        if len(names) > 1:
+            yield f"nodes {sorted(names)} all acknowledged commits on timeline {timeline}"
+    for old, new in itertools.combinations(sorted(servers), 2):
+        if latest[old].started_s > earliest[new].acknowledged_s:
+            yield f"a deposed primary acknowledged {latest[old]}, which started after {earliest[new]}"
+
+
+def member_jobs(machine: Machine, appliance: str, *, is_running: bool = True) -> list[Job]:
+    """Return an appliance's member jobs on one node, oldest first. Without `is_running`, include the other states."""
+    jobs = machine.request("api/hostd.sock", "/jobs?active" if is_running else "/jobs", list[Job])
+    return [
+        job
+        for job in sorted(jobs, key=lambda job: job.created_at)
+        if job.spec.labels.get("app_name") == appliance
+        and job.spec.labels.get("type", "").startswith("member-")
+        and (job.status == "running" or not is_running)
+    ]
+
+
+def connect_from(machine: Machine, url: str, **parameters: Any) -> psycopg.Connection[Any]:
+    """Open a session from a machine's network namespace, by default to its router. `parameters` override the URL."""
+    if "host" not in parameters:
+        parameters["host"] = machine.request("api/hostd.sock", "/status", HostStatus).gateway
+    # `setns` affects only this thread, and a socket stays in the namespace in which it was created.
+    with Path("/proc/thread-self/ns/net").open() as original, Path("/run/netns", machine.link).open() as target:
+        syscalls.setns(target.fileno(), syscalls.CLONE_NEWNET)
+        try:
+            return psycopg.connect(url, **(_CONNECTION_OPTIONS | parameters))
+        finally:
+            syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
+
+
+class InsertWorkload:
+    """Two writers for each node: one through the node's router, and one directly to the node's member.
+
+    `padding_bytes` is the amount of extra WAL for each insert. `inserts` only grows, so it can be read at any time.
+    """
+
+    def __init__(self, machines: Sequence[Machine], url: str, appliance: str) -> None:
+        self.machines = machines
+        self.appliance = appliance
+        self.inserts: list[AcknowledgedInsert] = []
+        self.ids = itertools.count(1)
+        self.padding_bytes = 0
+        self.stop = threading.Event()
+        self.writers = [LedgerWriter(self, machine, is_direct) for machine in machines for is_direct in (False, True)]
+        self._url = url
+        self._statuses = {
+            machine.name: machine.request("api/hostd.sock", "/status", HostStatus) for machine in machines
+        }
+
+    def start(self) -> None:
+        """Create an empty table and start the writers."""
+        with self.connect(self.machines[0]) as connection:
+            connection.execute("DROP TABLE IF EXISTS ledger; CREATE TABLE ledger (id bigint PRIMARY KEY)")
+        for writer in self.writers:
+            threading.Thread(target=writer.run, name=writer.name, daemon=True).start()
+
+    def connect(self, machine: Machine, *, is_direct: bool = False) -> psycopg.Connection[Any]:
+        """Open a session from a machine's network namespace, to its router or to its own member."""
+        if not is_direct:
+            return connect_from(machine, self._url, host=self._statuses[machine.name].gateway)
+        jobs = member_jobs(machine, self.appliance)
+        assert jobs, "no member is running"
+        return connect_from(machine, self._url, host=jobs[-1].host_ip, port=jobs[-1].ports[0])
+
+    def node_of(self, job_ip: str) -> str:
+        """Return the name of the node whose subnet contains a job's address."""
+        address = ip_address(job_ip)
+        return next(name for name, status in self._statuses.items() if address in ip_network(status.subnet))
+
+    def lost_inserts(self) -> list[AcknowledgedInsert]:
+        """Return the acknowledged rows that the current primary does not have."""
+        inserts = self.inserts.copy()
+        with self.connect(self.machines[0]) as connection:
+            ((text, is_standby),) = connection.execute(
+                "SELECT string_agg(id::text, ' '), pg_is_in_recovery() FROM ledger"
+            ).fetchall()
+        assert not is_standby, "the router leads to a standby"
+        stored_ids = set(map(int, (text or "").split()))
+        return [insert for insert in inserts if insert.id not in stored_ids]
+
+
+class LedgerWriter:
+    """One session that inserts rows and reconnects after errors. On a standby, it stays open until a promotion.
+
+    `newest_id` is the newest row that it wrote or saw on a standby. `role` is empty while it is disconnected.
+    """
+
+    def __init__(self, workload: InsertWorkload, machine: Machine, is_direct: bool) -> None:
+        self.name = f"{machine.name}-{'direct' if is_direct else 'router'}"
+        self.machine = machine
+        self.is_direct = is_direct
+        self.role = ""
+        self.newest_id = 0
+        self.last_error = ""
+        self._responded_s = -math.inf
+        self._workload = workload
+
+    def __str__(self) -> str:
+        age_s = time.monotonic() - self._responded_s
+        state = f"{self.role or 'disconnected'}, row {self.newest_id}, last response {age_s:.1f} s ago"
+        return f"session {self.name}: {state}, last error: {self.last_error or 'none'}"
+
+    def run(self) -> None:
+        while not self._workload.stop.wait(LOOKUP_DELAY_S if self.is_direct else RECONNECT_DELAY_S):
+            try:
+                with self._workload.connect(self.machine, is_direct=self.is_direct) as connection:
+                    while self.is_direct and self._poll_standby(connection):
+                        if self._workload.stop.wait(4 * WRITE_INTERVAL_S):
+                            return
+                    while not self._workload.stop.is_set():
+                        self._insert(connection)
+                        time.sleep(WRITE_INTERVAL_S)
+            except (psycopg.Error, OSError, ServiceError, AssertionError) as error:
+                self.role, self.last_error = "", " ".join(str(error).split())[:200]
+
+    def _poll_standby(self, connection: psycopg.Connection[Any]) -> bool:
+        """Return whether the server is a standby. Failing inserts would flood its log."""
+        ((is_standby, newest_id),) = connection.execute("SELECT pg_is_in_recovery(), max(id) FROM ledger").fetchall()
+        if is_standby:
+            self.role, self.newest_id, self._responded_s = "standby", newest_id or 0, time.monotonic()
+        return bool(is_standby)
+
+    def _insert(self, connection: psycopg.Connection[Any]) -> None:
+        workload = self._workload
+        id, started_s = next(workload.ids), time.monotonic()
+        # Without parameters, this uses the simple query protocol, which completes a command only after its commit.
+        cursor = connection.execute(_INSERT_SQL.format(id=id, padding_bytes=workload.padding_bytes))
+        now_s = time.monotonic()
+        ((timeline, job_ip, _),) = cursor.fetchall()
+        server = workload.node_of(job_ip)
+        workload.inserts.append(
+            AcknowledgedInsert(id, started_s, now_s, int(timeline, 16), server, self.name, self.is_direct)
+        )
+        self.role, self.newest_id, self._responded_s = "primary", id, now_s

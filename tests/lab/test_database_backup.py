@@ -1,0 +1,131 @@
+"""Databases survive `hostd rotate` and `hostd drain` on three nodes, and a backup restores them on one node."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from controller.resources.types import ResourceInfo
+from hostd.types import Job
+from tests.lab.conftest import is_serving
+from tests.lab.test_backup import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine, cut_power
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+FLYNN_COMMAND = ("flynn", "-a", "hello")
+PSQL_COMMAND = (*FLYNN_COMMAND, "pg", "psql", "--", "-At", "-c")
+REDIS_COMMAND = (*FLYNN_COMMAND, "redis", "console", "--")
+MYSQL_COMMAND = (*FLYNN_COMMAND, "mysql", "console", "--resource", "MYSQL_URL", "--", "-N", "-e")
+BUILD_TIMEOUT_S = 2400.0
+ROW_COUNT = 600_000
+"""Enough random rows for a compressed dump of more than one archive chunk."""
+CHECKSUM_SQL = "SELECT count(*), md5(string_agg(text, '' ORDER BY id)) FROM filler"
+
+
+def write_notes(machine: Machine, text: str) -> None:
+    machine.run(*PSQL_COMMAND, f"UPDATE note SET body = '{text}'")
+    machine.run(*REDIS_COMMAND, "SET", "note", text)
+    machine.run(*MYSQL_COMMAND, f"UPDATE note SET body = '{text}'")
+
+
+def read_notes(machine: Machine) -> list[str]:
+    query = "SELECT body FROM note"
+    commands = ((*PSQL_COMMAND, query), (*REDIS_COMMAND, "GET", "note"), (*MYSQL_COMMAND, query))
+    return [machine.run(*command).strip() for command in commands]
+
+
+def resources(machine: Machine) -> dict[str, ResourceInfo]:
+    """Return the app's resources by variable."""
+    infos = msgspec.json.decode(machine.run(*FLYNN_COMMAND, "resource", "list", "--json"), type=list[ResourceInfo])
+    return {info.attachments["hello"]: info for info in infos if info.attachments}
+
+
+def postgres_roles(machine: Machine) -> dict[str, str]:
+    return {member.host_id: member.role for member in resources(machine)["DATABASE_URL"].members}
+
+
+def wait_until_replicated(machine: Machine) -> None:
+    roles = ["primary", "standby", "standby"]
+    wait_until("three members are healthy", lambda: sorted(postgres_roles(machine).values()) == roles, 300)
+
+
+def member_job_ids(machines: list[Machine]) -> set[str]:
+    jobs = (job for machine in machines for job in machine.request("api/hostd.sock", "/jobs?active", list[Job]))
+    return {job.spec.id for job in jobs if job.spec.labels.get("type", "").startswith("member-")}
+
+
+def database_urls(machine: Machine) -> list[str]:
+    return machine.run(*FLYNN_COMMAND, "run", "--", "printenv", "DATABASE_URL", "REDIS_URL", "MYSQL_URL").split()
+
+
+@pytest.fixture(scope="module")
+def nodes(lab: Lab, node: Machine) -> list[Machine]:
+    """Three nodes, with an app that has a note in each kind of database."""
+    machines = [node, lab.add_node(), lab.add_node()]
+    for args in (["postgres"], ["redis"], ["mysql", "--as", "MYSQL_URL"]):
+        node.run(*FLYNN_COMMAND, "resource", "add", *args, timeout_s=BUILD_TIMEOUT_S)
+    wait_until_replicated(node)
+    for command in (PSQL_COMMAND, MYSQL_COMMAND):
+        node.run(*command, "CREATE TABLE note (body text); INSERT INTO note VALUES ('')")
+    return machines
+
+
+def test_rotation_restarts_every_member_and_keeps_the_data(nodes: list[Machine]) -> None:
+    node = nodes[0]
+    write_notes(node, "before")
+    old_job_ids = member_job_ids(nodes)
+    output = node.run("hostd", "rotate", timeout_s=2400)
+    assert "Warning" not in output
+    assert old_job_ids
+    assert not member_job_ids(nodes) & old_job_ids
+    wait_until_replicated(node)  # a member with a certificate from the old CA could not report its role
+    assert read_notes(node) == ["before"] * 3
+    write_notes(node, "after")
+
+
+def test_drain_returns_after_the_primary_has_handed_over(nodes: list[Machine]) -> None:
+    node = nodes[0]
+    wait_until_replicated(node)
+    primary = next(host_id for host_id, role in postgres_roles(node).items() if role == "primary")
+    node.run("hostd", "drain", primary)
+    assert [host_id != primary for host_id, role in postgres_roles(node).items() if role == "primary"] == [True]
+    node.run("hostd", "undrain", primary)
+    wait_until_replicated(node)
+
+
+def test_backup_of_three_nodes_is_restored_on_one(lab: Lab, nodes: list[Machine], tmp_path: Path) -> None:
+    node = nodes[0]
+    write_notes(node, "saved")
+    columns = "id, md5(random()::text) || md5(random()::text) AS text"
+    node.run(*PSQL_COMMAND, f"CREATE TABLE filler AS SELECT {columns} FROM generate_series(1, {ROW_COUNT}) AS id")
+    checksum, urls = node.run(*PSQL_COMMAND, CHECKSUM_SQL), database_urls(node)
+    assert "databases: 3" in node.run("hostd", "backup", BACKUP_FILE)
+    assert "/member-" not in node.run("tar", "--zstd", "-tf", BACKUP_FILE)
+    shutil.copy(node.root / BACKUP_FILE.lstrip("/"), tmp_path / "backup")
+    cut_power(nodes)
+    for machine in nodes:
+        shutil.rmtree(machine.directory)
+
+    node = lab.add_node()
+    shutil.copy(tmp_path / "backup", node.root / BACKUP_FILE.lstrip("/"))
+    script = ("bash", "-c", INTERRUPTED_RESTORE_SCRIPT, "-", BACKUP_FILE, "^Loading database ")
+    node.run(*script, timeout_s=BUILD_TIMEOUT_S)
+    assert not is_serving(node)
+    node.run("hostd", "restore", BACKUP_FILE, timeout_s=BUILD_TIMEOUT_S)
+    assert (read_notes(node), node.run(*PSQL_COMMAND, CHECKSUM_SQL)) == (["saved"] * 3, checksum)
+    assert (database_urls(node), postgres_roles(node)) == (urls, {node.name: "primary"})
+    wait_until("the app serves", lambda: is_serving(node), 60)
+
+    # Restoring one app creates new databases, and leaves the current ones unchanged.
+    write_notes(node, "newer")
+    node.run("hostd", "restore", "--app", "hello", "--overwrite", BACKUP_FILE, timeout_s=BUILD_TIMEOUT_S)
+    assert (read_notes(node), len(resources(node))) == (["saved"] * 3, 6)
+    assert not set(database_urls(node)) & set(urls)
+    old_psql = (*FLYNN_COMMAND, "pg", "psql", "--resource", "hello-postgres", "--", "-At", "-c")
+    assert node.run(*old_psql, "SELECT body FROM note").strip() == "newer"
+    wait_until("the app serves", lambda: is_serving(node), 60)

@@ -1,0 +1,241 @@
+"""PostgreSQL, Valkey and MariaDB on one node: the README's commands, dumps, restores and damaged backups."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import urlsplit
+
+import psycopg
+import pytest
+
+from controller.resources.types import JOB_UID, StoredBackup
+from hostd.types import MIB, Job
+from tests.e2e.readme import README_PATH, command_blocks
+from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
+from tests.lab.conftest import is_serving
+from tests.lab.database_sessions import connect_from, member_jobs
+from tests.lab.test_doctor import doctor_findings
+from tests.support.waiting import wait_until
+from vagrant.lab.machine import Machine
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.timeout(900)]
+ITEMS_SQL = "SELECT * FROM item ORDER BY id"
+FILL_SQL = """
+CREATE TABLE item (id serial PRIMARY KEY, name text NOT NULL);
+INSERT INTO item (name) SELECT md5(n::text) FROM generate_series(1, 20000) AS n;
+"""
+NEXT_SEGMENT_SQL = f"SELECT pg_walfile_name(pg_logical_emit_message(true, 'padding', repeat('x', {17 * MIB})))"
+"""Write more than one WAL segment, because only a superuser may switch segments. Returns the new current segment."""
+
+
+@pytest.fixture(scope="module")
+def readme_output(node: Machine) -> str:
+    """Run the README's database commands for the app `hello`."""
+    section = re.search(r"^#+ Add a database\n(.*?)^## ", README_PATH.read_text(), re.MULTILINE | re.DOTALL)
+    assert section, 'README.md has no section "Add a database"'
+    script = "\n".join(command_blocks(section[1])[0])
+    return node.run("bash", "-ec", script, cwd="/root/hello", timeout_s=BUILD_TIMEOUT_S)
+
+
+@pytest.fixture(scope="module")
+def hello(node: Machine, readme_output: str) -> DatabaseApp:
+    return DatabaseApp(node, "hello")
+
+
+@pytest.fixture(scope="module")
+def shop(hello: DatabaseApp) -> DatabaseApp:
+    """A second app on the shared server, with the table `item`."""
+    app = DatabaseApp.create(hello.node, "shop")
+    app.query(FILL_SQL)
+    return app
+
+
+def active_jobs(node: Machine, app_prefix: str) -> list[Job]:
+    jobs = node.request("api/hostd.sock", "/jobs?active", list[Job])
+    return [job for job in jobs if job.spec.labels.get("app_name", "").startswith(app_prefix)]
+
+
+def is_login_refused(node: Machine, url: str, **parameters: str) -> bool:
+    try:
+        connect_from(node, url, connect_timeout=CONNECT_TIMEOUT_S, **parameters).close()
+    except psycopg.OperationalError as error:
+        return "FATAL" in str(error)  # The server responded, so this is not a network error.
+    return False
+
+
+def newest_backup(app: DatabaseApp) -> StoredBackup:
+    return wait_until("there is a backup", lambda: app.backups().backups, 120)[-1]
+
+
+def run_in_repository(node: Machine, script: str) -> str:
+    """Run a script in the directory of PostgreSQL's repository, inside the backup store's job."""
+    (job,) = active_jobs(node, "backups-")
+    command = ("sh", "-ec", f"cd /data/*/pgbackrest; {script}")
+    return node.run("hostd", "exec", "-u", f"{JOB_UID}:{JOB_UID}", job.spec.id, "--", *command)
+
+
+def expect_failed_verification(app: DatabaseApp) -> str:
+    """Check that the test restore fails and that doctor reports it, until a new backup is taken. Return the error."""
+
+    def is_reported() -> bool:
+        return any(finding["kind"] == "backup-unproven" for finding in doctor_findings(app.node))
+
+    result, error = app.try_flynn("pg", "backups", "verify"), app.backups().verification_error
+    assert result.status == 1, result.text
+    assert error
+    assert "flynn pg backups create" in result.err
+    wait_until("doctor reports the failed test restore", is_reported, 30)
+    app.flynn("pg", "backups", "create")
+    wait_until("the new backup passes its test restore", lambda: not app.backups().verification_error, 120)
+    wait_until("doctor no longer reports it", lambda: not is_reported(), 30)
+    return error
+
+
+def test_readme_commands_add_and_use_a_database(node: Machine, readme_output: str) -> None:
+    for text in ("DATABASE_URL", "One member", "SAME DISK", "PostgreSQL 17", "Restorable"):
+        assert text in readme_output
+    wait_until("the app serves", lambda: is_serving(node), 30)
+
+
+def test_apps_cannot_use_each_others_databases(hello: DatabaseApp, shop: DatabaseApp) -> None:
+    url, shop_url = hello.url(), urlsplit(shop.url())
+    assert urlsplit(url).port == shop_url.port
+    shop_database = shop_url.path.removeprefix("/")
+    for database in (shop_database, "postgres", "template1"):
+        assert is_login_refused(hello.node, url, dbname=database)
+    with hello.connect() as session:
+        for sql in (f"SET ROLE {shop_database}", f"DROP DATABASE {shop_database}", "SELECT pg_read_file('PG_VERSION')"):
+            with pytest.raises(psycopg.errors.InsufficientPrivilege):
+                session.execute(sql)
+        limit_sql = "SELECT rolconnlimit > 0 FROM pg_roles WHERE rolname = session_user"
+        assert session.execute(limit_sql).fetchall() == [(True,)]
+
+
+def test_owner_can_create_common_extensions(shop: DatabaseApp) -> None:
+    with shop.connect() as session:
+        for name, sql in {
+            "vector": "SELECT '[0,0]'::vector <-> '[3,4]' = 5",
+            "pg_trgm": "SELECT similarity('word', 'word') = 1",
+            "pg_stat_statements": "SELECT count(*) > 0 FROM pg_stat_statements",
+        }.items():
+            session.execute(f"CREATE EXTENSION {name}")
+            assert session.execute(sql).fetchall() == [(True,)]
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            session.execute("CREATE EXTENSION file_fdw")
+
+
+def test_dump_is_restored_into_another_app(hello: DatabaseApp, shop: DatabaseApp) -> None:
+    hello.node.run("bash", "-c", "set -o pipefail; flynn -a shop pg dump | flynn -a hello pg restore")
+    rows = shop.query(ITEMS_SQL)
+    assert hello.query(ITEMS_SQL) == rows
+    assert hello.query("INSERT INTO item (name) VALUES ('new') RETURNING id") == [(rows[-1][0] + 1,)]
+
+
+def test_damaged_dump_changes_nothing(shop: DatabaseApp) -> None:
+    shop.flynn("pg", "dump", "-f", "/root/shop.dump")
+    dump = (shop.node.root / "root/shop.dump").read_bytes()
+    dumped_rows = shop.query(ITEMS_SQL)
+    shop.query("UPDATE item SET name = 'after the dump' WHERE id = 1")
+    rows, middle = shop.query(ITEMS_SQL), len(dump) // 2
+    for damaged in (dump[:middle], dump[:middle] + bytes([dump[middle] ^ 1]) + dump[middle + 1 :]):
+        (shop.node.root / "root/damaged.dump").write_bytes(damaged)
+        result = shop.try_flynn("pg", "restore", "--clean", "-y", "-f", "/root/damaged.dump")
+        assert result.status != 0
+        assert re.search("nothing was changed|rolled back", result.err), result.text
+        assert shop.query(ITEMS_SQL) == rows
+    shop.flynn("pg", "restore", "--clean", "-y", "-f", "/root/shop.dump")
+    assert shop.query(ITEMS_SQL) == dumped_rows
+
+
+def test_point_in_time_restore_has_exactly_the_rows_of_that_time(shop: DatabaseApp) -> None:
+    # pgBackRest records the end of a backup in whole seconds.
+    is_later_sql = f"SELECT clock_timestamp() > to_timestamp({newest_backup(shop).finished_at + 1})"
+    with shop.connect() as session:
+        wait_until("the backup is in the past", lambda: session.execute(is_later_sql).fetchall()[0][0], 10)
+        for number in range(50):
+            session.execute(f"INSERT INTO item (name) VALUES ('before {number}')")
+        expected_rows = session.execute(ITEMS_SQL).fetchall()
+        ((target,),) = session.execute("SELECT clock_timestamp()").fetchall()
+        session.execute("INSERT INTO item (name) VALUES ('after')")
+        session.execute("UPDATE item SET name = 'overwritten' WHERE id % 3 = 0")
+        session.execute("DELETE FROM item WHERE id % 7 = 0")
+        current_rows = session.execute(ITEMS_SQL).fetchall()
+    shop.flynn("pg", "restore", "--at", target.isoformat(), "--as", "PAST")
+    assert shop.query(ITEMS_SQL, "PAST_URL") == expected_rows
+    assert shop.query(ITEMS_SQL) == current_rows
+
+
+def test_time_outside_the_restorable_span_is_refused(shop: DatabaseApp) -> None:
+    newest_backup(shop)
+    names = {resource.name for resource in shop.resources()}
+    for time_text in ("2001-01-01T00:00:00Z", "2201-01-01T00:00:00Z"):
+        result = shop.try_flynn("pg", "restore", "--at", time_text)
+        assert (result.status, "choose a time from" in result.err) == (64, True), result.text
+    assert {resource.name for resource in shop.resources()} == names
+
+
+def test_rotation_restarts_the_app_and_revokes_the_old_login(hello: DatabaseApp) -> None:
+    old_url = hello.url()
+    with hello.connect() as old_session:
+        old_session.execute("CREATE TABLE note AS SELECT 'kept' AS body")
+        hello.flynn("resource", "rotate")
+        with pytest.raises(psycopg.OperationalError):
+            old_session.execute("SELECT pg_sleep(10)")
+    assert is_login_refused(hello.node, old_url)
+    assert hello.query("SELECT body FROM note; DROP TABLE note") == [("kept",)]
+    jobs = [job for job in active_jobs(hello.node, "hello") if job.spec.labels["type"] == "web"]
+    assert {job.spec.env["DATABASE_URL"] for job in jobs if not job.is_stop_requested} == {hello.url()}
+
+
+def test_removed_resource_is_recovered_by_attaching_it(shop: DatabaseApp) -> None:
+    url, rows = shop.url(), shop.query(ITEMS_SQL)
+    assert "flynn resource attach shop-postgres" in shop.flynn("resource", "remove", "shop-postgres", "-y")
+    assert shop.try_flynn("env", "get", "DATABASE_URL").status != 0
+    wait_until("the database refuses logins", lambda: is_login_refused(shop.node, url), 30)
+    shop.flynn("resource", "attach", "shop-postgres")
+    assert shop.query(ITEMS_SQL) == rows
+
+
+def test_damaged_backup_file_fails_the_test_restore(shop: DatabaseApp) -> None:
+    path = f"backup/main/{newest_backup(shop).id}/bundle/1"
+    middle = f"$(($(stat -c %s {path}) / 8192))"
+    run_in_repository(shop.node, f"dd if=/dev/zero of={path} bs=4096 seek={middle} count=1 conv=notrunc")
+    expect_failed_verification(shop)
+
+
+def test_hole_in_the_wal_archive_fails_the_test_restore(shop: DatabaseApp) -> None:
+    # Five minutes after a backup, the primary would find the hole itself and take a new one. The last one is recent.
+    newest_backup(shop)
+    ((segment,),) = shop.query(NEXT_SEGMENT_SQL)
+    shop.query(NEXT_SEGMENT_SQL)
+    script = f"rm -v archive/main/*/{segment[:16]}/{segment}-*.zst"
+    wait_until("the segment is archived and then removed", lambda: run_in_repository(shop.node, script), 60)
+    assert "hole" in expect_failed_verification(shop)
+
+
+@pytest.mark.parametrize(
+    ("provider", "write_args", "read_args"),
+    [
+        ("redis", ("SET", "note", "kept"), ("GET", "note")),
+        ("mysql", ("-e", "CREATE TABLE note AS SELECT 'kept' AS body"), ("-N", "-e", "SELECT body FROM note")),
+    ],
+    ids=["redis", "mysql"],
+)
+def test_single_server_survives_a_kill_and_has_a_proven_backup(
+    node: Machine, provider: str, write_args: tuple[str, ...], read_args: tuple[str, ...]
+) -> None:
+    app = DatabaseApp.create(node, f"uses-{provider}", provider)
+    (resource,) = app.resources()
+    app.flynn(provider, "console", "--", *write_args)
+    (job,) = member_jobs(node, resource.appliance)
+    node.run("sh", "-c", f"kill -9 {job.pid}")
+    wait_until("a new job runs", lambda: {new.spec.id for new in member_jobs(node, resource.appliance)} - {job.spec.id})
+    assert wait_until("the server responds", lambda: app.flynn(provider, "console", "--", *read_args), 90) == "kept"
+    app.flynn(provider, "backups", "create")
+
+    def is_proven() -> bool:
+        report = app.backups(provider)
+        assert not report.verification_error, report.verification_error
+        return not report.is_verification_pending and report.verified_at >= report.backups[-1].finished_at
+
+    wait_until("the new backup passes its test restore", is_proven, 120)

@@ -1,0 +1,282 @@
+"""Tests for internal routes, with a real discovery daemon and real HAProxy processes."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from discovery.client import Services, Store
+from discovery.types import Instance
+from hostd.types import PROBLEMS_PREFIX
+from router.client import INTERNAL_PORTS, Routes, internal_route_key, primary_key
+from router.daemon import RouterDaemon
+from router.haproxy.config import HaproxySettings
+from router.haproxy.runtime_api import RuntimeApi
+from router.types import Route
+from tests.router.helpers import needs_haproxy, running_discovery, wait_for_status
+from tests.support.ports import free_port
+from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
+
+pytestmark = needs_haproxy
+
+PORT, OTHER_PORT = INTERNAL_PORTS[0], INTERNAL_PORTS[-1]
+SOURCE_CONNECTIONS_MAX = 10
+GATEWAY = socket.inet_ntoa((127 << 24 | 1 << 23 | os.getpid()).to_bytes(4, "big"))
+"""The ports are fixed, so each test process has its own loopback address."""
+
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+async def ask(connection: Connection) -> str:
+    """Return the ID of the job that responds on a connection, or an empty string if the connection is closed."""
+    reader, writer = connection
+    with suppress(ConnectionError):
+        writer.write(b"?\n")
+        return (await asyncio.wait_for(reader.readline(), 10 * TIMEOUT_MULTIPLIER)).decode().strip()
+    return ""
+
+
+async def wait_closed(connection: Connection, timeout_s: float = 10) -> None:
+    with suppress(ConnectionError):
+        assert await asyncio.wait_for(connection[0].read(), timeout_s * TIMEOUT_MULTIPLIER) == b""
+
+
+class InternalRouteRig:
+    """A store, routers, and servers that respond to each line with their job ID."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack, store: Store, services: Services) -> None:
+        self.directory, self.stack, self.store, self.services = directory, stack, store, services
+        self.router_tasks: list[asyncio.Task[None]] = []
+        self.writers: list[asyncio.StreamWriter] = []
+
+    async def start_router(self, address: str = GATEWAY) -> RouterDaemon:
+        settings = HaproxySettings(
+            directory=Path(tempfile.mkdtemp(dir=self.directory)),
+            http_port=free_port(),
+            https_port=free_port(),
+            bind_address="127.0.0.1",
+            source_connections_max=SOURCE_CONNECTIONS_MAX,
+        )
+        router = RouterDaemon(settings, self.store, self.services, internal_address=address)
+        self.router_tasks.append(asyncio.ensure_future(router.run()))
+        await wait_for_status(settings, "a.test", 404)
+        return router
+
+    async def add_job(self, job_id: str, service: str = "db") -> None:
+        async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with suppress(ConnectionError):
+                while await reader.readline():
+                    writer.write(f"{job_id}\n".encode())
+            writer.close()
+
+        server = await asyncio.start_server(respond, "127.0.0.1", 0)
+        self.stack.callback(server.close)
+        await self.register(job_id, service, server.sockets[0].getsockname()[1])
+
+    async def register(self, job_id: str, service: str, port: int) -> None:
+        meta = {"job_id": job_id}
+        await self.services.register(Instance(id=job_id, service=service, host="127.0.0.1", port=port, meta=meta))
+
+    async def add_database(self, job_id: str, service: str = "db", port: int = PORT) -> None:
+        await self.add_job(job_id, service)
+        await self.store.put(primary_key(service), job_id.encode())
+        await self.store.put(internal_route_key(port), service.encode())
+
+    async def connect(self, port: int = PORT, source: str = "127.0.0.1") -> Connection:
+        connection = await asyncio.open_connection(GATEWAY, port, local_addr=(source, 0))
+        self.writers.append(connection[1])
+        return connection
+
+    async def session_to(self, job_id: str, port: int = PORT) -> Connection:
+        """Wait until a new connection reaches the job, and return that connection."""
+
+        async def attempt() -> Connection | None:
+            with suppress(ConnectionError):
+                connection = await self.connect(port)
+                if await ask(connection) == job_id:
+                    return connection
+                connection[1].close()
+            return None
+
+        session: Connection = await async_wait_until(f"port {port} leads to {job_id}", attempt)
+        return session
+
+    async def problems(self) -> str:
+        return "".join(item.value.decode() for item in (await self.store.range(PROBLEMS_PREFIX)).items)
+
+    async def close(self) -> None:
+        for writer in self.writers:
+            writer.close()
+        for task in self.router_tasks:
+            task.cancel()
+            with suppress(asyncio.CancelledError):
+                await task
+
+
+@pytest.fixture
+async def rig() -> AsyncIterator[InternalRouteRig]:
+    async with AsyncExitStack() as stack:
+        # A Unix socket's path is limited to 107 bytes, so `tmp_path` is too long.
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="router-")))
+        await stack.enter_async_context(running_discovery(directory))
+        store = await stack.enter_async_context(Store(f"unix://{directory}/d.sock"))
+        services = await stack.enter_async_context(Services(f"unix://{directory}/d.sock"))
+        rig = InternalRouteRig(directory, stack, store, services)
+        stack.push_async_callback(rig.close)
+        yield rig
+
+
+async def test_proxy_runs_only_while_routes_exist_and_restarts_with_current_targets(rig: InternalRouteRig) -> None:
+    for key in ("80", "x", "015700"):
+        await rig.store.put(internal_route_key(PORT).replace(str(PORT), key), b"db")
+    proxy = (await rig.start_router())._internal.haproxy
+    assert not proxy.pid
+    await rig.add_database("a")
+    await rig.session_to("a")
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", PORT)
+    await rig.add_database("b")
+    session = await rig.session_to("b")
+
+    old_pid = await async_wait_until("the proxy runs", lambda: proxy.pid)
+    os.kill(old_pid, signal.SIGKILL)
+    await wait_closed(session)
+    assert await ask(await rig.connect()) == "b"
+    await async_wait_until("the router has seen the new process start", lambda: proxy.pid not in (0, old_pid))
+
+    await rig.store.delete(internal_route_key(PORT))
+    await async_wait_until("the proxy has exited", lambda: not proxy.pid)
+    with pytest.raises(ConnectionRefusedError):
+        await rig.connect()
+
+
+async def test_only_a_change_of_its_own_primary_closes_a_session(rig: InternalRouteRig) -> None:
+    router = await rig.start_router()
+    await rig.add_database("a")
+    await rig.add_database("other", "other-db", OTHER_PORT)
+    session, other_session = await rig.session_to("a"), await rig.session_to("other", OTHER_PORT)
+
+    main_pid = router._haproxy.pid
+    await Routes(rig.store).add(Route(id="1", kind="tcp", service="web", port=free_port()))
+    await async_wait_until("the main HAProxy was reloaded", lambda: router._haproxy.pid != main_pid)
+    assert await ask(session) == "a"
+
+    await rig.add_database("b")
+    await wait_closed(session)
+    session = await rig.session_to("b")
+    await rig.store.delete(internal_route_key(PORT))
+    await wait_closed(session)
+    assert await ask(await rig.connect()) == ""
+    assert await ask(other_session) == "other"
+
+
+async def test_change_of_primary_closes_sessions_that_are_still_connecting(rig: InternalRouteRig) -> None:
+    router = await rig.start_router()
+    await rig.add_database("a")
+    session = await rig.session_to("a")
+    api = RuntimeApi(router._internal.haproxy._settings)
+    with (
+        socket.create_server(("127.0.0.1", 0), backlog=0) as full_listener,
+        socket.create_connection(full_listener.getsockname()),
+    ):
+        await rig.register("frozen", "db", full_listener.getsockname()[1])
+        await rig.store.put(primary_key("db"), b"frozen")
+        await wait_closed(session)
+        async with router._internal.haproxy._lock:  # Wait for the rest of the change.
+            connections = [await rig.connect(), await rig.connect()]
+        connections[0][1].write(b"?\n")
+
+        async def are_connecting() -> bool:
+            return (await api.command("show sess")).count(f"srv=port-{PORT}") == len(connections)
+
+        await async_wait_until("both sessions are connecting", are_connecting)
+        await rig.store.put(primary_key("db"), b"a")
+        for connection in connections:
+            await wait_closed(connection, timeout_s=1.5)  # shorter than the connect timeout
+
+
+async def test_primary_key_selects_only_among_the_instances_of_its_service(rig: InternalRouteRig) -> None:
+    await rig.start_router()
+    await rig.add_database("other", "other-db", OTHER_PORT)
+    await rig.add_database("a")
+    for value in (b"other", b"", b"\xff\n", b"127.0.0.1:22; shutdown frontend internal", b"late"):
+        await rig.store.put(primary_key("db"), b"a")
+        session = await rig.session_to("a")
+        await rig.store.put(primary_key("db"), value)
+        await wait_closed(session)
+        assert await ask(await rig.connect()) == ""
+    await rig.add_job("late")
+    await rig.session_to("late")
+
+
+async def test_target_is_kept_without_its_instance_or_key(rig: InternalRouteRig) -> None:
+    router = await rig.start_router()
+    await rig.add_database("a")
+    session = await rig.session_to("a")
+    await rig.services.deregister("db", "a")
+    await async_wait_until("the router has no instances", lambda: not router._instances)
+    assert await ask(session) == "a"
+    await rig.store.delete(primary_key("db"))
+    await rig.add_database("other", "other-db", OTHER_PORT)
+    await rig.session_to("other", OTHER_PORT)  # The router has now seen the deletion.
+    assert await ask(session) == await ask(await rig.connect()) == "a"
+
+
+async def test_one_job_cannot_take_all_connections(rig: InternalRouteRig) -> None:
+    await rig.start_router()
+    await rig.add_database("a")
+    session = await rig.session_to("a")
+    for _ in range(SOURCE_CONNECTIONS_MAX):
+        assert await ask(await rig.connect(source="127.0.0.2")) == "a"
+    with suppress(ConnectionResetError):  # The reset may arrive before `connect` returns.
+        assert await ask(await rig.connect(source="127.0.0.2")) == ""
+    assert await ask(session) == await ask(await rig.connect()) == "a"
+
+
+async def test_draining_router_leaves_new_sessions_to_its_successor_and_follows_the_primary(
+    rig: InternalRouteRig,
+) -> None:
+    await rig.add_database("a")
+    old_proxy = (await rig.start_router())._internal.haproxy
+    session = await rig.session_to("a")
+    new_proxy = (await rig.start_router())._internal.haproxy
+    await async_wait_until("the successor's proxy runs", lambda: new_proxy.pid)
+    rig.router_tasks[0].cancel()
+    await async_wait_until("the old proxy drains", lambda: old_proxy._is_draining and not old_proxy._lock.locked())
+    for _ in range(SOURCE_CONNECTIONS_MAX):
+        assert await ask(await rig.connect(source="127.0.0.2")) == "a"
+    assert "\nCurrConns: 1\n" in await RuntimeApi(old_proxy._settings).command("show info")
+    assert await ask(session) == "a"
+    await rig.add_database("b")
+    await wait_closed(session)
+    await async_wait_until("the old router has exited", rig.router_tasks[0].done, timeout_s=10)
+
+
+async def test_port_in_use_is_reported_and_affects_no_other_route(rig: InternalRouteRig) -> None:
+    await rig.add_database("a")
+    await rig.add_database("other", "other-db", OTHER_PORT)
+    with socket.create_server((GATEWAY, PORT)):
+        await rig.start_router()
+        await rig.session_to("other", OTHER_PORT)
+        assert f"port {PORT}: Address already in use" in await async_wait_until("a problem is reported", rig.problems)
+    await rig.session_to("a")
+
+    async def has_no_problems() -> bool:
+        return not await rig.problems()
+
+    await async_wait_until("the problem is cleared", has_no_problems)
+
+
+async def test_failure_of_the_proxy_is_reported_and_does_not_affect_public_routes(rig: InternalRouteRig) -> None:
+    await rig.add_database("a")
+    router = await rig.start_router(address="203.0.113.77")
+    assert "cannot bind 203.0.113.77" in await async_wait_until("a problem is reported", rig.problems)
+    await wait_for_status(router._haproxy.settings, "a.test", 404)
