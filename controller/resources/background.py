@@ -15,7 +15,7 @@ from controller.resources.configs import appliance_config, repository_bucket
 from controller.resources.images import ApplianceImages
 from controller.resources.inventory import InventoryStore, is_applied, resource_url
 from controller.resources.providers.registry import server_provider
-from controller.resources.reports import current_history, is_verification_due
+from controller.resources.reports import current_history, is_verification_due, repository_for
 from controller.resources.tasks import TaskJobs
 from controller.resources.types import (
     Appliance,
@@ -67,7 +67,8 @@ class BackgroundWork:
             status = statuses.get(appliance.id, ApplianceStatus())
             if not status.has_primary or not planning.should_run(inventory, appliance):
                 continue
-            if is_verification_due(appliance, history := current_history(appliance, status)):
+            is_loading = not appliance.is_shared and any(item.source for item in inventory.resources_in(appliance))
+            if not is_loading and is_verification_due(appliance, history := current_history(appliance, status)):
                 work[_VERIFICATION] = partial(self._verify, inventory, appliance, history.backups[-1].id, bucket)
             for resource in inventory.resources_in(appliance):
                 is_pending = resource.source and not resource.copy_error and resource.database.state == "active"
@@ -137,7 +138,10 @@ class BackgroundWork:
             url = resource_url(inventory, target)
             request = TaskRequest(provider=target.provider, operation="load", url=url, replaces_data=True)
             if target.source.is_from_backup:
-                config = appliance_config(inventory, inventory.appliances[source.appliance], bucket)
+                appliance = inventory.appliances[source.appliance]
+                history = current_history(appliance, await self._inventory.status(appliance.id))
+                repository = repository_for(appliance, history, target.source.target_at)
+                config = appliance_config(inventory, replace(appliance, repository=repository), bucket)
                 request = replace(request, operation="restore", appliance=config, database=source.database.name)
                 request = replace(request, target_at=target.source.target_at)
             else:
@@ -150,6 +154,9 @@ class BackgroundWork:
                 current.resources[target.name] = replace(
                     resource, source=target.source if error else None, copy_error=error
                 )
+                if not error and not (server := current.appliances[resource.appliance]).is_shared:
+                    # Its first backup was taken before the copy.
+                    current.appliances[server.name] = replace(server, backup_request=resource.database.name)
 
         await self._inventory.update(record)
 

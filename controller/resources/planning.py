@@ -11,7 +11,16 @@ from controller.resources import records
 from controller.resources.inventory import is_applied
 from controller.resources.observed import ObservedMember
 from controller.resources.providers.registry import server_provider
-from controller.resources.types import BACKUP_PROVIDER, Appliance, ApplianceStatus, Inventory
+from controller.resources.reports import current_history
+from controller.resources.types import (
+    BACKUP_PROVIDER,
+    RETENTION_S,
+    Appliance,
+    ApplianceStatus,
+    BackupHistory,
+    Inventory,
+)
+from hostd.types import INTERNAL_ROUTER_PORTS
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,11 +131,22 @@ def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
             hosts_by_member = appliance.members | {member.number: member.host_id for member in members}
             data_hosts = [hosts_by_member[number] for number in sorted(appliance.members)]
             repository = _choose_repository(inventory, appliance.repository, data_hosts, observed)
-            inventory.appliances[name] = replace(appliance, repository=repository)
+            history = current_history(appliance, observed.statuses.get(name, ApplianceStatus()))
+            inventory.appliances[name] = _with_repository(appliance, repository, history)
     for key, policy in inventory.volume_policies.items():
         if key in observed.volume_hosts:
             repository = _choose_repository(inventory, policy.repository, [observed.volume_hosts[key]], observed)
             inventory.volume_policies[key] = replace(policy, repository=repository)
+
+
+def _with_repository(appliance: Appliance, repository: str, history: BackupHistory) -> Appliance:
+    """Return the appliance with a repository. The last one with backups is kept until the new one has replaced it."""
+    times_at, former = [backup.finished_at for backup in history.backups], appliance.former_repository
+    if repository != appliance.repository:
+        former = appliance.repository if times_at or not former else former
+    elif times_at and times_at[-1] - times_at[0] >= RETENTION_S - 86400 and not appliance.verification.error:
+        former = ""
+    return replace(appliance, repository=repository, former_repository=former)
 
 
 def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[str], observed: PlanningInput) -> str:
@@ -140,9 +160,11 @@ def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[
     if current_host and (set(data_hosts) != {current_host} or not other_hosts):
         return current
     candidates = other_hosts or list(observed.usable_hosts)
+    stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
+    if len(inventory.appliances) >= len(INTERNAL_ROUTER_PORTS):
+        candidates = [id for id in candidates if id in stores_by_host]  # No port is free for another backup store.
     if not candidates:
         return current
-    stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
     host_id = min(candidates, key=lambda id: (id in data_hosts, id not in stores_by_host))
     name = (
         stores_by_host.get(host_id) or records.add_appliance(inventory, BACKUP_PROVIDER, preferred_host_id=host_id).name
@@ -166,6 +188,7 @@ def _backup_store_hosts(inventory: Inventory, observed: PlanningInput) -> dict[s
 def _expire(inventory: Inventory, observed: PlanningInput) -> None:
     """Retire unused repositories, count down retention times, and drop the records of deleted databases."""
     used_repositories = {appliance.repository for appliance in inventory.appliances.values()}
+    used_repositories |= {appliance.former_repository for appliance in inventory.appliances.values()}
     used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
     used_repositories |= set(observed.retained_repositories)
     for name, resource in list(inventory.resources.items()):

@@ -46,12 +46,25 @@ def current_history(appliance: Appliance, status: ApplianceStatus) -> BackupHist
     return status.history if status.history.repository == appliance.repository else BackupHistory()
 
 
+def repository_for(appliance: Appliance, history: BackupHistory, target_at: float) -> str:
+    """Return the repository to restore from: the former one, if the current one does not reach back to `target_at`."""
+    first_at = history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
+    is_covered = first_at and (not target_at or target_at >= first_at)
+    return appliance.repository if is_covered else appliance.former_repository or appliance.repository
+
+
 def is_verification_due(appliance: Appliance, history: BackupHistory) -> bool:
     """Return whether the newest backup has not been restored yet, or a user asked for a test restore."""
     last = appliance.verification
-    return bool(history.backups) and (last.backup_id, last.request) != (
-        history.backups[-1].id,
-        appliance.verification_request,
+    is_backup_pending = history.request != appliance.backup_request
+    return (
+        bool(history.backups)
+        and not is_backup_pending
+        and (last.backup_id, last.request)
+        != (
+            history.backups[-1].id,
+            appliance.verification_request,
+        )
     )
 
 
@@ -140,8 +153,10 @@ def appliance_problems(
     if (used_percent := max((m.volume_used_percent for m in members), default=0)) >= VOLUME_WARNING_PERCENT:
         hint = "Delete data, or enlarge it with `flynn resource resize NAME --disk SIZE`."
         yield problem("database-volume", f"has used {used_percent}% of its volume", hint)
+    if error := next((report.error for report in status.databases.values() if report.error), ""):
+        yield problem("database-change-failed", f"cannot create, change or delete a database: {error}", log_hint)
     if error := current_history(appliance, status).error:
         yield problem("backup-failed", f"is not being backed up: {error}", log_hint)
     if appliance.verification.error:
         hint = "Take a new full backup with `flynn pg|redis|mysql backups create`. It is then restored as a test."
-        yield problem("backup-unproven", f"failed its test restore: {appliance.verification.error}", hint)
+        yield problem("backup-unverified", f"failed its test restore: {appliance.verification.error}", hint)

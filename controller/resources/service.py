@@ -139,10 +139,13 @@ class ResourceService:
         if not source.is_from_backup:
             await self._require_ready(resource.name)
             return
-        report = await self.backups(resource.name)
-        if not report.backups:
-            raise Conflict(f"{resource.name} has no backup yet", hint=report.error or "wait for the first backup")
-        first_at, now_s = max(report.backups[0].finished_at, resource.created_at), clock.now_s()
+        appliance = inventory.appliances[resource.appliance]
+        history = reports.current_history(appliance, await self.inventory.status(appliance.id))
+        oldest_at = history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
+        if not oldest_at and not appliance.former_repository:
+            raise Conflict(f"{resource.name} has no backup yet", hint=history.error or "wait for the first backup")
+        # The span of a former repository is not tracked. The restore itself reports a time that it lacks.
+        first_at, now_s = max(0 if appliance.former_repository else oldest_at, resource.created_at), clock.now_s()
         if source.target_at and not first_at <= source.target_at <= now_s:
             raise Invalid(
                 f"{resource.name} cannot be restored to that time",
@@ -165,7 +168,7 @@ class ResourceService:
 
         def attach(inventory: Inventory) -> None:
             resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
-            if resource.source and app.id in resource.attachments:
+            if resource.source:
                 raise Conflict(f"the copy to {name} has not succeeded", hint=f"see `flynn resource info {name}`")
             if holder and holder.name != name:
                 if not new.may_displace:

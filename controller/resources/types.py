@@ -125,6 +125,7 @@ class Appliance(StrictStruct, frozen=True, kw_only=True):
         members: By member number, the node on which to create that member's volume. Numbers are never reused.
         preferred_host_id: The node for the first member, or empty.
         repository: The name of the resource that holds its backups.
+        former_repository: The previous one. It serves older restores until the current one covers `RETENTION_S`.
         backup_request, verification_request, restart_request: Random tokens. Changing one triggers that action.
     """
 
@@ -140,6 +141,7 @@ class Appliance(StrictStruct, frozen=True, kw_only=True):
     last_member: int = 0
     preferred_host_id: str = ""
     repository: str = ""
+    former_repository: str = ""
     backup_request: str = ""
     verification_request: str = ""
     restart_request: str = ""
@@ -250,11 +252,13 @@ class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
     """The usable backups in a repository, oldest first.
 
     `restorable_until_at` is set for continuous backups, which can restore any time since the end of the first backup.
+    `oldest_backup_at` also counts backups before a hole in the WAL archive, which can restore times up to the hole.
     `error` describes a current problem. `repository` and `request` are copied from the `ApplianceConfig` that was
     served.
     """
 
     backups: tuple[StoredBackup, ...] = ()
+    oldest_backup_at: float = 0
     restorable_until_at: float = 0
     error: str = ""
     repository: str = ""

@@ -78,7 +78,7 @@ def expect_failed_verification(app: DatabaseApp) -> str:
     """Check that the test restore fails and that doctor reports it, until a new backup is taken. Return the error."""
 
     def is_reported() -> bool:
-        return any(finding["kind"] == "backup-unproven" for finding in doctor_findings(app.node))
+        return any(finding["kind"] == "backup-unverified" for finding in doctor_findings(app.node))
 
     result, error = app.try_flynn("pg", "backups", "verify"), app.backups().verification_error
     assert result.status == 1, result.text
@@ -129,6 +129,31 @@ def test_dump_is_restored_into_another_app(hello: DatabaseApp, shop: DatabaseApp
     rows = shop.query(ITEMS_SQL)
     assert hello.query(ITEMS_SQL) == rows
     assert hello.query("INSERT INTO item (name) VALUES ('new') RETURNING id") == [(rows[-1][0] + 1,)]
+
+
+def test_owner_cannot_block_dumps_rotation_test_restores_or_deletion(hello: DatabaseApp) -> None:
+    app = DatabaseApp.create(hello.node, "awkward")
+    database = urlsplit(app.url()).path.removeprefix("/")
+    app.query("CREATE TABLE secret AS SELECT 1 AS id; CREATE PUBLICATION changes")
+    app.query("ALTER TABLE secret ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+    app.flynn("pg", "dump", "-f", "/root/awkward.dump")
+    app.flynn("pg", "restore", "--clean", "-y", "-f", "/root/awkward.dump")
+    assert app.query("SELECT * FROM secret") == []
+    app.query("ALTER TABLE secret DISABLE ROW LEVEL SECURITY")
+    assert app.query("SELECT * FROM secret") == [(1,)]
+    with app.connect() as session:
+        session.execute("BEGIN; SET LOCAL ROLE NONE; ALTER ROLE session_user PASSWORD 'marker'")
+        app.flynn("resource", "rotate", "awkward-postgres")
+        with pytest.raises(psycopg.OperationalError):
+            session.execute("SELECT 1")
+    app.query(
+        f"ALTER DATABASE {database} IS_TEMPLATE true; ALTER DATABASE {database} SET local_preload_libraries = marker"
+    )
+    newest_backup(app)
+    app.flynn("pg", "backups", "verify")
+    app.flynn("resource", "remove", "awkward-postgres", "--purge", "-y")
+    exists_sql = f"SELECT 1 FROM pg_database WHERE datname = '{database}'"
+    wait_until("the database is dropped", lambda: not hello.query(exists_sql), 30)
 
 
 def test_damaged_dump_changes_nothing(shop: DatabaseApp) -> None:
@@ -239,3 +264,30 @@ def test_single_server_survives_a_kill_and_has_a_proven_backup(
         return not report.is_verification_pending and report.verified_at >= report.backups[-1].finished_at
 
     wait_until("the new backup passes its test restore", is_proven, 120)
+
+
+@pytest.mark.parametrize("provider", ["redis", "mysql"])
+def test_failed_clean_restore_names_the_backup_taken_before_it(node: Machine, provider: str) -> None:
+    app = DatabaseApp(node, f"uses-{provider}")  # created by the previous test
+    (node.root / "root/garbage.dump").write_text("garbage")
+    result = app.try_flynn(provider, "restore", "-f", "/root/garbage.dump")
+    assert (result.status, "--clean" in result.err, "incomplete" in result.err) == (75, True, False), result.text
+    old_id = app.backups(provider).backups[-1].id
+    result = app.try_flynn(provider, "restore", "--clean", "-y", "-f", "/root/garbage.dump")
+    assert result.status in (64, 70), result.text
+    new_id = app.backups(provider).backups[-1].id
+    assert new_id != old_id
+    for text in ("may be incomplete", new_id, "--at latest"):
+        assert text in result.err
+    assert "maxclients" not in result.err
+
+
+def test_mariadb_tolerates_an_invalid_view_and_a_dropped_database(node: Machine) -> None:
+    app = DatabaseApp(node, "uses-mysql")  # created by an earlier test
+    app.flynn("mysql", "console", "--", "-e", "CREATE TABLE u (a INT); CREATE VIEW w AS SELECT a FROM u; DROP TABLE u")
+    app.flynn("mysql", "backups", "create")
+    result = app.try_flynn("mysql", "dump", "-f", "/root/mysql.dump")
+    assert (result.status, "skipping view" in result.err) == (0, True), result.text
+    app.flynn("mysql", "console", "--", "-e", f"DROP DATABASE {urlsplit(app.url()).path[1:]}")
+    app.flynn("mysql", "restore", "-f", "/root/mysql.dump")
+    assert app.flynn("mysql", "console", "--", "-N", "-e", "SELECT body FROM note") == "kept"

@@ -474,7 +474,7 @@ class AppRestore:
                 if item.key not in history:
                     await self._store.txn(guards, [Delete(item.key)])
         await self._resources.attach(variables)
-        may_start = all((await self._resources.missing()).values()) and not self._outdated_variables()
+        may_start = all((await self._resources.resources_without_dumps()).values()) and not self._outdated_variables()
         writes: list[WriteOperation] = [Delete(self._journal_key)]
         if app.release_id and may_start:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
@@ -530,7 +530,7 @@ class AppRestore:
             )
             messages.append(f"the backup has no copy of volume {volume.name}, so {outcome}")
         stopped = "the app was not started and has no schedules"
-        for name, has_replacement in (await self._resources.missing()).items():
+        for name, has_replacement in (await self._resources.resources_without_dumps()).items():
             outcome = f"{stopped}. Use another backup, or run `flynn resource add` and `flynn scale`"
             messages.append(
                 f"the backup has no complete dump of database {name}, so "

@@ -199,7 +199,7 @@ class AppResourceRestore:
         for name, variable in displaced.items():
             print_line(f"{name} is unchanged, and is now attached as {variable}. `flynn resource remove` removes it")
 
-    async def missing(self) -> dict[str, bool]:
+    async def resources_without_dumps(self) -> dict[str, bool]:
         """Return the resources without a dump, and for each whether the app already has one under that variable."""
         inventory, app_id = await self._inventory.read(), self._app.id
         return {

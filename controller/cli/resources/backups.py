@@ -9,7 +9,7 @@ from controller.cli.options import json_option, with_app
 from controller.cli.resources.operations import format_destination, poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource, resource_path
 from controller.cli.session import Session
-from controller.resources.types import BackupReport
+from controller.resources.types import BackupReport, ResourceInfo, StoredBackup
 from discovery.wire.cli import CliCommand, CommandFailed
 
 resource_option = click.option(
@@ -30,6 +30,28 @@ def format_restorable(report: BackupReport) -> str:
         return f"the newest backup, taken {output.format_age(report.backups[-1].finished_at)}"
     first_at, last_at = report.backups[0].finished_at, report.restorable_until_at
     return f"any time from {output.format_utc(first_at)} to {output.format_utc(last_at)}"
+
+
+def take_backup(session: Session, resource: ResourceInfo) -> tuple[StoredBackup, BackupReport]:
+    """Take a full backup, and return it with the report that lists it. Raises `CommandFailed` if none was stored."""
+    path = resource_path(resource.name, "backups")
+    old_ids = {backup.id for backup in session.request("GET", path, BackupReport).backups}
+    report = poll(
+        session,
+        path,
+        BackupReport,
+        session.request("POST", path, BackupReport),
+        until=lambda report: not report.is_backup_pending,
+        subject="the backup",
+        progress=lambda report: report.error and f"last error: {report.error}",
+    )
+    new_backups = [backup for backup in report.backups if backup.id not in old_ids]
+    if report.error or not new_backups:
+        raise CommandFailed(
+            f"the backup of {resource.name} failed: {report.error or 'no new backup was stored'}",
+            f"see `flynn -a {resource.appliance} log`",
+        )
+    return new_backups[-1], report
 
 
 @click.command("list", cls=CliCommand, example="flynn {engine.command} backups")
@@ -70,24 +92,8 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
 @with_app
 def create(session: Session, engine: DatabaseEngine, reference: str | None) -> None:
     """Take a full backup now, and wait until it has finished."""
-    resource = find_resource(session, reference, engine.provider)
-    path = resource_path(resource.name, "backups")
-    report = session.request("POST", path, BackupReport)
-    report = poll(
-        session,
-        path,
-        BackupReport,
-        report,
-        until=lambda report: not report.is_backup_pending,
-        subject="the backup",
-        progress=lambda report: report.error and f"last error: {report.error}",
-    )
-    if report.error or not report.backups:
-        raise CommandFailed(
-            f"the backup of {resource.name} failed: {report.error or 'no backup was stored'}",
-            f"see `flynn -a {resource.appliance} log`",
-        )
-    print(f"Created backup {report.backups[-1].id}")
+    backup, report = take_backup(session, find_resource(session, reference, engine.provider))
+    print(f"Created backup {backup.id}")
     output.print_fields({"Destination": format_destination(report)})
 
 
@@ -108,9 +114,9 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
         until=lambda report: not report.is_verification_pending,
         subject="the test restore",
     )
-    if report.verification_error or not report.verified_at:
+    if report.verification_error or not report.verified_at or not report.backups:
         raise CommandFailed(
-            f"the test restore of {name} failed: {report.verification_error or 'there is no backup yet'}",
+            f"the test restore of {name} failed: {report.verification_error or 'there is no usable backup'}",
             f"take a new backup: flynn {engine.command} backups create -r {name}",
         )
     print(f"The newest backup of {name} was restored and checked")

@@ -12,7 +12,8 @@ import getpass
 import os
 import re
 import sys
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -24,13 +25,13 @@ from controller.cli.job import attach_to_job
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
-from controller.cli.resources.selection import ENGINES, DatabaseEngine, find_resource
+from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
 from controller.resources.types import CopySource, NewResource, NewResourceJob, ResourceInfo
 from controller.types import App
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, CliGroup, CommandFailed
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 SOURCE_URL_VARIABLE = "FLYNN_SOURCE_URL"
 _SECONDS_PER_UNIT = {"second": 1, "minute": 60, "hour": 3600, "day": 86400}
@@ -143,6 +144,7 @@ def dump(session: Session, engine: DatabaseEngine, reference: str | None, path: 
 @click.option("-f", "--file", "path", metavar="FILE", help="Dump to read. Default: stdin.")
 @click.option("--from-url", "is_from_url", is_flag=True, help="Read from another server instead of a dump.")
 @click.option("--clean", "replaces_data", is_flag=True, help="Replace existing data.")
+@click.option("--no-backup", "skips_backup", is_flag=True, help="Take no backup before --clean (Valkey and MariaDB).")
 @yes_option
 @click.option("--at", "time_text", metavar="TIME", help="Restore the backups into a new resource.")
 @operations.variable_option
@@ -159,6 +161,7 @@ def restore(
     path: str | None,
     is_from_url: bool,
     replaces_data: bool,
+    skips_backup: bool,
     is_confirmed: bool,
     time_text: str | None,
     **copy_options: Any,
@@ -168,9 +171,12 @@ def restore(
     Loading requires an empty database, or --clean. A damaged dump changes nothing. With --from-url, the URL is read
     from FLYNN_SOURCE_URL, a prompt or stdin, because it contains a password.
 
-    --at leaves the database as it is, and restores it into a new resource beside it. TIME is `latest`. For PostgreSQL
-    it can also be an age such as '10m ago', or an ISO 8601 time, which is in UTC unless it has a zone. --as,
-    --dedicated, --memory and --disk apply to the new resource.
+    An interrupted load leaves Valkey and MariaDB empty or incomplete. For them, --clean therefore takes a backup first,
+    and stops if that fails. `restore --at latest` recovers that backup.
+
+    --at leaves the database as it is, and restores it into a new resource beside it. TIME is `latest`, an age such as
+    '10m ago', or an ISO 8601 time, which is in UTC unless it has a zone. Valkey and MariaDB use the newest backup taken
+    at or before TIME. --as, --dedicated, --memory and --disk apply to the new resource.
     """
     if (path is not None) + is_from_url + (time_text is not None) > 1:
         raise Invalid("-f, --from-url and --at cannot be combined", hint="pass one of them")
@@ -186,13 +192,40 @@ def restore(
         raise Invalid("refusing to read a dump from a terminal", hint="pass -f FILE, --from-url or --at TIME")
     with ExitStack() as stack:
         file = sys.stdin.buffer if source_path == "-" else stack.enter_context(Path(source_path).open("rb"))
-        name = find_resource(session, reference, engine.provider).name
-        if replaces_data and not is_confirmed and not output.confirm(f"Replace all data in {name}?"):
-            raise CommandFailed(f"cancelled; {name} was not changed")
+        resource = find_resource(session, reference, engine.provider)
+        if replaces_data and not is_confirmed and not output.confirm(f"Replace all data in {resource.name}?"):
+            raise CommandFailed(f"cancelled; {resource.name} was not changed")
         source_url = read_source_url() if is_from_url else ""
         new = NewResourceJob(operation="load", source_url=source_url, replaces_data=replaces_data)
-        transfer.upload(session, name, new, file)
-    print(f"Restored {name}")
+        if not engine.has_atomic_load:
+            stack.enter_context(_guard_load(session, engine, resource, needs_backup=replaces_data and not skips_backup))
+        transfer.upload(session, resource.name, new, file)
+    print(f"Restored {resource.name}")
+
+
+@contextmanager
+def _guard_load(
+    session: Session, engine: DatabaseEngine, resource: ResourceInfo, *, needs_backup: bool
+) -> Iterator[None]:
+    """Take a backup before a load that is not atomic, and explain how to recover if the load does not finish."""
+    name, advice = resource.name, "To load it again, pass --clean --no-backup."
+    if needs_backup:
+        command = f"flynn -a {app_name(session)} {engine.command} restore -r {name} --at latest"
+        output.print_notice(f"Backing up {name} before replacing its data")
+        try:
+            backup, _ = backups.take_backup(session, resource)
+        except (CommandFailed, ServiceError) as error:
+            hint = f"{name} was not changed; to replace its data without a backup, pass --no-backup"
+            raise CommandFailed(error.message, hint) from error
+        # Without --no-backup, a second attempt would make the incomplete data the latest backup.
+        advice += f"\nTo recover the previous data from backup {backup.id}, run this before the next backup: {command}"
+    try:
+        yield
+    except BaseException as error:
+        is_refused = isinstance(error, click.exceptions.Exit) and error.exit_code == Conflict.exit_code
+        if needs_backup or not is_refused:
+            output.print_notice(f"The restore did not finish, so the data in {name} may be incomplete. {advice}")
+        raise
 
 
 def _restore_backup(

@@ -26,12 +26,13 @@ class DatabaseEngine:
     title: str
     variable: str
     console: str = "console"
+    has_atomic_load: bool = False
 
 
 ENGINES = {
     engine.provider: engine
     for engine in (
-        DatabaseEngine("postgres", "pg", "PostgreSQL", "DATABASE_URL", "psql"),
+        DatabaseEngine("postgres", "pg", "PostgreSQL", "DATABASE_URL", "psql", has_atomic_load=True),
         DatabaseEngine("redis", "redis", "Valkey (Redis)", "REDIS_URL"),
         DatabaseEngine("mysql", "mysql", "MariaDB (MySQL)", "DATABASE_URL"),
     )
@@ -72,7 +73,8 @@ def find_resource(session: Session, reference: str | None, provider: str = "") -
         elif (variable := parse_url_variable(reference)) in attached:
             resource = attached[variable]
         else:
-            raise ResourceNotFound(f"{name} has no resource in {variable}", hint=_LIST_HINT)
+            message = f"{name} has no resource named {reference!r}, and none that sets {variable}"
+            raise ResourceNotFound(message, hint=_LIST_HINT)
     if provider not in ("", resource.provider):
         raise Invalid(f"{resource.name} is a {resource.provider} resource, not {provider}", hint=_LIST_HINT)
     return resource

@@ -10,13 +10,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO
 
+import click
+
 from controller.cli import output
 from controller.cli.job import attach_to_job
 from controller.cli.session import Session
 from controller.resources.types import NewResourceJob
 from controller.types import AppJob
 from discovery.wire import clock
-from discovery.wire.cli import CommandFailed, WriteFailed
+from discovery.wire.cli import EXIT_INTERRUPTED, WriteFailed
 from discovery.wire.sanitize import write_unescaped
 
 REDRAW_INTERVAL_S = 0.2
@@ -98,7 +100,10 @@ def start_job(session: Session, resource: str, new: NewResourceJob) -> str:
 
 
 def download(session: Session, resource: str, file: BinaryIO) -> int:
-    """Write a dump to `file` and return its size in bytes. Raises `CommandFailed`, or the `OSError` of a write."""
+    """Write a dump to `file` and return its size in bytes.
+
+    Raises `click.exceptions.Exit` with the status of a failed job, or the `OSError` of a write.
+    """
     progress = TransferProgress("Dumping")
     write_errors: list[OSError] = []
 
@@ -121,14 +126,13 @@ def download(session: Session, resource: str, file: BinaryIO) -> int:
         progress.clear()
     if write_errors:
         raise write_errors[0]
-    if status:
-        raise CommandFailed(f"dumping {resource} failed with exit status {status}", "the output is incomplete")
+    _exit_on_failure(status)
     file.flush()
     return progress.done_bytes
 
 
 def upload(session: Session, resource: str, new: NewResourceJob, file: BinaryIO) -> None:
-    """Run a `load` job with `file` as its input. Raises `CommandFailed`."""
+    """Run a `load` job with `file` as its input. Raises `click.exceptions.Exit` with the status of a failed job."""
     file_stat = os.fstat(file.fileno())
     progress = TransferProgress("Restoring", file_stat.st_size if stat.S_ISREG(file_stat.st_mode) else 0)
     job_id = start_job(session, resource, new)
@@ -143,5 +147,12 @@ def upload(session: Session, resource: str, new: NewResourceJob, file: BinaryIO)
         )
     finally:
         progress.clear()
+    _exit_on_failure(status)
+
+
+def _exit_on_failure(status: int) -> None:
+    """Pass on a job's exit status. The job has printed the reason, unless it was killed."""
+    if status > 128 and status != EXIT_INTERRUPTED:
+        output.print_notice(f"The job was killed by signal {status - 128}, so the transfer is incomplete.")
     if status:
-        raise CommandFailed(f"restoring {resource} failed with exit status {status}")
+        raise click.exceptions.Exit(status)

@@ -42,6 +42,8 @@ class PrimaryDuties:
         self._member = member
         self._provider = provider
         self._job_id = job_id.encode()
+        self._is_request_open = False
+        """Whether a requested backup has not succeeded yet. Its failure is reported, and it is then retried."""
         self._prefix = keys.appliance_prefix(member.config.id)
 
     async def run(self) -> None:
@@ -107,13 +109,14 @@ class PrimaryDuties:
         self, provider: Provider, config: ApplianceConfig, repository: RepositoryAccess, last: BackupHistory
     ) -> BackupHistory:
         history = last if last.repository == repository.name else BackupHistory()
-        is_requested = last.request != config.backup_request
+        is_requested = self._is_request_open = self._is_request_open or last.request != config.backup_request
         try:
             history = await provider.backup_history(self._member, repository)
             if is_requested or is_backup_due(history, clock.now_s()):
                 log.info("taking a backup")
                 is_full = is_requested or config.needs_full_backup or not history.backups
                 await provider.back_up(self._member, repository, is_full=is_full)
+                self._is_request_open = False
                 history = await provider.backup_history(self._member, repository)
         except ServiceError as error:
             log.warning("failed to back up: %s", error.message)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import logging
 import os
 import pwd
 import re
@@ -15,7 +16,7 @@ import secrets
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 from urllib.parse import unquote, urlsplit
@@ -35,10 +36,14 @@ from controller.resources.types import Database, Login
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import MIB
 
+log = logging.getLogger(__name__)
+
 _MARKER_DATABASE = "flynn_backup"
 _PACKET_OPTION = "--max-allowed-packet=1G"
 _DUMP_OPTIONS = ("--single-transaction", "--routines", "--events", "--hex-blob", "--no-tablespaces", _PACKET_OPTION)
 _LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
+_LIST_VIEWS = "SELECT HEX(table_name) FROM information_schema.views WHERE table_schema = DATABASE()"
+_INVALID_VIEW_ERROR = "ERROR 1356 "  # ER_VIEW_INVALID
 _STRIP_DEFINERS = ("sed", "-E", r"s#^(CREATE |/\*![0-9]+ (CREATE\*/ /\*![0-9]+ )?)DEFINER=`[^`]*`(@`[^`]*`)?#\1#")
 """Only an administrator may name another account as the definer. No line of table data can match this pattern."""
 
@@ -97,9 +102,25 @@ class MariadbCli:
             args = self.command("mariadb", *options)
             await run_program(args, env=self.env, stdin=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
 
+    async def skip_invalid_views(self) -> list[str]:
+        """Log the default database's invalid views, and return the options that omit them from a dump."""
+        options = []
+        for row in (await self.query(_LIST_VIEWS)).split():
+            view = bytes.fromhex(row).decode()
+            # mariadb-dump fails on this statement. The app chose the name, so hex hides it from the client's parser.
+            statement = f"SHOW FIELDS FROM `{view.replace('`', '``')}`".encode().hex()
+            try:
+                await self.query(f"SET @s = CONVERT(x'{statement}' USING utf8mb4); PREPARE s FROM @s; EXECUTE s")
+            except EngineFailed as error:
+                if _INVALID_VIEW_ERROR not in error.message:
+                    raise
+                log.warning("skipping view %r, which refers to a missing table, column or function", view)
+                options.append(f"--ignore-table={self.database}.{view}")
+        return options
+
     async def dump(self, output_fd: int) -> None:
-        """Write a dump of the default database."""
-        args = self.command("mariadb-dump", *_DUMP_OPTIONS)
+        """Write a dump of the default database, without its invalid views."""
+        args = self.command("mariadb-dump", *_DUMP_OPTIONS, *await self.skip_invalid_views())
         await run_program(args, env=self.env, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
 
 
@@ -145,11 +166,14 @@ class MariadbProvider(SnapshotProvider):
             f"REPLACE INTO marker VALUES (1, '{_name(marker)}')"
         )
 
-    def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
+    async def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
         names = [_name(database.name) for database in member.config.databases if database.state != "deleted"]
         admin = MariadbCli.for_socket(member.run_dir)
+        options = list(_DUMP_OPTIONS)
+        for name in names:
+            options += await replace(admin, database=name).skip_invalid_views()
         # The marker comes last, so a truncated dump cannot contain it.
-        return admin.command("mariadb-dump", *_DUMP_OPTIONS, "--databases", *names, _MARKER_DATABASE), {}
+        return admin.command("mariadb-dump", *options, "--databases", *names, _MARKER_DATABASE), {}
 
     async def read_marker(self, dump: Path) -> str:
         async with _server_from_backup(dump) as run_dir:
@@ -171,8 +195,10 @@ class MariadbProvider(SnapshotProvider):
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
         target = MariadbCli.for_url(url)
+        # An app can drop its own database. Its privileges remain.
+        await replace(target, database="").query(f"CREATE DATABASE IF NOT EXISTS `{target.database}`")
         if not replaces_data and await target.query("SHOW TABLES; SHOW EVENTS;" + _LIST_ROUTINES):
-            raise Conflict("the database is not empty", hint="load into a new resource, or replace the data")
+            raise Conflict("the database is not empty", hint="pass --clean to replace its data")
         with scratch_directory() as directory:
             dump = await spool(input_fd, directory / "dump.sql", _STRIP_DEFINERS)
             _check_complete(dump)
@@ -222,7 +248,8 @@ def _check_complete(dump: Path) -> None:
 
 
 async def _replace_data(target: MariadbCli, dump: Path) -> None:
-    await target.query(f"DROP DATABASE `{target.database}`; CREATE DATABASE `{target.database}`")
+    name = target.database
+    await replace(target, database="").query(f"DROP DATABASE IF EXISTS `{name}`; CREATE DATABASE `{name}`")
     await target.run_file(dump)
 
 

@@ -40,7 +40,7 @@ class SnapshotProvider(Provider):
         """Store `marker`, a hexadecimal string, where `backup_command` will include it."""
 
     @abstractmethod
-    def backup_command(self, member: LocalMember) -> tuple[Sequence[str | Path], dict[str, str]]:
+    async def backup_command(self, member: LocalMember) -> tuple[Sequence[str | Path], dict[str, str]]:
         """Return the arguments and environment of a program that writes a consistent dump to standard output."""
 
     @abstractmethod
@@ -56,7 +56,7 @@ class SnapshotProvider(Provider):
         if member.config.needs_full_backup:
             await restic.repair()
         await self.write_marker(member, marker)
-        command, env = self.backup_command(member)
+        command, env = await self.backup_command(member)
         await restic.back_up_output(command, _DUMP_NAME, env=env, tags={"marker": marker})
         try:
             await restic.expire()

@@ -139,7 +139,7 @@ class ValkeyProvider(SnapshotProvider):
     async def write_marker(self, member: LocalMember, marker: str) -> None:
         await ValkeyCli.for_admin(member).call("EVAL", _WRITE_MARKER, "0", marker)
 
-    def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
+    async def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
         admin = ValkeyCli.for_admin(member)
         return [*admin.args, "--rdb", "-"], admin.env
 
@@ -178,7 +178,7 @@ class ValkeyProvider(SnapshotProvider):
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
         if not replaces_data and await ValkeyCli.for_url(url).call("EVAL_RO", _COUNT_KEYS, "0") != "0":
-            raise Conflict("the database is not empty", hint="load into a new resource, or replace the data")
+            raise Conflict("the database is not empty", hint="pass --clean to replace its data")
         with scratch_directory() as directory:
             await self.load_backup(await spool(input_fd, directory / "dump.rdb"), "", url)
 
@@ -212,7 +212,8 @@ async def _scratch_server(directory: Path, settings: dict[str, object]) -> Async
     with scratch_directory() as run_dir:
         client, log_file = ValkeyCli(("valkey-cli", "-s", str(run_dir / "socket"))), run_dir / "log"
         settings = {"dir": directory, "port": 0, "unixsocket": run_dir / "socket", "logfile": log_file, **settings}
-        args = _server_args({**settings, "sanitize-dump-payload": "yes", "loglevel": "warning"})
+        # The default of maxclients exceeds a job's file limit, and the warnings about that would bury a load error.
+        args = _server_args({**settings, "sanitize-dump-payload": "yes", "loglevel": "warning", "maxclients": 16})
         async with running(args, stdout=subprocess.DEVNULL) as server:
             await wait_until_ready(server, lambda: client.call("DBSIZE"), log_file)
             yield client

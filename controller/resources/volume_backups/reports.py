@@ -94,7 +94,7 @@ def find_conditions(app_name: str, state: VolumeBackupState, *, has_waited_long:
         if status.verification_error:
             message = f"The test restore of volume {subject} failed: {status.verification_error}."
             problems.append(
-                ("volume-backup-unproven", message, f"To retry now, run `{command} backups verify {name}`.")
+                ("volume-backup-unverified", message, f"To retry now, run `{command} backups verify {name}`.")
             )
         if status.failover_error:
             message = f"Volume {subject} cannot fail over: {status.failover_error}."

@@ -107,6 +107,7 @@ def test_resource_is_selected(flynn: FlynnRunner, app: None, command: str, name:
         ("pg dump -f missing/x", 74, "cannot write missing/x"),
         ("resource add redis --memory 512", 64, "add a unit"),
         ("resource remove shop-redis", 64, "Pass -y"),
+        ("resource remove nope", 66, "no resource named 'nope'"),
     ],
 )
 def test_invalid_command_changes_nothing(
@@ -124,7 +125,7 @@ def test_dump_replaces_the_file_only_on_success(
     flynn.ok("pg", "dump", "-f", "db.dump")
     controller.resource_job_script = "printf partial; echo the reason >&2; exit 3"
     result = flynn("pg", "dump", "-f", "db.dump")
-    assert (result.code, result.err.splitlines()[0]) == (1, "the reason")
+    assert (result.code, result.err) == (3, "the reason\n")
     (path,) = home.glob("*db.dump*")
     assert (path.read_text(), path.stat().st_mode & 0o777) == ("complete", 0o600)
 
@@ -185,3 +186,14 @@ def test_delete_names_the_resources_that_only_this_app_uses(
 ) -> None:
     controller.add_resource("shop-redis", "redis", {"shop": "CACHE_URL", "worker": "REDIS_URL"})
     assert "its resources shop-postgres, shop-postgres-2 (recoverable" in flynn("delete").err
+
+
+def test_clean_restore_requires_a_backup_or_the_no_backup_option(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: None, home: Path
+) -> None:
+    controller.resource_job_script = "touch started; exit 130"
+    command = ("redis", "restore", "--clean", "-y", "-f", os.devnull)
+    result = flynn(*command)  # This controller cannot take backups.
+    assert (result.code, "--no-backup" in result.err, (home / "started").exists()) == (1, True, False)
+    result = flynn(*command, "--no-backup")
+    assert (result.code, "may be incomplete" in result.err, (home / "started").exists()) == (130, True, True)

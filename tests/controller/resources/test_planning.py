@@ -175,8 +175,8 @@ def test_backups_move_off_the_data_node_when_a_second_node_joins(inventory: Inve
     second, host_id = planned_destination(inventory, [PRIMARY], usable_hosts="ab")
     assert host_id == "b"
     assert planned_destination(inventory, [PRIMARY], usable_hosts="cab") == (second, "b")
-    former = inventory.resources[first]
-    assert (former.database.state, former.expires_in_s) == ("disabled", RETENTION_S)
+    assert inventory.resources[first].database.state == "active"  # It serves restores until it has been replaced.
+    assert first in {appliance.former_repository for appliance in inventory.appliances.values()}
 
 
 def test_backups_move_to_a_bucket_once(inventory: Inventory) -> None:

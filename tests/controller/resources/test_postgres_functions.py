@@ -136,4 +136,4 @@ def test_member_replicates_synchronously_archives_and_keeps_its_data_on_the_volu
     server = config["postgresql"]
     assert server["data_dir"] == "/data/pgdata"
     assert server["parameters"]["archive_command"] == "pgbackrest '--config=/a b' archive-push %p"
-    assert all(rule.endswith("scram-sha-256") for rule in server["pg_hba"] if not rule.startswith("local "))
+    assert all(rule.endswith(("scram-sha-256", "reject")) for rule in server["pg_hba"] if rule.startswith("host"))

@@ -94,7 +94,7 @@ def test_each_new_backup_and_each_request_is_verified_once() -> None:
         ([member(1, "down", node_state="removed"), member(2, "down", is_volume_missing=True)], ["database-lost"]),
     ],
 )
-def test_problems_of_members(members: list[ObservedMember], kinds: list[str]) -> None:
+def test_full_volumes_and_unhealthy_members_are_reported(members: list[ObservedMember], kinds: list[str]) -> None:
     problems = reports.appliance_problems(add_server(Inventory(), *members), members, ApplianceStatus(), ["db"])
     assert [problem.kind for problem in problems] == kinds
 
@@ -103,4 +103,4 @@ def test_failed_backup_and_failed_test_restore_are_problems() -> None:
     appliance = replace(add_server(Inventory(), PRIMARY), verification=Verification(error="damaged"))
     status = ApplianceStatus(history=BackupHistory(error="no space"))
     problems = reports.appliance_problems(appliance, [PRIMARY], status, ["db"])
-    assert [problem.kind for problem in problems] == ["backup-failed", "backup-unproven"]
+    assert [problem.kind for problem in problems] == ["backup-failed", "backup-unverified"]

@@ -44,6 +44,7 @@ SELECT EXISTS (SELECT FROM pg_class c JOIN ({_USER_SCHEMAS}) n ON n.oid = c.reln
 _CLEAR_SQL = f"""
 DO $$ DECLARE name text; BEGIN
     FOR name IN SELECT nspname FROM ({_USER_SCHEMAS}) n LOOP EXECUTE format('DROP SCHEMA %I CASCADE', name); END LOOP;
+    FOR name IN SELECT pubname FROM pg_publication LOOP EXECUTE format('DROP PUBLICATION %I', name); END LOOP;
     PERFORM lo_unlink(oid) FROM pg_largeobject_metadata;
 END $$;
 CREATE SCHEMA public;
@@ -130,7 +131,7 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
 
 
 async def _read_table_of_contents(input_fd: int) -> tuple[bytes, str]:
-    """Read a dump until `pg_restore --list` has seen enough. Return the consumed bytes and the listing."""
+    """Read a dump until `pg_restore --list` has parsed it. Return the consumed bytes and the listing."""
     head, pipe = bytearray(), asyncio.subprocess.PIPE
     with tempfile.TemporaryFile() as listing:
         async with running((BIN_DIR / "pg_restore", "--list"), stdin=pipe, stdout=listing, stderr=pipe) as process:
@@ -144,7 +145,7 @@ async def _read_table_of_contents(input_fd: int) -> tuple[bytes, str]:
             errors = await process.stderr.read()
             await process.wait()
         if not head.startswith(b"PGDMP"):
-            hint = "create it with `pg_dump --format=custom`; run an SQL file with `flynn pg psql < FILE`"
+            hint = "use `pg_dump --format=custom`, without gzip; run an SQL file with `flynn pg psql < FILE`"
             raise Invalid(
                 "the input is not a dump in PostgreSQL's custom format" if head else "the input is empty", hint=hint
             )

@@ -97,6 +97,7 @@ class PgBackRest:
             "compress-type": "zst",
             "start-fast": "y",
             "io-timeout": 15,
+            "job-retry-interval": 2,
             "lock-path": self._run_dir,
             "spool-path": self._run_dir,
             "log-level-file": "off",

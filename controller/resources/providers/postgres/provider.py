@@ -45,6 +45,54 @@ max_wal_size = 256MB
 max_locks_per_transaction = 1024
 log_min_messages = error
 """
+_DUMP_LOGIN_SUFFIX = "_dump"
+"""Each login has a twin with the same password that bypasses row security, without which pg_dump would fail.
+
+It adds no privilege, because the owner can turn row security off.
+"""
+_REVOKE_SQL = """
+-- A user can lock the catalog rows of its own role and database. That must not delay other users or a revocation.
+SET lock_timeout = '2s';
+SELECT pg_terminate_backend(pid, 2000) FROM pg_stat_activity WHERE starts_with(usename, '{name}_') AND (
+    usename <> ALL (ARRAY[{usernames}]::name[]) OR pid IN (
+        SELECT pid FROM pg_locks WHERE locktype = 'relation' AND database = 0 AND mode <> 'AccessShareLock'));
+-- An old login may own objects, so it is disabled instead of dropped.
+SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
+WHERE starts_with(rolname, '{name}_') AND rolname <> ALL (ARRAY[{usernames}]::name[]) AND rolcanlogin \\gexec
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+WHERE starts_with(usename, '{name}_') AND usename <> ALL (ARRAY[{usernames}]::name[]);
+"""
+_DROP_SQL = """
+SELECT 'ALTER DATABASE {name} IS_TEMPLATE false' FROM pg_database WHERE datname = '{name}' AND datistemplate \\gexec
+DROP DATABASE IF EXISTS {name} WITH (FORCE);
+DO $$ DECLARE role name; BEGIN
+    FOR role IN SELECT rolname FROM pg_roles WHERE starts_with(rolname, '{name}') LOOP
+        BEGIN
+            EXECUTE format('DROP ROLE %I', role);
+        EXCEPTION WHEN dependent_objects_still_exist THEN
+            NULL; -- Another user has granted it something. It cannot log in.
+        END;
+    END LOOP;
+END $$;
+"""
+_CREATE_SQL = """
+SELECT 'CREATE ROLE {name}' WHERE to_regrole('{name}') IS NULL \\gexec
+SELECT 'CREATE DATABASE {name} OWNER {name}' WHERE '{name}' NOT IN (SELECT datname FROM pg_database) \\gexec
+REVOKE ALL ON DATABASE {name} FROM PUBLIC;
+"""
+_LOGIN_SQL = """
+BEGIN;
+SELECT 'CREATE ROLE {user} IN ROLE {name}' WHERE to_regrole('{user}') IS NULL \\gexec
+SELECT 'CREATE ROLE {dump_user} IN ROLE {name}' WHERE to_regrole('{dump_user}') IS NULL \\gexec
+ALTER ROLE {user} SET role = {name};
+ALTER ROLE {user} LOGIN CONNECTION LIMIT {connections_max} PASSWORD '{password}';
+ALTER ROLE {dump_user} LOGIN BYPASSRLS CONNECTION LIMIT 4 PASSWORD '{password}';
+COMMIT;
+"""
+_RESET_SETTINGS_SQL = (
+    "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
+)
+"""An owner's settings for its database would otherwise apply to the administrator in a restored copy."""
 _MARKER_SQL = """
 CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
 DELETE FROM marker WHERE written_at < now() - interval '1 day';
@@ -56,33 +104,22 @@ SELECT pg_walfile_name(pg_switch_wal() - 1);
 def database_sql(database: Database) -> str:
     """Return an idempotent psql script that gives a database its desired state. All inserted values are generated."""
     name, logins = database.name, database.logins if database.state == "active" else ()
-    usernames = ", ".join(f"'{login.username}'" for login in logins)
-    other_logins = (
-        f"FROM pg_roles WHERE starts_with(rolname, '{name}_') AND rolname <> ALL (ARRAY[{usernames}]::name[])"
-    )
-    # An old login may own objects, so it is disabled instead of dropped.
-    lines = [
-        f"SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) {other_logins} AND rolcanlogin \\gexec",
-        f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename IN (SELECT rolname {other_logins});",  # noqa: S608
-    ]
+    usernames = [login.username + suffix for login in logins for suffix in ("", _DUMP_LOGIN_SUFFIX)]
+    values = {"name": name, "usernames": ", ".join(f"'{username}'" for username in usernames)}
+    script = _REVOKE_SQL.format(**values)
     if database.state == "deleted":
-        lines += [f"DROP DATABASE IF EXISTS {name} WITH (FORCE);"]
-        lines += [f"SELECT format('DROP ROLE %I', rolname) {other_logins} \\gexec", f"DROP ROLE IF EXISTS {name};"]
-    if database.state != "active":
-        return "\n".join(lines)
-    for role in (name, *(login.username for login in logins)):
-        lines += [f"SELECT 'CREATE ROLE {role}' WHERE to_regrole('{role}') IS NULL \\gexec"]
-    lines += [
-        f"SELECT 'CREATE DATABASE {name} OWNER {name}' WHERE '{name}' NOT IN (SELECT datname FROM pg_database) \\gexec",  # noqa: S608
-        f"BEGIN; REVOKE ALL ON DATABASE {name} FROM PUBLIC;",
-    ]
+        script += _DROP_SQL.format(**values)
+    if database.state == "active":
+        script += _CREATE_SQL.format(**values)
     for login in logins:
-        lines += [
-            f"GRANT {name} TO {login.username}; ALTER ROLE {login.username} SET role = {name};",
-            f"ALTER ROLE {login.username} LOGIN CONNECTION LIMIT {database.connections_max}",
-            f"    PASSWORD '{login.password}';",
-        ]
-    return "\n".join([*lines, "COMMIT;"])
+        script += _LOGIN_SQL.format(
+            name=name,
+            user=login.username,
+            dump_user=login.username + _DUMP_LOGIN_SUFFIX,
+            password=login.password,
+            connections_max=database.connections_max,
+        )
+    return script
 
 
 class PostgresProvider(Provider):
@@ -126,7 +163,12 @@ class PostgresProvider(Provider):
         backups = await tool.backups()
         error = "the newest backup has pages with a wrong checksum" if backups and backups[-1].error else ""
         usable = tuple(usable_backups(backups, await tool.segments()))
-        return BackupHistory(backups=usable, restorable_until_at=marked_at if usable else 0, error=error)
+        return BackupHistory(
+            backups=usable,
+            oldest_backup_at=backups[0].timestamp.stop if backups else 0,
+            restorable_until_at=marked_at if usable else 0,
+            error=error,
+        )
 
     async def verify(self, config: ApplianceConfig) -> None:
         with _scratch_tool(config) as (tool, directory):
@@ -156,13 +198,13 @@ class PostgresProvider(Provider):
         os.execve(BIN_DIR / "psql", ["psql", *args], engine_env(session_env(url)))  # noqa: S606
 
     async def dump(self, url: str, output_fd: int) -> None:
-        await client.dump(session_env(url), output_fd)
+        await client.dump(_dump_env(url), output_fd)
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
         await client.load(session_env(url), input_fd, replaces_data=replaces_data)
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
-        await _copy(session_env(source_url), session_env(url), replaces_data=replaces_data)
+        await _copy(_dump_env(source_url), session_env(url), replaces_data=replaces_data)
 
     async def diagnose(self, url: str) -> None:
         # As the login itself, because the group role cannot see the login's queries.
@@ -177,6 +219,11 @@ async def _copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *,
         lambda fd: client.dump(source_env, fd, is_compressed=False),
         lambda fd: client.load(target_env, fd, replaces_data=replaces_data),
     )
+
+
+def _dump_env(url: str) -> dict[str, str]:
+    env = session_env(url)
+    return env | {"PGUSER": env["PGUSER"] + _DUMP_LOGIN_SUFFIX} if env["PGHOST"] == INTERNAL_ROUTER_HOST else env
 
 
 def _socket_env(socket_dir: Path, port: int) -> dict[str, str]:
@@ -245,7 +292,8 @@ async def _restored_server(tool: PgBackRest, directory: Path, target_at: float) 
                     errors = b" ".join(line for line in log_path.read_bytes().splitlines() if b"FATAL" in line)
                     raise EngineFailed(f"the restored server did not start: {summarize(errors)}")
                 await asyncio.sleep(_POLL_INTERVAL_S)
-            yield _socket_env(directory, 5432)
+            await query(env := _socket_env(directory, 5432), _RESET_SETTINGS_SQL)
+            yield env
 
 
 def _is_ready(pid_file: Path) -> bool:

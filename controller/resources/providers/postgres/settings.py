@@ -17,13 +17,14 @@ from controller.resources.providers.postgres.client import BIN_DIR
 from hostd.types import MIB
 
 CONNECTIONS_MAX = 200
-ALLOWED_EXTENSIONS = ("earthdistance", "pg_stat_statements", "vector")
+ALLOWED_EXTENSIONS = ("pg_stat_statements", "vector")
 """Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted."""
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
     "local replication all trust",
     "hostssl replication replicator all scram-sha-256",
     "hostssl all postgres all scram-sha-256",
+    "hostnossl all postgres all reject",
     "host samerole all all scram-sha-256",  # A login may connect only to the database that is named after its group.
 )
 
