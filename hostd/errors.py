@@ -71,6 +71,12 @@ class LaunchFailed(Internal):
     code = "launch_failed"
 
 
+class VolumeCorrupt(LaunchFailed):
+    """The file system of a volume has errors that cannot be repaired automatically."""
+
+    code = "volume_corrupt"
+
+
 class ImageBuildError(Internal):
     """An on-demand image could not be built. The image store is unchanged."""
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from controller.resources.types import Appliance, ApplianceStatus, MemberReport
 from controller.scheduler.hosts import HostTracker
 from controller.types import NodeState
+from hostd.errors import VolumeCorrupt
 from hostd.types import TERMINAL_JOB_STATUSES, VolumeRecord
 
 
@@ -22,6 +23,7 @@ class ObservedMember:
     has_volume: bool = True
     """False until the volume has been created."""
     is_volume_missing: bool = False
+    is_volume_corrupt: bool = False
     is_draining: bool = False
     volume_used_percent: int = 0
 
@@ -60,8 +62,19 @@ def observe_members(
                 role=report.role if is_reporting else "down",
                 has_volume=volume is not None and volume.has_data,
                 is_volume_missing=volume is not None and volume.state == "missing",
+                is_volume_corrupt=not is_reporting and _last_error_code(appliance, number, hosts) == VolumeCorrupt.code,
                 is_draining=host is not None and host.info.is_draining,
                 volume_used_percent=report.volume_used_percent,
             )
         )
     return members
+
+
+def _last_error_code(appliance: Appliance, number: int, hosts: HostTracker) -> str:
+    """Return the code of the error with which a member's last ended job failed to start, if it did."""
+    labels = {"app": appliance.id, "type": member_name(number)}
+    jobs = [
+        job for job in hosts.jobs() if job.status in TERMINAL_JOB_STATUSES and labels.items() <= job.spec.labels.items()
+    ]
+    last_job = max(jobs, key=lambda job: hosts.times(job).changed_s, default=None)
+    return last_job.error.code if last_job and last_job.error else ""

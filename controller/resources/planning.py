@@ -78,7 +78,7 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
     is_replaced = sum(member.is_healthy for member in staying) >= members_max
     for member in members:
         was_never_created = not member.has_volume and member.node_state != "up"
-        is_dispensable = member.is_lost or (is_replaced and member not in staying)
+        is_dispensable = member.is_lost or member.is_volume_corrupt or (is_replaced and member not in staying)
         if was_never_created or (has_primary and member.role != "primary" and is_dispensable):
             remaining = {number: host_id for number, host_id in appliance.members.items() if number != member.number}
             return replace(appliance, members=remaining)

@@ -280,7 +280,7 @@ def _step(name: str) -> Iterator[None]:
         yield
     except LaunchFailed as error:
         detail = {key: value for key, value in error.detail.items() if key != "step"}
-        raise LaunchFailed(
+        raise type(error)(
             error.message, hint=error.hint, step=name, substep=error.detail.get("step", ""), **detail
         ) from error
     except (OSError, Internal) as error:

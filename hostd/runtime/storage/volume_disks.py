@@ -24,7 +24,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from hostd.errors import LaunchFailed
+from hostd.errors import VolumeCorrupt
 from hostd.runtime.storage import loopdev
 from netns import syscalls
 from netns.errors import KernelError
@@ -164,7 +164,7 @@ def _run_e2fsprogs(*command: str, max_ok_status: int = 0) -> None:
     if os.strerror(errno.ENOSPC) in output:
         raise OSError(errno.ENOSPC, f"{command[0]}: {output}")
     if command[0] == "e2fsck" and result.returncode >= _FSCK_CORRUPT:
-        raise LaunchFailed(
+        raise VolumeCorrupt(
             f"volume {Path(command[-1]).name} is corrupt: {output}",
             hint=f"repair it with `e2fsck -f {command[-1]}`, or restore a snapshot with `hostd volume restore`",
             step="files",

@@ -39,6 +39,12 @@ def test_lost_only_member_is_not_replaced_by_an_empty_one(provider: str) -> None
         assert planned_members([lost], provider, usable_hosts="bc", abandoned_hosts="a") == {1: "a"}
 
 
+def test_member_with_a_corrupt_volume_is_retired_only_if_another_one_is_the_primary() -> None:
+    corrupt = member(3, "down", is_volume_corrupt=True)
+    assert list(planned_members([PRIMARY, member(2), corrupt], usable_hosts="abc")) == [1, 2]
+    assert list(planned_members([member(1, "starting"), member(2, "starting"), corrupt])) == [1, 2, 3]
+
+
 def test_member_whose_node_failed_before_it_had_a_volume_is_retired() -> None:
     assert planned_members([member(1, "down", node_state="down", has_volume=False)], usable_hosts="b") == {}
 

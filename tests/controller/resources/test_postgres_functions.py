@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import subprocess
 from pathlib import Path
 
 import msgspec
@@ -135,5 +136,18 @@ def test_member_replicates_synchronously_archives_and_keeps_its_data_on_the_volu
     assert "data-checksums" in config["bootstrap"]["initdb"]
     server = config["postgresql"]
     assert server["data_dir"] == "/data/pgdata"
-    assert server["parameters"]["archive_command"] == "pgbackrest '--config=/a b' archive-push %p"
+    assert server["parameters"]["archive_command"].endswith("archive.sh %p pgbackrest '--config=/a b'")
     assert all(rule.endswith(("scram-sha-256", "reject")) for rule in server["pg_hba"] if rule.startswith("host"))
+
+
+@pytest.mark.parametrize(
+    ("timeline", "push_status", "expected_status"), [(9, 0, 0), (9, 45, 0), (10, 45, 45), (9, 103, 103)]
+)
+def test_conflicting_segment_is_skipped_only_on_an_earlier_timeline(
+    tmp_path: Path, timeline: int, push_status: int, expected_status: int
+) -> None:
+    (tmp_path / "pg_wal").mkdir()
+    (tmp_path / "pg_wal/0000000A.history").touch()
+    script = Path(settings.__file__).with_name("archive.sh")
+    args = ("sh", script, f"pg_wal/{timeline:08X}000000000000001E", "sh", "-c", f"exit {push_status}")
+    assert subprocess.run(args, cwd=tmp_path, check=False).returncode == expected_status

@@ -19,6 +19,7 @@ from hostd.types import MIB
 CONNECTIONS_MAX = 200
 ALLOWED_EXTENSIONS = ("pg_stat_statements", "vector")
 """Extensions that a database's owner may create, in addition to those that PostgreSQL marks as trusted."""
+_ARCHIVE_SCRIPT = Path(__file__).with_name("archive.sh")
 HBA_RULES = (
     "local all postgres trust",  # The socket is in a directory that only this job can see.
     "local replication all trust",
@@ -156,7 +157,7 @@ def _postgresql_section(
             "ssl_cert_file": certificate,
             "ssl_key_file": private_key,
             "archive_mode": "on",
-            "archive_command": f"{shlex.join(archive_command)} archive-push %p",
+            "archive_command": shlex.join(("sh", str(_ARCHIVE_SCRIPT), "%p", *archive_command)),
             "archive_timeout": "60s",
             "wal_receiver_timeout": "15s",
             "wal_sender_timeout": "15s",
