@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from contextlib import suppress
 
@@ -16,10 +17,13 @@ from controller.resources.types import JOB_UID, TASK_REQUEST_PATH, Appliance, Ta
 from controller.scheduler.hosts import HostTracker
 from controller.state.store import ControllerStore
 from controller.types import App, AppJob, NewJob
+from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import MIB, Job, Resources, SecretFile
 
 log = logging.getLogger(__name__)
+LAUNCH_WAIT_S = 15.0
+_POLL_INTERVAL_S = 0.05
 _TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
 _BACKGROUND_CPU_WEIGHT = 100
 _TEMP_DISK_MAX_BYTES = 2**20 * MIB
@@ -51,7 +55,17 @@ class TaskJobs:
         host_id, spec = await self._jobs.place(app, new, name=request.operation)
         content = msgspec.json.encode(request).decode()
         secret = SecretFile(path=TASK_REQUEST_PATH, content=content, uid=JOB_UID, gid=JOB_UID)
-        return await self._jobs.start(host_id, replace(spec, secrets=(secret,)))
+        job = await self._jobs.start(host_id, replace(spec, secrets=(secret,)))
+        return job if new.is_detached else await self._wait_for_launch(job)
+
+    async def _wait_for_launch(self, job: Job) -> Job:
+        """Wait while the node fetches the image. An upload that starts earlier is not read, and would time out."""
+        deadline_s = clock.monotonic_s() + LAUNCH_WAIT_S
+        with suppress(KeyError, ServiceError):  # The client's attach request reports these.
+            while not job.pid and job.status in ("pending", "starting") and clock.monotonic_s() < deadline_s:
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                job = await self._hosts.by_id[job.host_id].client.job(job.spec.id)
+        return job
 
     async def run(self, appliance: Appliance, request: TaskRequest, task_id: str) -> str:
         """Run a job of an appliance's app to its end. Return its error, or an empty string if it succeeded.

@@ -201,7 +201,12 @@ class PostgresProvider(Provider):
         await client.dump(_dump_env(url), output_fd)
 
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
-        await client.load(session_env(url), input_fd, replaces_data=replaces_data)
+        # An upload that is not read for ten seconds looks like a dead peer, and a statement can take longer than that.
+        # Receiving it first also keeps a slow upload from holding locks.
+        with tempfile.TemporaryFile() as file:
+            await run_program(("cat",), stdin=input_fd, stdout=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S)
+            file.seek(0)
+            await client.load(session_env(url), file.fileno(), replaces_data=replaces_data)
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
         await _copy(_dump_env(source_url), session_env(url), replaces_data=replaces_data)
