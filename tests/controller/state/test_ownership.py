@@ -89,6 +89,15 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/repository"): None,
         ("POST", "/apps/{app}/volumes/{volume}/reset"): None,
         ("PUT", "/apps/{app}/volumes/{volume}/node"): MoveVolume(host_id="one"),
+        ("PUT", "/apps/{app}/volumes/{volume}/backup-policy"): {},
+        ("DELETE", "/apps/{app}/volumes/{volume}/backup-policy"): None,
+        ("POST", "/apps/{app}/volumes/{volume}/backups"): None,
+        ("POST", "/apps/{app}/volumes/{volume}/verifications"): None,
+        ("POST", "/apps/{app}/volumes/{volume}/restores"): {},
+        ("POST", "/apps/{app}/resources"): {"provider": "postgres"},
+        ("PUT", "/apps/{app}/resources/{resource}"): {},
+        ("DELETE", "/apps/{app}/resources/{resource}"): None,
+        ("POST", "/apps/{app}/resources/{resource}/jobs"): {"operation": "console"},
         ("POST", "/apps/{app}/releases"): NewRelease(artifact_ids=()),
         ("PUT", "/apps/{app}/release"): ReleaseRef(release_id="old"),
         ("PUT", "/apps/{app}/scale"): Scale(processes={"web": 0}),
@@ -109,9 +118,8 @@ async def test_cluster_key_cannot_change_system_apps(
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await http.request(
-                    method, path.format(app="router", job="x", route="x", schedule="x", volume="x"), body=body
-                )
+                names = dict.fromkeys(("job", "resource", "route", "schedule", "volume"), "x")
+                await http.request(method, path.format(app="router", **names), body=body)
 
 
 async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(
