@@ -115,10 +115,10 @@ async def test_cluster_key_cannot_change_system_apps(
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
     mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
     assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
+    names = dict.fromkeys(("job", "resource", "route", "schedule", "volume"), "x")
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                names = dict.fromkeys(("job", "resource", "route", "schedule", "volume"), "x")
                 await http.request(method, path.format(app="router", **names), body=body)
 
 
