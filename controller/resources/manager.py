@@ -1,4 +1,4 @@
-"""Reconcile appliances with the inventory. Runs in the controller leader, and is idle while there are no resources.
+"""Reconcile appliances with the inventory. Runs in the controller leader, and is idle until a resource is added.
 
 Failover does not depend on this loop. The members elect a primary and announce it to the routers by themselves.
 """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Literal
 
 from controller.resources.inventory import is_applied
 from controller.resources.observed import ObservedMember, member_name
@@ -16,11 +15,11 @@ from controller.resources.types import (
     MemberInfo,
     Resource,
     ResourceInfo,
+    ResourceState,
 )
 from hostd.types import Condition
 
 VOLUME_WARNING_PERCENT = 80
-ResourceState = Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
@@ -46,9 +45,14 @@ def current_history(appliance: Appliance, status: ApplianceStatus) -> BackupHist
     return status.history if status.history.repository == appliance.repository else BackupHistory()
 
 
+def oldest_restorable_at(history: BackupHistory) -> float:
+    """Return the time of the oldest backup in a repository, or 0 if it has none."""
+    return history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
+
+
 def repository_for(appliance: Appliance, history: BackupHistory, target_at: float) -> str:
     """Return the repository to restore from: the former one, if the current one does not reach back to `target_at`."""
-    first_at = history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
+    first_at = oldest_restorable_at(history)
     is_covered = first_at and (not target_at or target_at >= first_at)
     return appliance.repository if is_covered else appliance.former_repository or appliance.repository
 

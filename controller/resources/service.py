@@ -141,7 +141,7 @@ class ResourceService:
             return
         appliance = inventory.appliances[resource.appliance]
         history = reports.current_history(appliance, await self.inventory.status(appliance.id))
-        oldest_at = history.oldest_backup_at or next((backup.finished_at for backup in history.backups), 0)
+        oldest_at = reports.oldest_restorable_at(history)
         if not oldest_at and not appliance.former_repository:
             raise Conflict(f"{resource.name} has no backup yet", hint=history.error or "wait for the first backup")
         # The span of a former repository is not tracked. The restore itself reports a time that it lacks.

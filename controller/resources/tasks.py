@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from contextlib import suppress
 
 import msgspec
@@ -21,7 +20,6 @@ from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import MIB, Job, Resources, SecretFile
 
-log = logging.getLogger(__name__)
 LAUNCH_WAIT_S = 15.0
 _POLL_INTERVAL_S = 0.05
 _TASK_ARGS = ("python3", "-m", "controller.resources.job.task")

@@ -367,6 +367,9 @@ class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
     volume_used_percent: int = 0
 
 
+ResourceState = Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]
+
+
 class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a resource, without its credentials.
 
@@ -376,7 +379,7 @@ class ResourceInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     provider: str
-    state: Literal["provisioning", "copying", "ready", "unavailable", "failed", "removed"]
+    state: ResourceState
     message: str = ""
     appliance: str
     is_dedicated: bool
