@@ -227,6 +227,7 @@ def faulty_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
 # hostd
 
 
+@pytest.mark.timing  # Both restarts must finish before the host's lease expires.
 def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     before = {str(job["spec"]["id"]): job["pid"] for job in list_jobs(sandbox)}  # type: ignore[index]
     with HttpLoad(sandbox, DOMAIN) as client:
