@@ -214,7 +214,7 @@ class SyncControllerClient(SyncHttpClient):
         self._configured_address = cluster.address
         self.has_connected = False
 
-    def connect(self) -> socket.socket:
+    def connect(self, *, limits_retransmission: bool = True) -> socket.socket:
         """Connect to a controller on this node if possible, and otherwise to a router."""
         for address in self._local_addresses() if self._host_socket else []:
             with contextlib.suppress(OSError):
@@ -224,9 +224,9 @@ class SyncControllerClient(SyncHttpClient):
                 connection.settimeout(self.timeout_s)
                 self.has_connected = True
                 return connection
-        return self.connect_to_router()
+        return self.connect_to_router(limits_retransmission=limits_retransmission)
 
-    def connect_to_router(self) -> socket.socket:
+    def connect_to_router(self, *, limits_retransmission: bool = True) -> socket.socket:
         """Connect to the first node that completes the TLS handshake, and store its address in `connect_to`.
 
         Nothing has been sent at this point, so trying another node never repeats a request.
@@ -239,7 +239,7 @@ class SyncControllerClient(SyncHttpClient):
             self.connect_timeout_s = timeout_s
             for self.connect_to in addresses:
                 try:
-                    connection = super().connect()
+                    connection = super().connect(limits_retransmission=limits_retransmission)
                 except (Unavailable, Unauthorized) as error:  # A removed node's address may have been reassigned.
                     errors.append(error)
                     continue

@@ -231,7 +231,7 @@ def run_cli(command: click.Command, args: Sequence[str] | None = None, *, obj: A
         return _report_error(program, "an argument is not valid UTF-8", "", Invalid.exit_code)
     except OSError as error:
         subject = f"{error.filename}: " if error.filename else ""
-        hint = "free space on the local disk that receives the output" if error.errno == errno.ENOSPC else ""
+        hint = "free space on this machine; `df -h` shows the full disk" if error.errno == errno.ENOSPC else ""
         return _report_error(program, f"{subject}{error.strerror or error}", hint, os.EX_IOERR)
     except Exception as error:  # Users get a one-line report instead of a traceback.
         if os.environ.get(debug_variable):

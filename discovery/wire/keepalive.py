@@ -32,7 +32,6 @@ def limit_retransmission(sock: socket.socket | TransportSocket, timeout_s: int =
     """Fail a TCP connection whose data stays unacknowledged for `timeout_s`, a case that keepalive does not cover.
 
     This also fails the connection if a live peer does not read for that long. Use `is_peer_dead` where that is normal.
-    A `timeout_s` of 0 removes the limit.
     """
     if sock.family != socket.AF_UNIX:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_s * 1000)

@@ -27,7 +27,7 @@ from discovery.wire.attach import frames
 from discovery.wire.attach.wsclient import WebSocketProtocol
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
-from discovery.wire.keepalive import is_peer_dead, limit_retransmission
+from discovery.wire.keepalive import is_peer_dead
 
 READ_BYTES = 32 * 1024
 """At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot detect it."""
@@ -119,7 +119,8 @@ class _AttachSocket(WebSocketProtocol):
     @contextmanager
     def open(cls, client: SyncHttpClient, path: str) -> Iterator[_AttachSocket]:
         """Connect and upgrade. Raises `ServiceError` if the server is unreachable or rejects the upgrade."""
-        with client.connect() as sock:
+        # A job may leave its stdin unread for any length of time.
+        with client.connect(limits_retransmission=False) as sock:
             websocket = cls(sock, client, path)
             try:
                 websocket.flush()
@@ -129,7 +130,6 @@ class _AttachSocket(WebSocketProtocol):
                 raise DeadlineExceeded(f"{websocket.address}: attach timed out after {client.timeout_s:g} s") from error
             except OSError as error:
                 raise Unavailable(f"{websocket.address}: cannot attach: {error}") from error
-            limit_retransmission(sock, 0)  # A job may leave its stdin unread for any length of time.
             sock.setblocking(False)
             yield websocket
 

@@ -65,8 +65,11 @@ class SyncHttpClient:
         self.prefix = prefix
         self.connect_timeout_s = timeout_s
 
-    def connect(self) -> socket.socket:
-        """Open a connection and verify the server's certificate. Raises `Unavailable` or `Unauthorized`."""
+    def connect(self, *, limits_retransmission: bool = True) -> socket.socket:
+        """Open a connection and verify the server's certificate. Raises `Unavailable` or `Unauthorized`.
+
+        Turn `limits_retransmission` off if the server may leave data unread for long. See `limit_retransmission`.
+        """
         parts = urlsplit(self.address)
         # Load the certificates before connecting, because servers time out a slow handshake.
         context = self._context() if parts.scheme == "https" else None
@@ -82,7 +85,8 @@ class SyncHttpClient:
                 f"{self.address} cannot be reached: {error}", hint="check that the cluster is running"
             ) from error
         enable_keepalive(tcp_socket)
-        limit_retransmission(tcp_socket)
+        if limits_retransmission:
+            limit_retransmission(tcp_socket)
         if context is None:
             return tcp_socket
         try:

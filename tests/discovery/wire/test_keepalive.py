@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 
 import pytest
+
+from discovery.wire.http.sync_client import SyncHttpClient
 
 POWER_FAILURE_SCRIPT = """
 import asyncio, subprocess
@@ -41,3 +44,11 @@ def test_event_stream_fails_when_the_server_loses_power() -> None:
         ["unshare", "--net", sys.executable, "-c", POWER_FAILURE_SCRIPT], capture_output=True, text=True, timeout=90
     )
     assert result.stdout.startswith("detected: http://127.0.0.1:1000: stream interrupted"), result
+
+
+def test_caller_chooses_whether_retransmission_is_limited() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        client = SyncHttpClient(f"http://127.0.0.1:{listener.getsockname()[1]}")
+        with client.connect() as limited, client.connect(limits_retransmission=False) as unlimited:
+            timeouts_ms = [s.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for s in (limited, unlimited)]
+    assert timeouts_ms == [10_000, 0]
