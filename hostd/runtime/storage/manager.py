@@ -183,6 +183,7 @@ class StorageStep:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
             if spec.volumes or spec.mounts or (self._jobs_dir / spec.id).exists():
+                self._close_disks()  # `_mount_volumes` may wait for them.
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
@@ -316,6 +317,9 @@ class StorageStep:
         by_name = {}
         disks = self._volume_disks[spec.id] = []
         for index, volume in enumerate(spec.volumes):
+            if self.volumes.path_of(volume.name).is_file() and self.volumes.size_bytes(volume.name) < volume.size_bytes:
+                # A mounted volume cannot grow, so wait until the mounts of ended jobs are closed.
+                self._removal_executor.submit(lambda: None).result()
             fill = copyup.volume_initializer(image, volume.path)
             disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:

@@ -7,6 +7,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
@@ -272,6 +273,17 @@ async def test_volume_size_is_enforced(step: StorageStep, tmp_path: Path) -> Non
     await step.undo("web-1")
     await step.close()
     assert loop_devices_in(tmp_path / "state/volumes") == []
+
+
+async def test_volume_grows_although_its_previous_mount_is_closed_late(step: StorageStep) -> None:
+    step.disks.unavailable_reason = ""
+    layer = add_base_layer(step)
+    for size_bytes in (64 * MIB, 128 * MIB):
+        volume = VolumeMount(name="data", path="/data", size_bytes=size_bytes)
+        await step.apply(job_spec(layer, volumes=(volume,)), hostname="web-1")
+        assert step.volumes.size_bytes("data") == size_bytes
+        step._removal_executor.submit(time.sleep, 1)  # like the deletion of another job's large directory
+        await step.undo("web-1")
 
 
 @pytest.mark.parametrize("size_bytes", [0, 64 * MIB])
