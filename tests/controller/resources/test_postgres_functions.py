@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -151,3 +152,16 @@ def test_conflicting_segment_is_skipped_only_on_an_earlier_timeline(
     script = Path(settings.__file__).with_name("archive.sh")
     args = ("sh", script, f"pg_wal/{timeline:08X}000000000000001E", "sh", "-c", f"exit {push_status}")
     assert subprocess.run(args, cwd=tmp_path, check=False).returncode == expected_status
+
+
+def test_patroni_does_not_retry_a_failed_repository_for_every_segment(tmp_path: Path) -> None:
+    def archive(directory: Path, push_status: int) -> int:
+        script, segment = Path(settings.__file__).with_name("archive.sh"), directory / "00000001000000000000001E"
+        args = ("sh", script, segment, "sh", "-c", f"exit {push_status}")
+        return subprocess.run(args, cwd=tmp_path, env=os.environ | {"TMPDIR": str(tmp_path)}, check=False).returncode
+
+    from_patroni, from_server = tmp_path / "pg_wal", Path("pg_wal")
+    assert [archive(from_server, 103), archive(from_patroni, 45), archive(from_patroni, 0)] == [103, 45, 0]
+    assert [archive(from_patroni, 103), archive(from_patroni, 0), archive(from_server, 0)] == [103, 1, 0]
+    os.utime(tmp_path / "archive-failed", (0, 0))
+    assert archive(from_patroni, 0) == 0

@@ -5,12 +5,24 @@
 # has archived a different one. pgBackRest refuses it, and PostgreSQL would retry forever and archive nothing else.
 # Recovery reads that position from the next timeline, so the segment can be skipped. On the current timeline, the same
 # error means that another server writes to this repository, and it remains an error.
+#
+# Patroni runs this command too, with an absolute path, for every pending segment before a crash recovery or a rewind.
+# An unreachable repository would keep the server down for one timeout per segment, so Patroni's calls fail at once for
+# a minute after a failure. If that leaves a gap in the archive, the primary detects it and takes a new backup.
 duplicate_status=45
+failure_file=${TMPDIR:-/tmp}/archive-failed
 segment_path=$1
 shift
+case $segment_path in /*) is_patroni=true ;; *) is_patroni=false ;; esac
+if $is_patroni && [ -n "$(find "$failure_file" -mmin -1 2>/dev/null)" ]; then
+    exit 1
+fi
 "$@" archive-push "$segment_path" && exit 0
 status=$?
-[ "$status" = "$duplicate_status" ] || exit "$status"
+if [ "$status" != "$duplicate_status" ]; then
+    $is_patroni && touch "$failure_file"
+    exit "$status"
+fi
 segment_timeline=$(basename "$segment_path" | cut -c 1-8)
 for history_path in pg_wal/*.history; do
     [ -e "$history_path" ] && [ $((0x$(basename "$history_path" .history))) -gt $((0x$segment_timeline)) ] && exit 0
