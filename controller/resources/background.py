@@ -132,7 +132,8 @@ class BackgroundWork:
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"
         timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S
-        error = await self._task_jobs.run(appliance, request, task_id, timeout_s=timeout_s)
+        report = partial(self._report_verification_start, appliance.name)
+        error = await self._task_jobs.run(appliance, request, task_id, report_start=report, timeout_s=timeout_s)
         log.info("test restore of backup %s of %s: %s", backup.id, appliance.name, error or "succeeded")
         verification = Verification(
             backup_id=backup.id,
@@ -149,12 +150,28 @@ class BackgroundWork:
 
         await self._inventory.update(record)
 
+    async def _report_verification_start(self, name: str, error: str) -> None:
+        def record(current: Inventory) -> None:
+            if item := current.appliances.get(name):
+                current.appliances[name] = replace(item, verification=replace(item.verification, start_error=error))
+
+        await self._inventory.update(record)
+
+    async def _report_copy_start(self, target: Resource, error: str) -> None:
+        def record(current: Inventory) -> None:
+            if (item := current.resources.get(target.name)) and item.database.name == target.database.name:
+                current.resources[target.name] = replace(item, copy_start_error=error)
+
+        await self._inventory.update(record)
+
     async def _copy(self, inventory: Inventory, target: Resource, bucket: BucketAccess | None) -> None:
         assert target.source is not None
         source, error = inventory.resources.get(target.source.resource), "its source no longer exists"
         if source is not None:
             url = resource_url(inventory, target)
-            request = TaskRequest(provider=target.provider, operation="load", url=url, replaces_data=True)
+            request = TaskRequest(
+                provider=target.provider, operation="load", url=url, replaces_data=True, is_initial_copy=True
+            )
             if target.source.is_from_backup:
                 appliance = inventory.appliances[source.appliance]
                 history = current_history(appliance, await self._inventory.status(appliance.id))
@@ -164,13 +181,14 @@ class BackgroundWork:
                 request = replace(request, target_at=target.source.target_at)
             else:
                 request = replace(request, source_url=resource_url(inventory, source))
-            error = await self._task_jobs.run(inventory.appliances[target.appliance], request, target.database.name)
+            server, report = inventory.appliances[target.appliance], partial(self._report_copy_start, target)
+            error = await self._task_jobs.run(server, request, target.database.name, report_start=report)
 
         def record(current: Inventory) -> None:
             resource = current.resources.get(target.name)
             if resource and resource.database.name == target.database.name:
                 current.resources[target.name] = replace(
-                    resource, source=target.source if error else None, copy_error=error
+                    resource, source=target.source if error else None, copy_error=error, copy_start_error=""
                 )
                 if not error and not (server := current.appliances[resource.appliance]).is_shared:
                     # Its first backup was taken before the copy.

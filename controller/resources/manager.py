@@ -52,7 +52,13 @@ STALLED_AFTER_S = 600.0
 EXPIRY_INTERVAL_S = 600.0
 PROBLEM_GRACE_S = 30.0
 """How long a problem that a failover or a restart can cause must last before it is reported."""
-_TRANSIENT_KINDS = ("database-down", "database-degraded", "database-change-failed", "backup-failed")
+_TRANSIENT_KINDS = (
+    "database-down",
+    "database-degraded",
+    "database-change-failed",
+    "backup-failed",
+    "backup-test-blocked",
+)
 _PROBLEMS_KEY = PROBLEMS_PREFIX + "resources"
 _BURST_DELAY_S = 0.1
 _RETRY_DELAY_S = 1.0

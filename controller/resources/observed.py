@@ -28,6 +28,8 @@ class ObservedMember:
     is_stalled: bool = False
     """Whether it has been unhealthy for longer than a restart should take. Only the resource manager tracks this."""
     volume_used_percent: int = 0
+    is_promotable: bool = False
+    requires_standby: bool = False
 
     @property
     def is_healthy(self) -> bool:
@@ -36,8 +38,8 @@ class ObservedMember:
 
     @property
     def is_lost(self) -> bool:
-        """Whether its data is gone."""
-        return self.is_volume_missing or self.node_state == "removed"
+        """Whether its data is gone or unreadable."""
+        return self.is_volume_missing or self.is_volume_corrupt or self.node_state == "removed"
 
 
 def member_name(number: int) -> str:
@@ -67,6 +69,8 @@ def observe_members(
                 is_volume_corrupt=not is_reporting and _last_error_code(appliance, number, hosts) == VolumeCorrupt.code,
                 is_draining=host is not None and host.info.is_draining,
                 volume_used_percent=report.volume_used_percent,
+                is_promotable=is_reporting and report.is_promotable and hosts.node_state(host_id) == "up",
+                requires_standby=report.requires_standby,
             )
         )
     return members

@@ -66,10 +66,11 @@ def should_run(inventory: Inventory, appliance: Appliance) -> bool:
 
 
 def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observed: PlanningInput) -> Appliance:
-    """Return the appliance with at most one member added or retired.
+    """Return the appliance with at most one member retired and one added.
 
     A retired member's volume is deleted. A member with data is therefore retired only while another one is the primary,
     which has every acknowledged commit. Unless its data is already lost, its replacement must be streaming first.
+    A lost member is replaced in the same step, because a primary with fewer than three members commits on one disk.
     """
     members_max = server_provider(appliance.provider).members_max
     has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
@@ -79,12 +80,16 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
     is_replaced = sum(member.is_healthy for member in retained_members) >= members_max
     for member in members:
         was_never_created = not member.has_volume and member.node_state != "up"
-        can_retire = member.is_lost or member.is_volume_corrupt or (is_replaced and member not in retained_members)
+        can_retire = member.is_lost or (is_replaced and member not in retained_members)
         if was_never_created or (has_primary and member.role != "primary" and can_retire):
             remaining = {number: host_id for number, host_id in appliance.members.items() if number != member.number}
-            return replace(appliance, members=remaining)
+            appliance = replace(appliance, members=remaining)
+            if not has_primary:
+                return appliance
+            members = [other for other in members if other != member]
+            break
     spare_hosts = [id for id in observed.usable_hosts if all(member.host_id != id for member in members)]
-    can_grow = members_max > 1 and has_primary and len(retained_members) < members_max
+    can_grow = members_max > 1 and has_primary and sum(member in members for member in retained_members) < members_max
     if not spare_hosts or (appliance.members and not can_grow):
         return appliance
     host_id = appliance.preferred_host_id if appliance.preferred_host_id in spare_hosts else spare_hosts[0]
@@ -95,7 +100,7 @@ def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observ
 def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember]) -> Appliance:
     """Return the appliance with only its last member, which then takes over even if it lacks the newest commits.
 
-    Raises `Conflict` if there is a primary, or unless exactly one member still has data.
+    Raises `Conflict` if there is a primary, or unless exactly one member still has data and runs as a replica.
     """
     remaining = [member for member in members if not member.is_lost]
     if any(member.role == "primary" for member in remaining):
@@ -106,6 +111,11 @@ def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember])
         raise Conflict(
             f"{appliance.name} has members on the nodes {', '.join(member.host_id for member in remaining)}",
             hint="two members elect a primary by themselves; run `hostd remove --force NODE` if a node is lost",
+        )
+    if not remaining[0].is_promotable:
+        raise Conflict(
+            f"the last member of {appliance.name}, on node {remaining[0].host_id}, is not running as a standby",
+            hint="retry once it has started; if its node is lost or it has no data, run `flynn pg restore --at latest`",
         )
     return replace(appliance, members={remaining[0].number: remaining[0].host_id})
 

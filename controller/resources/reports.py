@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 from controller.resources.inventory import is_applied
 from controller.resources.observed import ObservedMember, member_name
@@ -23,6 +24,12 @@ from hostd.types import Condition
 VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95
 """The smallest volume has no room for another WAL segment at little more than this."""
+_LOST_DATA_ADVICE = "Recover the volume, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
+
+
+def format_time(timestamp_s: float) -> str:
+    """Format a Unix time as `2026-11-23T08:18:38Z`, which `restore --at` accepts without quoting."""
+    return f"{datetime.fromtimestamp(timestamp_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
@@ -40,8 +47,10 @@ def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
             "Automatic failover after the loss of any node needs a third node."
         )
     if healthy_count == 1 and any(member.node_state == "down" for member in members):
-        if len(members) >= 3:
+        if any(member.is_healthy and member.requires_standby for member in members):
             return "Only one member is healthy. Writes wait until a second one is."
+        if len(members) >= 3:
+            return "Only one member is healthy. New commits are on one disk only, until a second one is."
         return "One of two members is healthy. New commits are on one disk only, until the other member returns."
     growth = "More members are starting." if len(members) > 1 else "Members are added as nodes join."
     return f"One member, without failover. If its disk is lost, restore the last backup. {growth}"
@@ -90,6 +99,8 @@ def resource_state(
     if resource.copy_error:
         return "failed", f"the copy failed: {resource.copy_error}"
     if has_primary and is_applied(resource, status):
+        if resource.copy_start_error:
+            return "copying", f"the copy cannot start, and is being retried: {resource.copy_start_error}"
         return ("copying", f"copying the data of {resource.source.resource}") if resource.source else ("ready", "")
     if has_primary:
         return ("unavailable", report.error) if report.error else ("provisioning", "creating the database")
@@ -106,21 +117,30 @@ def resource_state(
 
 def _recovery_advice(members: Sequence[ObservedMember], resource_name: str) -> str:
     """Return the next step for an appliance without a primary, or "" if it is not known to need the operator."""
-    reachable = [member for member in members if member.node_state == "up" and not member.is_lost]
+    remaining = [member for member in members if not member.is_lost]
+    reachable = [member for member in remaining if member.node_state == "up"]
+    if members and not remaining:
+        return _LOST_DATA_ADVICE
     if any(member.volume_used_percent >= _VOLUME_FULL_PERCENT for member in reachable):
         return f"The volume is full. Enlarge it with `flynn resource resize {resource_name} --disk SIZE`."
-    if len(reachable) != 1 or len(members) == 1:
+    last_members = reachable or remaining
+    if len(last_members) != 1 or len(members) == 1:
         return ""
-    reason = f"The last member, {member_name(reachable[0].number)}, may lack the newest commits."
+    subject = f"The last member, {member_name(last_members[0].number)},"
+    if not last_members[0].is_promotable:
+        command = f"`flynn pg restore -r {resource_name} --at latest`"
+        return f"{subject} is not running as a standby. If no member with data can be started, run {command}."
+    reason = f"{subject} may lack the newest commits."
     command = f"`flynn pg promote -r {resource_name}`"
-    if sum(not member.is_lost for member in members) == 1:
+    if len(remaining) == 1:
         return f"{reason} To accept their loss, run {command}."
     return f"{reason} Bring another node back, or run `hostd remove --force NODE` for each lost one and then {command}."
 
 
 def _describe_member(member: ObservedMember) -> str:
     if member.is_lost:
-        return f"the volume of {member_name(member.number)} on node {member.host_id} is lost"
+        state = "corrupt" if member.is_volume_corrupt else "lost"
+        return f"the volume of {member_name(member.number)} on node {member.host_id} is {state}"
     if member.node_state == "down":
         return f"node {member.host_id} of {member_name(member.number)} is down"
     return f"{member_name(member.number)} on node {member.host_id} is {member.role}"
@@ -188,8 +208,7 @@ def appliance_problems(
 
     unhealthy = ", ".join(_describe_member(member) for member in members if not member.is_healthy)
     if members and all(member.is_lost for member in members):
-        hint = "Bring the disk back, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
-        yield problem("database-lost", f"has no data: {unhealthy}", hint)
+        yield problem("database-lost", f"has no data: {unhealthy}", _LOST_DATA_ADVICE)
     elif not any(member.role == "primary" for member in members):
         hint = _recovery_advice(members, next(iter(resource_names), "NAME")) or log_hint
         yield problem("database-down", f"accepts no writes: {unhealthy or 'it has no member'}", hint)
@@ -201,6 +220,7 @@ def appliance_problems(
         hint = "Delete data, or enlarge it with `flynn resource resize NAME --disk SIZE`."
         if appliance.provider == BACKUP_PROVIDER:
             hint = "It cannot be enlarged. Move the backups to S3 with `hostd blobstore s3`."
+            hint += " Until then, it refuses new backups for repositories that exceed an equal share."
         yield problem("database-volume", f"has used {used_percent}% of its volume", hint)
     if error := next((report.error for report in status.databases.values() if report.error), ""):
         yield problem("database-change-failed", f"cannot create, change or delete a database: {error}", log_hint)
@@ -209,3 +229,6 @@ def appliance_problems(
     if appliance.verification.error:
         hint = "Take a new full backup with `flynn pg|redis|mysql backups create`. It is then restored as a test."
         yield problem("backup-unverified", f"failed its test restore: {appliance.verification.error}", hint)
+    if error := appliance.verification.start_error:
+        hint = "It is retried automatically. Until it runs, the newest backup is not verified."
+        yield problem("backup-test-blocked", f"cannot start its test restore: {error}", hint)

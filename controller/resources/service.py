@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Collection
-from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -44,6 +43,7 @@ from discovery.wire.errors import Conflict, Invalid
 ADD_TIMEOUT_S = 2.0
 LOGIN_CHANGE_TIMEOUT_S = 20.0
 _POLL_INTERVAL_S = 0.04
+_PENDING_STATES = ("provisioning", "unavailable")
 
 
 class ResourceService:
@@ -87,8 +87,9 @@ class ResourceService:
         return observe_members(appliance, status, await self._store.volumes(appliance.id), self._hosts)
 
     async def _wait_until_applied(self, name: str, timeout_s: float) -> ResourceInfo:
+        """Return a resource's state once its server has applied it. The server retries after an error."""
         deadline_s = clock.monotonic_s() + timeout_s
-        while (info := await self.get(name)).state == "provisioning" and clock.monotonic_s() < deadline_s:
+        while (info := await self.get(name)).state in _PENDING_STATES and clock.monotonic_s() < deadline_s:
             await asyncio.sleep(_POLL_INTERVAL_S)
         return info
 
@@ -151,7 +152,7 @@ class ResourceService:
         if source.target_at and not first_at <= source.target_at <= now_s:
             raise Invalid(
                 f"{resource.name} cannot be restored to that time",
-                hint=f"choose a time from {_format_time(first_at + 1)} to {_format_time(now_s)}",
+                hint=f"choose a time from {reports.format_time(first_at + 1)} to {reports.format_time(now_s)}",
             )
 
     async def _require_ready(self, name: str) -> None:
@@ -308,6 +309,7 @@ class ResourceService:
             error=history.error,
             verified_at=appliance.verification.verified_at,
             verification_error=appliance.verification.error,
+            verification_start_error=appliance.verification.start_error,
             is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),
             is_verification_pending=reports.is_verification_due(appliance, history),
         )
@@ -367,6 +369,10 @@ def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Coll
     provider = find_provider(new.provider)
     is_shared = provider.is_shareable and not new.is_dedicated
     if existing := records.attached_as(inventory, app.id, new.variable):
+        if new.source and new.source != existing.source:
+            hint = "a copy needs an unused variable, so choose another one with --as; if an interrupted command "
+            hint += f"created that resource, see `flynn resource info {existing.name}`"
+            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
         if (existing.provider, inventory.appliances[existing.appliance].is_shared) != (provider.name, is_shared):
             hint = "choose another variable with --as, or remove that resource"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
@@ -396,7 +402,3 @@ def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Coll
 
 def _not_attached(app: App, name: str) -> ResourceNotFound:
     return ResourceNotFound(f"resource {name} is not attached to {app.name}", hint="run `flynn resource list`")
-
-
-def _format_time(timestamp_s: float) -> str:
-    return f"{datetime.fromtimestamp(timestamp_s, UTC):%Y-%m-%dT%H:%M:%SZ}"

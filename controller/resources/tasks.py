@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import msgspec
@@ -39,11 +40,12 @@ class TaskJobs:
 
         The request contains passwords. It is passed as a secret file, which no API returns.
         """
-        artifact_ids = await self._images.artifact_ids(find_provider(request.provider).image)
+        provider = find_provider(request.provider)
+        artifact_ids = await self._images.artifact_ids(provider.image)
         if not artifact_ids:
             raise ResourceNotReady(f"the {request.provider} image is not built yet", hint="see `flynn resource info`")
         limits = Resources(
-            memory_bytes=max(Resources().memory_bytes, appliance.memory_bytes),
+            memory_bytes=provider.task_memory_bytes or max(Resources().memory_bytes, appliance.memory_bytes),
             temp_disk_bytes=min(_TEMP_DISK_MAX_BYTES, max(Resources().temp_disk_bytes, 2 * appliance.volume_bytes)),
             cpu_weight=_BACKGROUND_CPU_WEIGHT if request.operation == "verify" else Resources().cpu_weight,
         )
@@ -53,18 +55,32 @@ class TaskJobs:
         secret = SecretFile(path=TASK_REQUEST_PATH, content=content, uid=JOB_UID, gid=JOB_UID)
         return await self._jobs.start(host_id, replace(spec, secrets=(secret,)))
 
-    async def run(self, appliance: Appliance, request: TaskRequest, task_id: str, *, timeout_s: float = 0) -> str:
+    async def run(
+        self,
+        appliance: Appliance,
+        request: TaskRequest,
+        task_id: str,
+        *,
+        report_start: Callable[[str], Awaitable[None]],
+        timeout_s: float = 0,
+    ) -> str:
         """Run a job of an appliance's app to its end. Return its error, or an empty string if it succeeded.
 
         If an earlier leader started a job with this `task_id`, that job's outcome is used. The job is removed from its
         host only by garbage collection, so a retry needs a new `task_id`. Raises `ServiceError` if the outcome is
         unknown. If `timeout_s` is set, a job that is older than that is stopped and has failed.
+
+        `report_start` receives the reason why the job could not be started, or an empty string once it has been.
         """
         app, _ = await self._store.app_with_revision(appliance.id)
         job = next((job for job in self._hosts.jobs() if _is_reusable(job, app, task_id)), None)
-        job = job or await self.start(
-            app, appliance, request, NewJob(args=(), is_detached=True, labels={"task": task_id})
-        )
+        new = NewJob(args=(), is_detached=True, labels={"task": task_id})
+        try:
+            job = job or await self.start(app, appliance, request, new)
+        except ServiceError as error:
+            await report_start(error.message)
+            raise
+        await report_start("")
         last_state: AppJob | None = None
         age_s = clock.monotonic_s() - (self._hosts.times(job).created_s or clock.monotonic_s())
         is_limited = timeout_s and job.status not in TERMINAL_JOB_STATUSES

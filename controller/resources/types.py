@@ -75,6 +75,7 @@ class Resource(StrictStruct, frozen=True, kw_only=True):
         review_app_id: The review app that it was created for. It is deleted with that app, without a retention time.
         next_login: The user name of a new login that apps are not given yet.
         source: Set until the initial copy has succeeded. `copy_error` is set if the copy failed.
+        copy_start_error: Why the copy's job could not be started. The controller keeps trying.
         expires_in_s: For a disabled database, the time left until it is deleted. It counts down on the leader's
             monotonic clock, so that a wrong wall clock cannot delete data early.
         passphrase: The encryption key of a repository.
@@ -90,6 +91,7 @@ class Resource(StrictStruct, frozen=True, kw_only=True):
     next_login: str = ""
     source: CopySource | None = None
     copy_error: str = ""
+    copy_start_error: str = ""
     expires_in_s: float = 0
     passphrase: str = ""
     created_at: float = 0
@@ -109,11 +111,15 @@ class ApplianceSecrets(StrictStruct, frozen=True, kw_only=True):
 
 
 class Verification(StrictStruct, frozen=True, kw_only=True):
-    """The outcome of the last test restore. `verified_at` is the time of the last one that succeeded."""
+    """The outcome of the last test restore. `verified_at` is the time of the last one that succeeded.
+
+    `start_error` is set while the job of the next one cannot be started. The controller keeps trying.
+    """
 
     backup_id: str = ""
     request: str = ""
     error: str = ""
+    start_error: str = ""
     verified_at: float = 0
 
 
@@ -234,6 +240,10 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     job_id: str
     role: MemberRole = "starting"
     volume_used_percent: int = 0
+    is_promotable: bool = False
+    """Whether it runs as a replica with consistent data, even if it has no primary to follow."""
+    requires_standby: bool = False
+    """Whether commits wait while no standby is available."""
 
 
 class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -258,7 +268,7 @@ class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
     `restorable_until_at` is set for continuous backups, which can restore any time since the end of the first backup.
     `oldest_backup_at` also counts backups before a gap in the WAL archive, which can restore times up to the gap.
     `error` describes a current problem. `repository` and `request` are copied from the `ApplianceConfig` that was
-    served.
+    last attempted. `is_request_failed` is set until the requested backup has succeeded, so that any primary retries it.
     """
 
     backups: tuple[StoredBackup, ...] = ()
@@ -267,6 +277,7 @@ class BackupHistory(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     repository: str = ""
     request: str = ""
+    is_request_failed: bool = False
 
 
 class ApplianceStatus(msgspec.Struct, kw_only=True):
@@ -298,6 +309,7 @@ class TaskRequest(StrictStruct, frozen=True, kw_only=True):
         url: The database to work on, or the target of a copy.
         source_url: The database to read for `load`, instead of standard input.
         replaces_data: Whether `load` may replace existing data.
+        is_initial_copy: Whether this fills a new resource, which must happen only once.
         appliance: The appliance whose backups `verify` and `restore` read.
         database, target_at: The database that `restore` extracts, and its time (0 for the newest state).
     """
@@ -308,6 +320,7 @@ class TaskRequest(StrictStruct, frozen=True, kw_only=True):
     args: tuple[str, ...] = ()
     source_url: str = ""
     replaces_data: bool = False
+    is_initial_copy: bool = False
     appliance: ApplianceConfig | None = None
     database: str = ""
     target_at: float = 0
@@ -321,7 +334,8 @@ class NewResource(StrictStruct, frozen=True, kw_only=True):
 
     `variable` receives the URL. It defaults to the provider's usual one, or for a copy to one derived from the new
     resource's name. `memory_bytes` and `volume_bytes` apply to a dedicated appliance, where 0 selects the default.
-    Repeating a request with the same provider and variable returns the existing resource.
+    Repeating a request with the same provider and variable returns the existing resource. A request for a copy does so
+    only while that resource is an unfinished copy of the same `source`.
     """
 
     provider: str
@@ -415,6 +429,7 @@ class BackupReport(msgspec.Struct, frozen=True, kw_only=True):
     error: str = ""
     verified_at: float = 0
     verification_error: str = ""
+    verification_start_error: str = ""
     is_backup_pending: bool = False
     is_verification_pending: bool = False
 

@@ -8,6 +8,7 @@ all older copies unusable.
 
 from __future__ import annotations
 
+import re
 import secrets
 from collections.abc import Collection, Iterable, Mapping
 
@@ -20,7 +21,7 @@ from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
-from hostd.types import BUILD_CACHE_VOLUME, JobSpec, VolumeMove, VolumeName, VolumeRecord
+from hostd.types import BUILD_CACHE_VOLUME, DATABASE_MEMBER_PREFIX, JobSpec, VolumeMove, VolumeName, VolumeRecord
 
 
 def new_volume_id() -> str:
@@ -43,6 +44,14 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
         f"or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
     )
+    if re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", volume.name):
+        is_lost = node_state == "removed" or volume.state == "missing"
+        step = "or give it up" if is_lost else f"run `hostd remove --force {node}`"
+        remedies = (
+            f"{step}. A backup store, or a member of a database that has a primary, is then replaced automatically. "
+            "Otherwise run `flynn pg promote` if one member is left, "
+            "or `flynn pg|redis|mysql restore --at latest` if none is"
+        )
     if volume.move:
         return f"{subject} is being moved from node {node} to {volume.move.host_id}"
     if node_state == "removed":

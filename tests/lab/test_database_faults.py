@@ -20,6 +20,7 @@ from controller.resources.store_keys import patroni_prefix
 from controller.resources.types import JOB_UID, ResourceInfo
 from hostd.types import MIB, Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
+from tests.lab.database_sessions import InsertWorkload, split_brain_problems
 from tests.lab.test_databases import active_jobs, newest_backup
 from tests.lab.test_doctor import doctor_findings
 from tests.support.waiting import wait_until
@@ -155,7 +156,8 @@ def test_archive_outage_leaves_a_reported_gap_and_is_followed_by_a_new_backup(ap
     wait_until("doctor no longer reports the outage", lambda: not findings(app.node, "backup-failed"), 30)
 
     result = app.try_flynn("pg", "restore", "--at", time_in_gap.isoformat(), "--as", "GAP")
-    assert (result.status != 0, "before configured recovery target" in result.err) == (True, True), result.text
+    assert (result.status != 0, "the backups do not cover that time" in result.err) == (True, True), result.text
+    assert "choose another time; `flynn pg backups`" in result.err, result.text
     # No commit follows this time, and it is on a later timeline than the first backup.
     app.flynn("pg", "restore", "--at", app.query("SELECT clock_timestamp()")[0][0].isoformat(), "--as", "COPY")
     assert app.query(NOTES_SQL, "COPY_URL") == notes
@@ -256,6 +258,51 @@ def test_running_primary_acknowledges_no_commit_after_its_lease_is_revoked(lab: 
             signal_supervisors(primary, "CONT")
             session.close()
     wait_for_members(app, 3)
+
+
+def test_resize_switches_over_before_it_restarts_the_primary_and_loses_no_commit(lab: Lab, app: DatabaseApp) -> None:
+    wait_for_members(app, 3)
+    primary = lab[next(member.host_id for member in server(app).members if member.role == "primary")]
+    old_jobs = {machine.name: member_job(app, machine).spec.id for machine in lab.machines()}
+    workload = InsertWorkload(lab.machines(), app.url(), server(app).appliance)
+    workload.start()
+    try:
+        wait_until("a row is committed", lambda: workload.inserts, 60)
+        app.flynn("resource", "resize", "--memory", "640M")
+        wait_for_members(app, 3)
+        resized_s = time.monotonic()
+        wait_until("another row is committed", lambda: workload.inserts[-1].started_s > resized_s, 60)
+    finally:
+        workload.stop.set()
+    assert all(member_job(app, machine).spec.id != old_jobs[machine.name] for machine in lab.machines())
+    assert not workload.lost_inserts()
+    assert not list(split_brain_problems(workload.inserts.copy()))
+    assert len({insert.timeline for insert in workload.inserts.copy()}) == 2, "expected exactly one promotion"
+    log = primary.try_run("hostd", "log", old_jobs[primary.name]).text
+    assert "candidate=None" in log, log[-4000:]
+    assert "Demoting self (graceful)" in log, log[-4000:]
+
+
+def test_member_of_a_removed_node_is_retired_at_once_and_replaced_on_a_new_node(lab: Lab, app: DatabaseApp) -> None:
+    wait_for_members(app, 3)
+    notes = add_note(app)
+    lost = next(m.host_id for m in server(app).members if m.role == "standby" and m.host_id != app.node.name)
+
+    def roles() -> dict[str, str]:
+        return {member.host_id: member.role for member in server(app).members}
+
+    cut_power([lab[lost]])
+    wait_until("the member is down", lambda: roles()[lost] == "down", 120)
+    app.node.run("hostd", "remove", "--force", lost)
+    # Without a spare node, a member whose node is merely down is never retired.
+    wait_until("the member is retired", lambda: lost not in roles(), 120)
+    new_node = lab.add_node()
+    wait_for_members(app, 3)
+    job = member_job(app, new_node)
+    with connect_from(new_node, app.url(), host=job.host_ip, port=job.ports[0]) as session:
+        assert session.execute(NOTES_SQL).fetchall() == notes
+    assert add_note(app)[:-1] == notes
+    wait_until("all nodes vote", lambda: "learner" not in app.node.run("hostd", "discovery", "members"), 120)
 
 
 def test_last_standby_is_promoted_only_on_request_after_a_forced_recovery(lab: Lab, app: DatabaseApp) -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
-from contextlib import ExitStack
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
 from urllib.parse import urlsplit
 
 import psycopg
 import pytest
 
+from controller.resources.providers.base import COPY_STARTED
 from controller.resources.providers.postgres.provider import SHARED_CONNECTIONS_MAX
 from controller.resources.types import JOB_UID, StoredBackup
 from hostd.types import MIB, Job
@@ -33,6 +37,16 @@ CREATE UNLOGGED TABLE wide AS SELECT id, repeat('x', 1000) AS padding FROM gener
 ANALYZE wide;
 SET work_mem = '128MB'; SET enable_mergejoin = off; SET parallel_setup_cost = 0;
 """
+REPEAT_COPY_SCRIPT = """
+import asyncio, sys
+from controller.resources.job.task import TaskRequest, copy_once, find_provider
+name, source_url, url, *markers = sys.argv[1:]
+for marker in markers:
+    asyncio.run(find_provider(name).set_copy_marker(url, marker))
+request = TaskRequest(provider=name, operation="load", url=url, source_url=source_url, replaces_data=True)
+asyncio.run(copy_once(find_provider(name), request))
+"""
+"""Run a copy's task again. The controller would reuse the outcome of the first job until its host has deleted it."""
 
 
 @pytest.fixture(scope="module")
@@ -68,6 +82,28 @@ def is_login_refused(node: Machine, url: str, **parameters: str) -> bool:
     except psycopg.OperationalError as error:
         return "FATAL" in str(error)  # The server responded, so this is not a network error.
     return False
+
+
+@contextmanager
+def reconnecting_clients(node: Machine, url: str, sql: str) -> Iterator[None]:
+    """Run clients that execute `sql`, keep their session open, and start again whenever they lose it."""
+    is_done = threading.Event()
+
+    def run() -> None:
+        while not is_done.wait(0.02):
+            with suppress(psycopg.Error), connect_from(node, url, connect_timeout=CONNECT_TIMEOUT_S) as session:
+                session.execute(sql)
+                while not is_done.is_set():
+                    session.execute("SELECT pg_sleep(0.2)")
+
+    with ThreadPoolExecutor() as pool:
+        clients = [pool.submit(run) for _ in range(4)]
+        try:
+            yield
+        finally:
+            is_done.set()
+        for client in clients:
+            client.result()
 
 
 def newest_backup(app: DatabaseApp) -> StoredBackup:
@@ -116,6 +152,7 @@ def test_apps_cannot_use_each_others_databases(hello: DatabaseApp, shop: Databas
                 session.execute(sql)
         limit_sql = "SELECT rolconnlimit > 0 FROM pg_roles WHERE rolname = session_user"
         assert session.execute(limit_sql).fetchall() == [(True,)]
+        assert session.execute("SHOW authentication_timeout").fetchall() == [("10s",)]
 
 
 def test_owner_can_create_common_extensions(shop: DatabaseApp) -> None:
@@ -177,11 +214,16 @@ def test_owner_cannot_block_dumps_rotation_test_restores_or_deletion(hello: Data
     assert app.query("SELECT * FROM secret") == []
     app.query("ALTER TABLE secret DISABLE ROW LEVEL SECURITY")
     assert app.query("SELECT * FROM secret") == [(1,)]
+    app.query(f"SET ROLE NONE; CREATE VIEW of_login AS SELECT * FROM secret; GRANT SELECT ON of_login TO {database}")
+    old_url, lock_sql = app.url(), "BEGIN; SET LOCAL ROLE NONE; ALTER ROLE session_user PASSWORD 'marker'"
     with app.connect() as session:
-        session.execute("BEGIN; SET LOCAL ROLE NONE; ALTER ROLE session_user PASSWORD 'marker'")
-        app.flynn("resource", "rotate", "awkward-postgres")
+        session.execute(lock_sql)
+        with reconnecting_clients(app.node, old_url, lock_sql):
+            app.flynn("resource", "rotate", "awkward-postgres")
         with pytest.raises(psycopg.OperationalError):
             session.execute("SELECT 1")
+    assert is_login_refused(app.node, old_url)
+    assert app.query("SELECT * FROM of_login") == [(1,)]
     app.query(
         f"ALTER DATABASE {database} IS_TEMPLATE true; ALTER DATABASE {database} SET local_preload_libraries = marker"
     )
@@ -204,6 +246,9 @@ def test_corrupt_dump_changes_nothing(shop: DatabaseApp) -> None:
         assert result.status != 0
         assert re.search("nothing was changed|rolled back", result.err), result.text
         assert shop.query(ITEMS_SQL) == rows
+    (shop.node.root / "root/corrupt.dump").write_bytes(dump.replace(b"name text NOT NULL", rb"name text \echo ok"))
+    result = shop.try_flynn("pg", "restore", "--clean", "-y", "-f", "/root/corrupt.dump")
+    assert "backslash commands are restricted" in result.err, result.text
     shop.flynn("pg", "restore", "--clean", "-y", "-f", "/root/shop.dump")
     assert shop.query(ITEMS_SQL) == dumped_rows
 
@@ -225,6 +270,9 @@ def test_point_in_time_restore_has_exactly_the_rows_of_that_time(shop: DatabaseA
     assert shop.query(ITEMS_SQL, "PAST_URL") == expected_rows
     assert shop.query(ITEMS_SQL) == current_rows
     assert not run_in_repository(shop.node, "find archive -name '00000002*'"), "the restored copy archived its timeline"
+    for args in (("restore", "--at", "latest", "--as", "PAST"), ("fork", "--as", "DATABASE")):
+        result = shop.try_flynn("pg", *args)
+        assert (result.status, "is set by resource" in result.err) == (75, True), result.text
 
 
 def test_time_outside_the_recovery_window_is_refused(shop: DatabaseApp) -> None:
@@ -272,6 +320,14 @@ def test_gap_in_the_wal_archive_fails_the_test_restore(shop: DatabaseApp) -> Non
     shop.query(NEXT_SEGMENT_SQL)
     script = f"rm -v archive/main/*/{segment[:16]}/{segment}-*.zst"
     wait_until("the segment is archived and then removed", lambda: run_in_repository(shop.node, script), 60)
+    rows = shop.query(ITEMS_SQL)
+    shop.query("INSERT INTO item (name) VALUES ('after the gap')")
+    result = shop.try_flynn("pg", "restore", "--at", "latest", "--as", "LATEST")
+    last_time = re.search(r"restore with --at ([0-9TZ:-]+)", result.err)
+    assert result.status != 0, result.text
+    assert last_time, result.text
+    shop.flynn("pg", "restore", "--at", last_time[1], "--as", "SALVAGED")
+    assert shop.query(ITEMS_SQL, "SALVAGED_URL") == rows
     assert "gap" in expect_failed_verification(shop)
 
 
@@ -322,9 +378,43 @@ def test_failed_clean_restore_names_the_backup_taken_before_it(node: Machine, pr
 def test_mariadb_tolerates_an_invalid_view_and_a_dropped_database(node: Machine) -> None:
     app = DatabaseApp(node, "uses-mysql")  # created by an earlier test
     app.flynn("mysql", "console", "--", "-e", "CREATE TABLE u (a INT); CREATE VIEW w AS SELECT a FROM u; DROP TABLE u")
+    text = "first line\nCREATE DEFINER=`a`@`b` second line"
+    app.flynn("mysql", "console", "--", "-e", f"CREATE FUNCTION quoted() RETURNS TEXT RETURN '{text}'")
     app.flynn("mysql", "backups", "create")
+    app.flynn("mysql", "backups", "verify")
     result = app.try_flynn("mysql", "dump", "-f", "/root/mysql.dump")
     assert (result.status, "skipping view" in result.err) == (0, True), result.text
     app.flynn("mysql", "console", "--", "-e", f"DROP DATABASE {urlsplit(app.url()).path[1:]}")
     app.flynn("mysql", "restore", "-f", "/root/mysql.dump")
     assert app.flynn("mysql", "console", "--", "-N", "-e", "SELECT body FROM note") == "kept"
+    assert app.flynn("mysql", "console", "--", "-N", "--raw", "-e", "SELECT quoted()") == text
+
+
+@pytest.mark.parametrize(
+    ("app_name", "command", "flags"),
+    [("hello", "pg", ("-Atc",)), ("uses-redis", "redis", ()), ("uses-mysql", "mysql", ("-N", "-e"))],
+    ids=["postgres", "redis", "mysql"],
+)
+def test_fork_replaces_only_the_data_of_an_unfinished_copy(
+    hello: DatabaseApp, app_name: str, command: str, flags: tuple[str, ...]
+) -> None:
+    app = DatabaseApp(hello.node, app_name)  # created by an earlier test
+    (source,) = app.resources()
+
+    def run(resource: str, sql: str, *redis_args: str) -> str:
+        return app.flynn(command, "console", "-r", resource, "--", *((*flags, sql) if flags else redis_args))
+
+    def repeat_copy(*markers: str) -> str:
+        (job,) = member_jobs(app.node, source.appliance)
+        urls = [app.url(item.attachments[app_name]) for item in (source, fork)]
+        args = ("python3", "-c", REPEAT_COPY_SCRIPT, source.provider, *urls, *markers)
+        app.node.run("hostd", "exec", "-u", f"{JOB_UID}:{JOB_UID}", job.spec.id, "--", *args)
+        return run(fork.name, "SELECT n FROM forked", "GET", "forked")
+
+    run(source.name, "CREATE TABLE forked AS SELECT 1 AS n", "SET", "forked", "1")
+    app.flynn(command, "fork")
+    (fork,) = (item for item in app.resources() if item.name != source.name)
+    run(fork.name, "UPDATE forked SET n = n + 1", "INCR", "forked")
+    assert repeat_copy() == "2"
+    assert repeat_copy(COPY_STARTED) == "1"
+    app.flynn("resource", "remove", fork.name, "--purge", "-y")

@@ -45,9 +45,11 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
             last_member=0,
             preferred_host_id="",
             repository="",
+            former_repository="",
             backup_request="",
             verification_request="",
             restart_request="",
+            waiting_reason="",
             verification=Verification(),
         )
     for key, policy in inventory.volume_policies.items():

@@ -85,6 +85,7 @@ def list_backups(session: Session, engine: DatabaseEngine, reference: str | None
             "In progress": ", ".join(name for name, is_pending in pending.items() if is_pending),
             "Backup error": report.error,
             "Test restore error": report.verification_error,
+            "Test restore blocked": report.verification_start_error,
         }
     )
     if report.backups:
@@ -122,6 +123,7 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
         session.request("POST", resource_path(name, "verifications"), BackupReport),
         until=lambda report: not report.is_verification_pending,
         subject="the test restore",
+        progress=lambda report: report.verification_start_error and f"cannot start: {report.verification_start_error}",
     )
     if report.verification_error or not report.verified_at or not report.backups:
         raise CommandFailed(

@@ -74,7 +74,13 @@ class MemberAgent:
         lease, published, is_failing = 0, None, False
         while True:
             version = member.notifier.version
-            status = MemberReport(job_id=self._job_id, role=member.role, volume_used_percent=self._volume_used_percent)
+            status = MemberReport(
+                job_id=self._job_id,
+                role=member.role,
+                volume_used_percent=self._volume_used_percent,
+                is_promotable=member.is_promotable,
+                requires_standby=member.requires_standby,
+            )
             try:
                 if lease:
                     await store.lease_keep_alive(lease)

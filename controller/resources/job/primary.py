@@ -42,8 +42,6 @@ class PrimaryTasks:
         self._member = member
         self._provider = provider
         self._job_id = job_id.encode()
-        self._is_backup_requested = False
-        """Whether a requested backup has not succeeded yet. Its failure is reported, and it is then retried."""
         self._prefix = store_keys.appliance_prefix(member.config.id)
 
     async def run(self) -> None:
@@ -109,14 +107,14 @@ class PrimaryTasks:
         self, provider: Provider, config: ApplianceConfig, repository: RepositoryAccess, last: BackupHistory
     ) -> BackupHistory:
         history = last if last.repository == repository.name else BackupHistory()
-        is_requested = self._is_backup_requested = self._is_backup_requested or last.request != config.backup_request
+        is_requested = last.is_request_failed or last.request != config.backup_request
         try:
             history = await provider.backup_history(self._member, repository)
             if is_requested or is_backup_due(history, clock.now_s()):
                 log.info("taking a backup")
                 is_full = is_requested or config.needs_full_backup or not history.backups
                 await provider.back_up(self._member, repository, is_full=is_full)
-                self._is_backup_requested = False
+                is_requested = False
                 history = await provider.backup_history(self._member, repository)
         except ServiceError as error:
             log.warning("failed to back up: %s", error.message)
@@ -125,7 +123,9 @@ class PrimaryTasks:
         except (OSError, ValueError, msgspec.MsgspecError) as error:  # Raising would stop the server.
             log.exception("failed to back up")
             history = replace(history, error=str(error))
-        return replace(history, repository=repository.name, request=config.backup_request)
+        return replace(
+            history, repository=repository.name, request=config.backup_request, is_request_failed=is_requested
+        )
 
     async def _stored_history(self) -> BackupHistory:
         while True:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from controller.resources.providers.base import Provider
+from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, Provider
 from controller.resources.providers.registry import find_provider
 from controller.resources.types import TASK_REQUEST_PATH, TaskRequest
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import Conflict, ServiceError
 
 
 async def execute(provider: Provider, request: TaskRequest) -> None:
@@ -33,6 +33,22 @@ async def execute(provider: Provider, request: TaskRequest) -> None:
             raise AssertionError(f"incomplete request for {request.operation}")
 
 
+async def copy_once(provider: Provider, request: TaskRequest) -> None:
+    """Fill a new resource, unless that was already done. Raises `Conflict` if it has data from elsewhere.
+
+    A restored store snapshot can request a finished copy again, so the database itself records the progress. The
+    controller learns of success only after `COPY_FINISHED` is stored, so data under `COPY_STARTED` is safe to replace.
+    """
+    marker = await provider.copy_marker(request.url)
+    if marker == COPY_FINISHED:
+        return
+    if marker != COPY_STARTED and not await provider.is_empty(request.url):
+        raise Conflict("the database already has other data, which was kept", hint="an app may be using it")
+    await provider.set_copy_marker(request.url, COPY_STARTED)
+    await execute(provider, request)
+    await provider.set_copy_marker(request.url, COPY_FINISHED)
+
+
 def main() -> int:
     """Run the task. A failure is reported as the last line on stderr, which the controller stores."""
     request = msgspec.json.decode(Path(TASK_REQUEST_PATH).read_bytes(), type=TaskRequest)
@@ -40,7 +56,7 @@ def main() -> int:
     try:
         if request.operation == "console":
             provider.console(request.url, request.args)
-        asyncio.run(execute(provider, request))
+        asyncio.run(copy_once(provider, request) if request.is_initial_copy else execute(provider, request))
     except ServiceError as error:
         print(error.message + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
         return error.exit_code

@@ -21,11 +21,16 @@ import asyncssh
 from controller.errors import EngineFailed
 from controller.resources.providers.base import LocalMember, ServerProvider
 from controller.resources.providers.commands import sync_path
+from controller.resources.providers.restic import NO_SPACE_ERROR
 from controller.resources.types import BACKUP_PROVIDER, Database
 from hostd.types import MIB
 
 UNAUTHENTICATED_CONNS_MAX = 64
 LOGIN_TIMEOUT_S = 20.0
+SHARED_FRACTION = 0.8
+"""Once this much of the volume is used, each repository is limited to an equal share of that amount."""
+_METADATA_PATH = re.compile(rb"/?((locks|index)/[^/]+|pgbackrest/\w+/\w+/\w+\.info[\w.]*)")
+"""The files that restic and pgBackRest must write in order to delete data. They are exempt from the limit."""
 _READ_MAX_BYTES = 4 * MIB
 """The read size that asyncssh announces to clients, but does not enforce."""
 _CIPHERS = ("aes128-gcm@openssh.com", "aes256-gcm@openssh.com", "aes128-ctr")
@@ -110,6 +115,11 @@ class BackupStoreConnection(asyncssh.SSHServer):
         """Whether the client's key is still a login of its repository."""
         return self._public_key in self._provider.public_keys.get(self.repository, ())
 
+    @property
+    def repository_count(self) -> int:
+        """The number of active repositories in the store."""
+        return sum(1 for keys in self._provider.public_keys.values() if keys)
+
     def abort(self) -> None:
         """Close the connection at once."""
         self.connection_lost(None)
@@ -150,14 +160,17 @@ class RepositorySftpServer(asyncssh.SFTPServer):
 
     def __init__(self, channel: asyncssh.SSHServerChannel[bytes], data_dir: Path) -> None:
         self._client = cast(BackupStoreConnection, channel.get_connection().get_owner())
-        super().__init__(channel, chroot=bytes(data_dir / self._client.repository))
+        self._directory = data_dir / self._client.repository
+        super().__init__(channel, chroot=bytes(self._directory))
 
     def map_path(self, path: bytes) -> bytes:
         if not self._client.is_authorized:  # requests can still be queued when the connection is closed
             raise asyncssh.SFTPPermissionDenied("the login was revoked")
         return super().map_path(path)
 
-    def open(self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs) -> object:
+    async def open(self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs) -> object:
+        if pflags & asyncssh.FXF_WRITE and not _METADATA_PATH.fullmatch(path):
+            await asyncio.to_thread(_check_share, self._directory, self._client.repository_count)
         return super().open(path, pflags, asyncssh.SFTPAttrs(permissions=0o600))
 
     async def read(self, file_obj: object, offset: int, size: int) -> bytes:
@@ -208,6 +221,23 @@ class RepositorySftpServer(asyncssh.SFTPServer):
 
     lsetstat = setstat
     symlink = link = _refuse_link
+
+
+def _check_share(directory: Path, repository_count: int) -> None:
+    """Raise `SFTPFailure` if the volume is nearly full and a repository has used up its share. Blocks."""
+    volume = shutil.disk_usage(directory)
+    shared_bytes = (volume.used + volume.free) * SHARED_FRACTION
+    if volume.used < shared_bytes:
+        return
+    used_bytes, share_bytes = 0, shared_bytes / max(repository_count, 1)
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            used_bytes += path.stat().st_blocks * 512
+    if used_bytes > share_bytes:
+        raise asyncssh.SFTPFailure(
+            f"{NO_SPACE_ERROR}: the backup store is nearly full, "
+            f"and this repository exceeds its share of {share_bytes / MIB:.0f} MiB"
+        )
 
 
 def _ignore_attributes(attrs: asyncssh.SFTPAttrs) -> None:

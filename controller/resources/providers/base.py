@@ -22,6 +22,8 @@ from discovery.types import Compare
 from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
+COPY_STARTED, COPY_FINISHED = "flynn: copy started", "flynn: copy finished"
+
 
 @dataclass(kw_only=True)
 class LocalMember:
@@ -40,6 +42,9 @@ class LocalMember:
     ports: tuple[int, ...]
     memory_bytes: int
     role: MemberRole = "starting"
+    is_promotable: bool = False
+    requires_standby: bool = False
+    """This and `is_promotable` are sent with the next heartbeat. See `MemberReport`."""
     primary_guards: Sequence[Compare] = ()
     """Conditions that the store must meet for this member to receive the appliance's connections."""
     notifier: ChangeNotifier = field(default_factory=ChangeNotifier)
@@ -82,6 +87,8 @@ class Provider(ServerProvider):
     variable: ClassVar[str]
     """The variable that holds the URL by default."""
     is_shareable: ClassVar[bool] = False
+    task_memory_bytes: ClassVar[int] = 0
+    """The memory limit of its one-off jobs, or 0 if they need as much as the server."""
 
     # In the controller
 
@@ -129,6 +136,18 @@ class Provider(ServerProvider):
     @abstractmethod
     async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
         """Load a dump. A damaged dump must change nothing. Raises `Conflict` if data exists and may not be replaced."""
+
+    @abstractmethod
+    async def is_empty(self, url: str) -> bool:
+        """Return whether a database has none of an app's data."""
+
+    @abstractmethod
+    async def copy_marker(self, url: str) -> str:
+        """Return the text that `set_copy_marker` stored. Any other value means that there is no marker."""
+
+    @abstractmethod
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        """Store `COPY_STARTED` or `COPY_FINISHED` in a database. A load must keep it, and ignore that of its source."""
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
         """Load the contents of another database, which may be on any server."""

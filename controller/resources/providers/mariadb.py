@@ -19,10 +19,10 @@ from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote
 
 from controller.errors import EngineFailed
-from controller.resources.providers.base import LocalMember, wait_for_exit
+from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember, wait_for_exit
 from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
 from controller.resources.providers.snapshots import (
     SnapshotProvider,
@@ -43,10 +43,27 @@ _MARKER_DATABASE = "flynn_backup"
 _PACKET_OPTION = "--max-allowed-packet=1G"
 _DUMP_OPTIONS = ("--single-transaction", "--routines", "--events", "--hex-blob", "--no-tablespaces", _PACKET_OPTION)
 _LIST_ROUTINES = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = DATABASE()"
+_LIST_CONTENTS = "SHOW TABLES; SHOW EVENTS;" + _LIST_ROUTINES
 _LIST_VIEWS = "SELECT HEX(table_name) FROM information_schema.views WHERE table_schema = DATABASE()"
 _INVALID_VIEW_ERROR = "ERROR 1356 "  # ER_VIEW_INVALID
-_STRIP_DEFINERS = ("sed", "-E", r"s#^(CREATE |/\*![0-9]+ (CREATE\*/ /\*![0-9]+ )?)DEFINER=`[^`]*`(@`[^`]*`)?#\1#")
-"""Only an administrator may name another account as the definer. No line of table data can match this pattern."""
+_STRIP_DEFINERS = (
+    "sed",
+    "-E",
+    r":top; /^(DELIMITER ;;|\/\*![0-9]+ (CREATE ALGORITHM=|SET time_zone ))/"
+    r'{n; s#^(CREATE |/\*![0-9]+ (CREATE\*/ /\*![0-9]+ )?)DEFINER=(@?(`[^`]*`|"[^"]*"))+#\1#; b top}',
+)
+"""Only an administrator may name another account as the definer.
+
+Only the line after the preamble of a routine, trigger, view or event is changed. Table data cannot match. A routine's
+body can, if it quotes both lines, so the result must never be run as the administrator.
+"""
+_TLS_OPTIONS = {
+    "DISABLED": ("--skip-ssl",),
+    "PREFERRED": ("--skip-ssl-verify-server-cert",),
+    # Without --ssl-ca, the client sends its login to a server with a self-signed certificate before it rejects it.
+    "VERIFY_IDENTITY": ("--ssl-verify-server-cert", "--ssl-ca=/etc/ssl/certs/ca-certificates.crt"),
+}
+"""The options for each value of MySQL's URL parameter `ssl-mode`. The client has none for REQUIRED and VERIFY_CA."""
 
 
 @dataclass(frozen=True)
@@ -69,9 +86,13 @@ class MariadbCli:
             f"--port={parts.port or 3306}",
             f"--user={unquote(parts.username or '')}",
         )
-        # Servers have self-signed certificates by default. TLS is used if the server offers it.
+        ssl_mode = "PREFERRED"  # Servers have self-signed certificates by default.
+        for name, value in parse_qsl(parts.query):
+            if name != "ssl-mode" or (ssl_mode := value.upper()) not in _TLS_OPTIONS:
+                hint = f"keep only ssl-mode, with one of the values {', '.join(_TLS_OPTIONS)}"
+                raise Invalid("the database URL has an unsupported parameter", hint=hint)
         return cls(
-            ("--protocol=tcp", "--skip-ssl-verify-server-cert", *options),
+            ("--protocol=tcp", *_TLS_OPTIONS[ssl_mode], *options),
             database,
             {"MYSQL_PWD": unquote(parts.password or "")},
         )
@@ -179,13 +200,13 @@ class MariadbProvider(SnapshotProvider):
         return admin.command("mariadb-dump", *options, "--databases", *names, _MARKER_DATABASE), {}
 
     async def read_marker(self, dump: Path) -> str:
-        async with _server_from_backup(dump) as run_dir:
-            return await MariadbCli.for_socket(run_dir, _MARKER_DATABASE).query("SELECT value FROM marker")
+        async with _server_from_backup(dump) as client:
+            return await replace(client, database=_MARKER_DATABASE).query("SELECT value FROM marker")
 
     async def load_backup(self, dump: Path, database: str, url: str) -> None:
         with dump.with_name("database.sql").open("w+b") as file:
-            async with _server_from_backup(dump) as run_dir:
-                await MariadbCli.for_socket(run_dir, _checked_identifier(database)).dump(file.fileno())
+            async with _server_from_backup(dump) as client:
+                await replace(client, database=_checked_identifier(database)).dump(file.fileno())
             file.seek(0)
             await _replace_data(MariadbCli.for_url(url), await spool(file.fileno(), dump, _STRIP_DEFINERS))
 
@@ -213,6 +234,16 @@ class MariadbProvider(SnapshotProvider):
             if not replaces_data:  # The app may have written during the upload and the test load.
                 await _require_empty(target)
             await _replace_data(target, dump)
+
+    async def is_empty(self, url: str) -> bool:
+        return not await MariadbCli.for_url(url).query(_LIST_CONTENTS)
+
+    async def copy_marker(self, url: str) -> str:
+        return await _copy_marker(MariadbCli.for_url(url))
+
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        target = MariadbCli.for_url(url)
+        await target.query(f"ALTER DATABASE `{target.database}` COMMENT '{marker}'")
 
 
 def _os_user() -> str:
@@ -253,13 +284,22 @@ def _check_complete(dump: Path) -> None:
 
 
 async def _require_empty(target: MariadbCli) -> None:
-    if await target.query("SHOW TABLES; SHOW EVENTS;" + _LIST_ROUTINES):
+    if await target.query(_LIST_CONTENTS):
         raise Conflict("the database is not empty", hint="pass --clean to replace its data")
 
 
+async def _copy_marker(target: MariadbCli) -> str:
+    """Return the database's comment if it is a copy marker. Creates the database if it was dropped."""
+    comment = await replace(target, database="").query(
+        f"CREATE DATABASE IF NOT EXISTS `{target.database}`;"  # noqa: S608
+        f"SELECT schema_comment FROM information_schema.schemata WHERE schema_name = '{target.database}'"
+    )
+    return comment if comment in (COPY_STARTED, COPY_FINISHED) else ""
+
+
 async def _replace_data(target: MariadbCli, dump: Path) -> None:
-    name = target.database
-    await replace(target, database="").query(f"DROP DATABASE IF EXISTS `{name}`; CREATE DATABASE `{name}`")
+    name, marker = target.database, await _copy_marker(target)
+    await replace(target, database="").query(f"DROP DATABASE `{name}`; CREATE DATABASE `{name}` COMMENT '{marker}'")
     await target.run_file(dump)
 
 
@@ -295,7 +335,7 @@ async def _scratch_server() -> AsyncIterator[Path]:
         await _initialize(run_dir / "data")
         options = [
             "--skip-networking",
-            f"--secure-file-priv={run_dir}",  # A backup is loaded as the administrator, in a job that has secrets.
+            f"--secure-file-priv={run_dir}",  # The job has secrets.
             "--skip-ssl",
             "--innodb-flush-log-at-trx-commit=0",
             f"--log-error={run_dir}/log.err",
@@ -310,12 +350,19 @@ async def _scratch_server() -> AsyncIterator[Path]:
 
 
 @contextlib.asynccontextmanager
-async def _server_from_backup(dump: Path) -> AsyncIterator[Path]:
-    """Like `_scratch_server`, with a backup loaded. Deletes `dump` to free disk space."""
+async def _server_from_backup(dump: Path) -> AsyncIterator[MariadbCli]:
+    """Load a backup into a scratch server, and yield a client. Deletes `dump` to free disk space.
+
+    The app wrote parts of the backup, so the client has privileges only on the databases that a backup contains.
+    """
     with dump.open("rb") as file:
         dump.unlink()
         await spool(file.fileno(), dump, _STRIP_DEFINERS)
     async with _scratch_server() as run_dir:
-        await MariadbCli.for_socket(run_dir).run_file(dump)
+        login = Login("restore", secrets.token_hex(16))
+        app_grant_sql = rf"GRANT ALL ON `db\_%`.* TO '{login.username}'@'%'"
+        await MariadbCli.for_socket(run_dir).query(f"{_grant_sql(_MARKER_DATABASE, [login])};{app_grant_sql}")
+        client = MariadbCli.for_socket(run_dir, login=login)
+        await client.run_file(dump)
         dump.unlink()
-        yield run_dir
+        yield client

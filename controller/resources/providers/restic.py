@@ -30,6 +30,8 @@ log = logging.getLogger(__name__)
 RETAINED_SNAPSHOTS_MIN = 3
 RETRY_TIMEOUT_S = 25.0
 """How long one request may keep failing. restic would retry for 15 minutes, and has no option to change that."""
+NO_SPACE_ERROR = "no space left on device"
+"""Part of the error if a backup store is full or refuses more data. restic has no exit status for this."""
 _STOP_TIMEOUT_S = 5.0
 _HOST = "flynn"
 """The host name in snapshots. restic finds the parent snapshot by it, and the host names of jobs change."""
@@ -180,8 +182,24 @@ class ResticRepository:
         await self._run(["init" if snapshots is None else "unlock"], timeout_s=COMMAND_TIMEOUT_S)
         tags = {**tags, "sequence": str(snapshots[-1].sequence + 1 if snapshots else 1)}
         options = [f"--host={_HOST}", "--json", *(f"--tag={name}={value}" for name, value in tags.items())]
-        _, output = await self._run(["backup", *options, *args], cwd=cwd, env=env)
+        try:
+            _, output = await self._run(["backup", *options, *args], cwd=cwd, env=env)
+        except EngineFailed as error:
+            if NO_SPACE_ERROR in error.message:
+                await self._delete_unused_data()
+            raise
         return _last_summary(output).snapshot_id
+
+    async def _delete_unused_data(self) -> None:
+        """Free the data of failed backups and of an interrupted `expire`, without writing any new data.
+
+        No snapshot is deleted. After failed backups the newest ones may be incomplete, so an old one may be the last
+        good one.
+        """
+        try:
+            await self._run(["prune", "--max-repack-size=0"])
+        except EngineFailed as error:
+            log.warning("failed to free space: %s", error)
 
     async def _run(
         self,

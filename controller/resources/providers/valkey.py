@@ -39,10 +39,12 @@ _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
 _READ_MARKER = f"redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('GET', '{_MARKER_KEY}')"
+_COPY_KEY = "flynn:copy-marker"
+_IN_MARKER_DATABASE = ("-n", str(_MARKER_DATABASE))
 _COUNT_KEYS = f"""local count = 0
 for database = 0, 15 do redis.call('SELECT', database) count = count + redis.call('DBSIZE') end
-return count - redis.call('EXISTS', '{_MARKER_KEY}')"""
-_MIGRATE_KEYS = f"""redis.call('SELECT', {_MARKER_DATABASE}) redis.call('DEL', '{_MARKER_KEY}')
+return count - redis.call('EXISTS', '{_MARKER_KEY}', '{_COPY_KEY}')"""
+_MIGRATE_KEYS = f"""redis.call('SELECT', {_MARKER_DATABASE}) redis.call('DEL', '{_MARKER_KEY}', '{_COPY_KEY}')
 for database = 0, 15 do
   redis.call('SELECT', database)
   local cursor = '0'
@@ -164,7 +166,10 @@ class ValkeyProvider(SnapshotProvider):
                 file.seek(0)
                 if not replaces_data:  # The app may have written during the upload.
                     await _require_empty(target)
+                marker = await self.copy_marker(url)
                 await target.call("FLUSHALL", "SYNC")
+                if marker:
+                    await self.set_copy_marker(url, marker)
                 restore = [*target.args, "-e", "-X", "payload", "FUNCTION", "RESTORE", "payload", "FLUSH"]
                 await run_program(restore, env=target.env, stdin=file.fileno())
             migrate = ("EVAL", _MIGRATE_KEYS, "0", str(parts.hostname), str(parts.port))
@@ -183,6 +188,15 @@ class ValkeyProvider(SnapshotProvider):
             await _require_empty(ValkeyCli.for_url(url))
         with scratch_directory() as directory:
             await self.load_backup(await spool(input_fd, directory / "dump.rdb"), "", url, replaces_data=replaces_data)
+
+    async def is_empty(self, url: str) -> bool:
+        return await ValkeyCli.for_url(url).call("EVAL_RO", _COUNT_KEYS, "0") == "0"
+
+    async def copy_marker(self, url: str) -> str:
+        return await ValkeyCli.for_url(url).call(*_IN_MARKER_DATABASE, "GET", _COPY_KEY)
+
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        await ValkeyCli.for_url(url).call(*_IN_MARKER_DATABASE, "SET", _COPY_KEY, marker)
 
 
 async def _require_empty(target: ValkeyCli) -> None:

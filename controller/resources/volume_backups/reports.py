@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-
+from controller.resources.reports import format_time
 from controller.resources.types import VolumeBackupPolicy
 from controller.resources.volume_backups.planning import has_elapsed
 from controller.resources.volume_backups.types import (
@@ -26,15 +25,11 @@ def _format_duration(duration_s: float) -> str:
     return f"{count} {unit}{'' if count == 1 else 's'}"
 
 
-def _format_time(timestamp_s: float) -> str:
-    return f"{datetime.fromtimestamp(timestamp_s, UTC):%Y-%m-%d %H:%M:%S} UTC"
-
-
 def describe_restore(name: str, restore: CompletedRestore) -> str:
     """Return a sentence, without its subject `Volume`, that gives the age of the backup that was used."""
     action = f"failed over from node {restore.old_host_id} to" if restore.is_failover else "was restored on"
     return (
-        f"{name} {action} node {restore.host_id} at {_format_time(restore.restored_at)}, from backup "
+        f"{name} {action} node {restore.host_id} at {format_time(restore.restored_at)}, from backup "
         f"{restore.backup.id}, which was {_format_duration(restore.restored_at - restore.backup.finished_at)} old."
     )
 
@@ -87,7 +82,7 @@ def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) 
     for name, status in sorted(state.volumes.items()):
         subject, restore = f"{name} of app {app_name}", status.last_restore
         if status.backup_error:
-            newest = _format_time(status.backups[-1].finished_at) if status.backups else ""
+            newest = format_time(status.backups[-1].finished_at) if status.backups else ""
             history = f"The newest backup is from {newest}." if newest else "It has no backup."
             message = f"The backup of volume {subject} failed: {status.backup_error}. {history}"
             problems.append(("volume-backup-failed", message, f"To retry now, run `{command} backups create {name}`."))

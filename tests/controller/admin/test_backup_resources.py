@@ -47,7 +47,14 @@ def test_backup_keeps_active_databases_without_members_or_repositories() -> None
     repository = records.add_repository(inventory, records.add_appliance(inventory, BACKUP_PROVIDER).name)
     resource = add_resource(inventory, "main", {APP_ID: "REDIS_URL", DELETED_APP_ID: "REDIS_URL"})
     appliance = inventory.appliances[resource.appliance]
-    inventory.appliances[appliance.name] = replace(appliance, members={3: "c"}, last_member=3, repository=repository)
+    inventory.appliances[appliance.name] = replace(
+        appliance,
+        members={3: "c"},
+        last_member=3,
+        repository=repository,
+        former_repository="old",
+        waiting_reason="c is down",
+    )
     inventory.resources["removed"] = records.disabled(add_resource(inventory, "removed", {}))
     fork = add_resource(inventory, "fork", {APP_ID: "FORK_URL"})
     inventory.resources["fork"] = replace(fork, source=CopySource(resource="main"))

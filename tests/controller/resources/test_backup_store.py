@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import resource
+import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, cast
@@ -20,6 +21,7 @@ from controller.resources.providers.backup_store import BackupStoreProvider
 from controller.resources.providers.base import LocalMember
 from controller.resources.types import ApplianceConfig, ApplianceSecrets, Database, Login
 from discovery.client import Store
+from hostd.types import MIB
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -182,6 +184,29 @@ async def test_short_write_is_an_error(server: RunningBackupStore) -> None:
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, limits)
         await sftp.remove("file")
+
+
+async def test_nearly_full_store_refuses_data_only_from_a_repository_above_its_share(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = shutil.disk_usage(server.directory)
+    monkeypatch.setattr(backup_store, "SHARED_FRACTION", 1.0)
+    async with server.sftp() as sftp, server.connect(DATABASE_TWO.logins[0]) as other:
+        await sftp.mkdir("/data")
+        for path in ("/data/large", "/data/second"):
+            await write(sftp, path, os.urandom(MIB))
+        monkeypatch.setattr(backup_store, "SHARED_FRACTION", 3 * MIB / (volume.used + volume.free))
+        for path in ("/data/new", "/pgbackrest/archive/main/17-1/segment", "/locks/../data/new"):
+            with pytest.raises(asyncssh.SFTPFailure, match="exceeds its share"):
+                await write(sftp, path)
+        await write(await other.start_sftp_client(), "file")
+        for path in ("/locks/id", "/index/id", "/pgbackrest/backup/main/backup.info.copy"):
+            await sftp.makedirs(path.rpartition("/")[0])
+            await write(sftp, path)
+        async with sftp.open("/data/large", "rb") as file:
+            assert await file.read(1)
+        await sftp.remove("/data/large")
+        await write(sftp, "/data/new")
 
 
 async def test_idle_connections_cannot_lock_clients_out(

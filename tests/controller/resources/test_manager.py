@@ -11,7 +11,15 @@ from msgspec.structs import replace
 
 from controller.resources import background, inventory, manager, planning, store_keys
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import Appliance, BackupHistory, ImageStatus, Inventory, MemberReport, StoredBackup
+from controller.resources.types import (
+    Appliance,
+    BackupHistory,
+    CopySource,
+    ImageStatus,
+    Inventory,
+    MemberReport,
+    StoredBackup,
+)
 from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import NewApp
@@ -21,7 +29,7 @@ from hostd.types import MIB, Job, LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.resources.inventories import add_appliance, add_resource
+from tests.controller.resources.inventories import add_appliance, add_resource, applied_status
 from tests.controller.resources.test_volume_backups import BUCKET
 from tests.support.waiting import async_wait_until
 
@@ -126,15 +134,12 @@ async def test_image_is_rebuilt_only_for_a_new_failure_of_its_current_build(serv
         spec, error = replace(job.spec, id=id, layers=layers), ImageNotFound("no layer").to_body()
         servers.host.emit("ended", replace(job, spec=spec, status="failed", error=error, ended_at=clock.now_s()))
 
-    async def has_failed_to_build() -> str:
-        return (await servers.inventory.image("postgres")).error  # The fake host cannot build images.
-
     fail("former-build", (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),))
     await servers.finish_pass()
     assert await servers.inventory.image("postgres") == servers.image
     fail("current-build", job.spec.layers)
     await servers.finish_pass()
-    await async_wait_until("the image is rebuilt", has_failed_to_build)
+    await async_wait_until("the image is rebuilt", lambda: has_failed_build(servers))
     await servers.leader.aclose()
     await servers.inventory.set_image("postgres", servers.image)
     await servers.start_leader()
@@ -159,6 +164,43 @@ async def test_hanging_test_restore_fails_and_the_next_one_starts(
     await async_wait_until("both test restores have failed", have_failed)
     task_ids = [spec.id for spec in servers.host.starts if "task" in spec.labels]
     assert (len(task_ids), task_ids) == (2, servers.host.stops)
+
+
+async def test_tasks_that_cannot_start_are_reported_and_retried(
+    servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def start_errors() -> list[str]:
+        await servers.finish_pass()
+        current = await servers.inventory.read()
+        return [current.appliances[appliance.name].verification.start_error, current.resources["copy"].copy_start_error]
+
+    async def are_blocked() -> bool:
+        return all("not built yet" in error for error in await start_errors())
+
+    async def have_started() -> bool:
+        return not any(await start_errors())
+
+    monkeypatch.setattr(background, "RETRY_DELAY_S", 0.1)
+    appliance = await servers.add("db")
+    await servers.change(appliance, is_shared=True, memory_bytes=2048 * MIB)
+    await servers.inventory.set_image("postgres", ImageStatus())
+    source, prefix = CopySource(resource="db"), store_keys.appliance_prefix(appliance.id)
+    copy = await servers.inventory.update(lambda i: add_resource(i, appliance, "copy", attachments={}, source=source))
+    history = BackupHistory(
+        backups=(StoredBackup(id="1", kind="full", finished_at=1),), repository=appliance.repository
+    )
+    await servers.store.raw.put(prefix + "backups", encode(history))
+    await servers.store.raw.put(prefix + "databases", encode(applied_status(copy).databases))
+    await servers.report(appliance, 1, role="primary")
+    await async_wait_until("both tasks report why they cannot start", are_blocked)
+    await async_wait_until("the build has failed", lambda: has_failed_build(servers))
+    await servers.inventory.set_image("postgres", servers.image)
+    await async_wait_until("both tasks have started", have_started)
+    assert [spec.resources.memory_bytes for spec in servers.host.starts if "task" in spec.labels] == [1024 * MIB] * 2
+
+
+async def has_failed_build(servers: ManagedServers) -> str:
+    return (await servers.inventory.image("postgres")).error  # The fake host cannot build images.
 
 
 async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_one(

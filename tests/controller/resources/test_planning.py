@@ -31,12 +31,22 @@ def planned_members(members: list[ObservedMember], provider: str = "postgres", *
 
 
 def test_forced_promotion_needs_exactly_one_member_with_data() -> None:
-    lost, waiting = member(1, "down", node_state="removed"), member(2, "starting")
+    lost, waiting = member(1, "down", node_state="removed"), member(2, "starting", is_promotable=True)
     appliance = add_appliance(Inventory(), lost, waiting, THIRD_DOWN)
     assert retire_lost_members(appliance, [lost, waiting]).members == {2: "b"}
     for members in ([lost], [lost, waiting, THIRD_DOWN], [lost, member(2, "primary")]):
         with pytest.raises(Conflict):
             retire_lost_members(appliance, members)
+    corrupt = member(3, "down", is_volume_corrupt=True)
+    assert retire_lost_members(appliance, [lost, waiting, corrupt]).members == {2: "b"}
+
+
+@pytest.mark.parametrize("last", [member(3, "starting"), THIRD_DOWN, member(3, "down", is_volume_corrupt=True)])
+def test_last_member_that_is_not_a_running_replica_is_not_promoted(last: ObservedMember) -> None:
+    members = [member(1, "down", node_state="removed"), last]
+    with pytest.raises(Conflict) as refusal:
+        retire_lost_members(add_appliance(Inventory(), *members), members)
+    assert "restore --at latest" in refusal.value.hint
 
 
 def test_members_are_added_one_at_a_time_up_to_three() -> None:
@@ -58,8 +68,13 @@ def test_lost_only_member_is_not_replaced_by_an_empty_one(provider: str) -> None
 
 def test_member_with_a_corrupt_volume_is_retired_only_if_another_one_is_the_primary() -> None:
     corrupt = member(3, "down", is_volume_corrupt=True)
-    assert list(planned_members([PRIMARY, member(2), corrupt], usable_hosts="abc")) == [1, 2]
+    assert list(planned_members([PRIMARY, member(2), corrupt], usable_hosts="ab")) == [1, 2]
     assert list(planned_members([member(1, "starting"), member(2, "starting"), corrupt])) == [1, 2, 3]
+
+
+def test_lost_member_is_replaced_in_one_step_so_that_commits_keep_waiting_for_a_standby() -> None:
+    members = [PRIMARY, member(2, "down", node_state="down"), member(3, "down", is_volume_corrupt=True)]
+    assert planned_members(members, usable_hosts="ac") == {1: "a", 2: "b", 4: "c"}
 
 
 def test_member_whose_node_failed_before_it_had_a_volume_is_retired() -> None:
@@ -77,7 +92,7 @@ def test_abandoned_member_is_retired_only_once_its_replacement_streams() -> None
 def test_number_of_a_retired_member_is_not_reused() -> None:
     members = [PRIMARY, member(2, "down", is_volume_missing=True)]
     appliance, observed = add_appliance(Inventory(), *members), PlanningInput(usable_hosts="ab")
-    appliance = plan_members(appliance, members, observed)
+    appliance = plan_members(appliance, members, PlanningInput())
     assert plan_members(appliance, [PRIMARY], observed).members == {1: "a", 3: "b"}
 
 

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller.cli.resources.engines import parse_restore_time
 from controller.resources import records, reports
-from controller.resources.observed import ObservedMember
+from controller.resources.observed import ObservedMember, member_name
 from controller.resources.types import (
     ApplianceStatus,
     BackupHistory,
@@ -17,9 +18,14 @@ from controller.resources.types import (
     StoredBackup,
     Verification,
 )
+from controller.scheduler.volumes import problem_of
+from controller.types import NodeState
+from hostd.types import VolumeRecord
 from tests.controller.resources.inventories import add_appliance, add_resource, applied_status, member
 
 PRIMARY = member(1, "primary")
+REPLICA = member(2, "starting", is_promotable=True)
+REMOVED = member(1, "down", node_state="removed")
 BUILT = ImageStatus(artifact_id="image")
 
 
@@ -122,13 +128,33 @@ def test_full_volumes_and_unhealthy_members_are_reported(members: list[ObservedM
         ([member(1, "starting")], ["log"]),
         ([member(1, "starting", volume_used_percent=97)], ["resize db"]),
         ([member(1, "down", node_state="down"), member(2, "starting"), member(3, "starting")], ["log"]),
-        ([member(1, "down", node_state="down"), member(2, "starting")], ["hostd remove", "promote -r db"]),
-        ([member(1, "down", node_state="removed"), member(2, "starting")], ["promote -r db"]),
+        ([member(1, "down", node_state="down"), REPLICA], ["hostd remove", "promote -r db"]),
+        ([REMOVED, REPLICA], ["promote -r db"]),
+        ([REMOVED, REPLICA, member(3, "down", is_volume_corrupt=True)], ["promote -r db"]),
+        ([REMOVED, member(2, "starting")], ["--at latest"]),
+        ([REMOVED, member(2, "down", node_state="down")], ["--at latest"]),
     ],
 )
 def test_server_without_a_primary_names_the_next_command(members: list[ObservedMember], commands: list[str]) -> None:
     problem, *_ = reports.appliance_problems(add_appliance(Inventory(), *members), members, ApplianceStatus(), ["db"])
-    assert [text for text in ("log", "resize db", "hostd remove", "promote -r db") if text in problem.hint] == commands
+    known_commands = ("log", "resize db", "hostd remove", "promote -r db", "--at latest")
+    assert [text for text in known_commands if text in problem.hint] == commands
+
+
+def test_corrupt_only_member_is_reported_with_the_restore_command() -> None:
+    inventory, members = Inventory(), [member(1, "down", is_volume_corrupt=True)]
+    appliance = add_appliance(inventory, *members)
+    resource = add_resource(inventory, appliance)
+    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), ["db"])
+    for text in (reports.resource_state(resource, members, applied_status(resource), BUILT)[1], repr(problem)):
+        assert "the volume of member-1 on node a is corrupt" in text
+        assert "restore --at latest" in text
+
+
+@pytest.mark.parametrize(("requires_standby", "text"), [(True, "Writes wait"), (False, "on one disk only")])
+def test_guarantee_of_a_lone_primary_follows_its_reported_mode(requires_standby: bool, text: str) -> None:
+    primary = member(1, "primary", requires_standby=requires_standby)
+    assert text in reports.guarantee_of([primary, member(2, "down", node_state="down"), member(3, "starting")], 3)
 
 
 def test_failed_backup_and_failed_test_restore_are_problems() -> None:
@@ -136,3 +162,29 @@ def test_failed_backup_and_failed_test_restore_are_problems() -> None:
     status = ApplianceStatus(history=BackupHistory(error="no space"))
     problems = reports.appliance_problems(appliance, [PRIMARY], status, ["db"])
     assert [problem.kind for problem in problems] == ["backup-failed", "backup-unverified"]
+
+
+def test_reported_time_is_accepted_by_restore() -> None:
+    text = reports.format_time(1_800_000_000.5)
+    assert (text, parse_restore_time(text, 0)) == ("2027-01-15T08:00:00Z", (1_800_000_000, False))
+
+
+@pytest.mark.parametrize("node_state", ["up", "down", "removed"])
+def test_advice_for_a_lost_member_is_not_to_reset_its_volume(node_state: NodeState) -> None:
+    volume = VolumeRecord(app_id="a", app_name="postgres-1", name=member_name(2), id="0", host_id="two", state="ready")
+    volume = replace(volume, state="missing") if node_state == "up" else volume
+    advice = problem_of(volume, node_state)
+    assert ("volume reset" in advice, "hostd restore" in advice) == (False, False)
+    assert all(text in advice for text in ("automatically", "flynn pg promote", "restore --at latest"))
+    assert ("hostd remove --force two" in advice) == (node_state == "down")
+    assert "volume reset member-photos" in problem_of(replace(volume, name="member-photos"), node_state)
+
+
+def test_tasks_that_cannot_start_are_reported() -> None:
+    inventory = Inventory()
+    appliance = replace(add_appliance(inventory), verification=Verification(start_error="no node has room"))
+    copy = add_resource(inventory, appliance, source=CopySource(resource="db"), copy_start_error="no node has room")
+    state, message = reports.resource_state(copy, [PRIMARY], applied_status(copy), BUILT)
+    assert (state, message.endswith("no node has room")) == ("copying", True)
+    (problem,) = reports.appliance_problems(appliance, [PRIMARY], applied_status(copy), ["db"])
+    assert (problem.kind, "no node has room" in problem.message) == ("backup-test-blocked", True)

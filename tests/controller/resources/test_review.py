@@ -71,6 +71,25 @@ async def test_push_is_refused_after_a_failed_copy_and_the_next_push_retries(
     assert "disk full" not in resources[0].message
 
 
+async def test_copy_reuses_a_variable_only_for_the_same_unfinished_copy(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def finish_copy(inventory: Inventory) -> None:
+        inventory.resources["shop-postgres-2"] = replace(inventory.resources["shop-postgres-2"], source=None)
+
+    source = CopySource(resource="shop-postgres", is_from_backup=True, target_at=1)
+    new = NewResource(provider="postgres", variable="COPY_URL", is_dedicated=True, source=source)
+    async with HttpClient(client.address, key=KEY) as http:
+        for _ in range(2):
+            await http.request("POST", "/apps/shop/resources", body=new)
+        for other in (replace(new, variable="DATABASE_URL"), replace(new, source=replace(source, target_at=2))):
+            with pytest.raises(Conflict, match="is set by resource"):
+                await http.request("POST", "/apps/shop/resources", body=other)
+        await InventoryStore(store.raw).update(finish_copy)
+        with pytest.raises(Conflict, match="is set by resource shop-postgres-2"):
+            await http.request("POST", "/apps/shop/resources", body=new)
+
+
 async def test_only_a_resource_of_the_parent_is_copied(
     client: FullControllerClient, store: ControllerStore, parent: App
 ) -> None:

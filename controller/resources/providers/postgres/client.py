@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import os
 import re
+import secrets
 import sys
 import tempfile
 from collections.abc import Mapping
@@ -105,6 +106,11 @@ async def query(env: Mapping[str, str], sql: str, *, timeout_s: float = COMMAND_
     return (await run_program(args, env=env, input_text=sql, timeout_s=timeout_s)).strip()
 
 
+async def has_tables(env: Mapping[str, str]) -> bool:
+    """Return whether a database has tables other than those of extensions. Raises `EngineFailed`."""
+    return await query(env, _HAS_TABLES_SQL) == "t"
+
+
 async def dump(env: Mapping[str, str], output_fd: int, *, is_for_load: bool = False) -> None:
     """Write a database in pg_dump's custom format. Raises `EngineFailed`.
 
@@ -133,7 +139,7 @@ async def load(env: Mapping[str, str], input_fd: int, *, replaces_data: bool) ->
         Conflict: The database has tables, and `replaces_data` is not set.
         EngineFailed: A statement failed.
     """
-    if not replaces_data and await query(env, _HAS_TABLES_SQL) == "t":
+    if not replaces_data and await has_tables(env):
         raise Conflict("the database is not empty", hint="add --clean to replace all its data")
     head, table_of_contents = await _read_table_of_contents(input_fd)
     entries, skipped = select_entries(table_of_contents)
@@ -179,7 +185,9 @@ async def _read_chunk(fd: int) -> bytes:
 
 async def _run_restore(env: Mapping[str, str], entries_path: str, head: bytes, input_fd: int, first_sql: str) -> None:
     options = ("--single-transaction", "--no-owner", "--no-privileges", "--no-tablespaces", "--no-security-labels")
-    restore_args = (BIN_DIR / "pg_restore", *options, f"--use-list={entries_path}", "--file=-")
+    # Restricted mode keeps psql from running meta-commands in the dump. Versions before 17.6 lack it, and fail here.
+    restrict_option = f"--restrict-key={secrets.token_hex(32)}"
+    restore_args = (BIN_DIR / "pg_restore", *options, restrict_option, f"--use-list={entries_path}", "--file=-")
     read_fd, write_fd = os.pipe()
     with tempfile.TemporaryFile() as restore_errors, tempfile.TemporaryFile() as psql_errors:
         async with contextlib.AsyncExitStack() as stack:

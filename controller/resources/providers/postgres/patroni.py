@@ -98,6 +98,10 @@ class PatroniSupervisor:
                 self._peers[name] = msgspec.json.decode(event.value, type=_PatroniMember)
             elif kind == "members":
                 self._peers.pop(name, None)
+            elif kind == "config":
+                self._member.requires_standby = bool(json.loads(event.value or b"{}").get("synchronous_mode_strict"))
+            own = self._peers.get(self._name, _PatroniMember())
+            self._member.is_promotable = (own.role, own.state) == ("replica", "running")
             self._member.set_role(self._role())
             if self._leader == self._name:
                 self._is_elected.set()
@@ -144,13 +148,14 @@ class PatroniSupervisor:
                 self._applied_settings = {}
                 continue
             standbys = [n for n in member.config.members if self._is_streaming(patroni_name(n))]
-            candidates = [number for number in standbys if number not in member.config.leaving_members]
             try:
                 await self._apply_settings(has_standby=bool(standbys))
-                if member.number in member.config.leaving_members and candidates:
-                    log.info("switching over to member %d", candidates[0])
-                    body = {"leader": self._name, "candidate": patroni_name(candidates[0])}
-                    await self._request("POST", "/switchover", body)
+                leaving = member.config.leaving_members
+                if member.number in leaving and any(number not in leaving for number in standbys):
+                    # Patroni would promote a named candidate without its quorum check, which loses commits if this
+                    # member dies meanwhile. If it elects another leaving member, that one switches over again.
+                    log.info("switching over to a standby")
+                    await self._request("POST", "/switchover", {"leader": self._name})
             except EngineFailed as error:
                 log.warning("%s", error.message)
 

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import os
 import secrets
+import shutil
 import signal
 import sys
 import tempfile
@@ -34,7 +35,7 @@ from controller.resources.providers.postgres.pgbackrest import PgBackRest, usabl
 from controller.resources.types import ApplianceConfig, BackupHistory, Database, RepositoryAccess
 from discovery.wire import clock
 from discovery.wire.files import write_private
-from hostd.types import INTERNAL_ROUTER_HOST
+from hostd.types import INTERNAL_ROUTER_HOST, Resources
 
 SHARED_CONNECTIONS_MAX = 50
 ARCHIVE_TIMEOUT_S = 60.0
@@ -58,14 +59,24 @@ reserved connections, so dumps and diagnostics work when apps have used up their
 _REVOKE_SQL = """
 -- A user can lock the catalog rows of its own role and database. That must not delay other users or a revocation.
 SET lock_timeout = '2s';
+-- Without its group, an old login matches no rule of pg_hba.conf. It cannot reconnect to lock its row again.
+SELECT format('REVOKE {name} FROM %I', rolname) FROM pg_roles r JOIN pg_auth_members m ON m.member = r.oid
+WHERE roleid = to_regrole('{name}') AND rolname <> ALL (ARRAY[{usernames}]::name[]) AND rolcanlogin \\gexec
 SELECT pg_terminate_backend(pid, 2000) FROM pg_stat_activity WHERE starts_with(usename, '{name}_') AND (
     usename <> ALL (ARRAY[{usernames}]::name[]) OR pid IN (
         SELECT pid FROM pg_locks WHERE locktype = 'relation' AND database = 0 AND mode <> 'AccessShareLock'));
 -- An old login may own objects, so it is disabled instead of dropped.
 SELECT format('ALTER ROLE %I NOLOGIN PASSWORD NULL', rolname) FROM pg_roles
 WHERE starts_with(rolname, '{name}_') AND rolname <> ALL (ARRAY[{usernames}]::name[]) AND rolcanlogin \\gexec
+-- A session that is still starting is not in pg_stat_activity. Its login is unknown, so a revocation ends all of them.
+SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_database d ON classid = d.tableoid AND objid = d.oid
+WHERE datname = '{name}' AND pid NOT IN (SELECT pid FROM pg_stat_activity) AND EXISTS (
+    SELECT FROM pg_roles WHERE starts_with(rolname, '{name}_') AND NOT pg_has_role(oid, datdba, 'MEMBER'));
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE starts_with(usename, '{name}_') AND usename <> ALL (ARRAY[{usernames}]::name[]);
+-- The old logins are disabled now. Views and functions that they own need the group's privileges, as does a recovery.
+SELECT format('GRANT {name} TO %I', r.rolname) FROM pg_roles r JOIN pg_roles g ON g.rolname = '{name}'
+WHERE starts_with(r.rolname, '{name}_') AND (g.oid, r.oid) NOT IN (SELECT roleid, member FROM pg_auth_members) \\gexec
 """
 _DROP_SQL = """
 SELECT 'ALTER DATABASE {name} IS_TEMPLATE false' FROM pg_database WHERE datname = '{name}' AND datistemplate \\gexec
@@ -105,6 +116,8 @@ DELETE FROM marker WHERE written_at < now() - interval '1 day';
 INSERT INTO marker VALUES ('{token}');
 SELECT pg_walfile_name(pg_switch_wal() - 1);
 """
+_LAST_COMMIT_SQL = "SELECT coalesce(extract(epoch FROM pg_last_xact_replay_timestamp()), 0)"
+_COMMENT_SQL = "SELECT shobj_description(oid, 'pg_database') FROM pg_database WHERE datname = current_database()"
 
 
 def database_sql(database: Database) -> str:
@@ -136,6 +149,7 @@ class PostgresProvider(Provider):
     members_max = 3
     port_count = 2
     is_shareable = True
+    task_memory_bytes = Resources().memory_bytes  # The scheduler reserves no memory for the default limit.
 
     def client_env(self, url: str) -> dict[str, str]:
         return client.libpq_env(url)
@@ -195,7 +209,7 @@ class PostgresProvider(Provider):
                     token = await _archive_marker(_primary_env(config, directory), pgbackrest)
             except EngineFailed as error:
                 print(f"the newest changes may not be archived: {error.message}", file=sys.stderr)
-            async with _restored_server(pgbackrest, directory, target_at) as env:
+            async with _server_for_restore(pgbackrest, directory, target_at) as env:
                 marker_sql = f"SELECT count(*) FROM marker WHERE token = '{token}'"  # noqa: S608
                 if token and not target_at and await query(env, marker_sql) != "1":
                     raise EngineFailed("the WAL archive has a gap", hint="restore to an earlier time")
@@ -216,6 +230,16 @@ class PostgresProvider(Provider):
 
     async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
         await _copy(_dump_env(source_url), session_env(url), replaces_data=replaces_data)
+
+    async def is_empty(self, url: str) -> bool:
+        return not await client.has_tables(session_env(url))
+
+    async def copy_marker(self, url: str) -> str:
+        return await query(session_env(url), _COMMENT_SQL)
+
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        env = session_env(url)
+        await query(env, f"COMMENT ON DATABASE {env['PGDATABASE']} IS '{marker}'")
 
     async def diagnose(self, url: str) -> None:
         env = _dump_env(url)
@@ -256,7 +280,10 @@ async def _archive_marker(env: Mapping[str, str], pgbackrest: PgBackRest) -> str
         if segment in await pgbackrest.segments():
             return token
         if clock.monotonic_s() > deadline_s:
-            raise EngineFailed(f"WAL segment {segment} did not reach the repository within {ARCHIVE_TIMEOUT_S:g} s")
+            raise EngineFailed(
+                f"WAL segment {segment} did not reach the repository within {ARCHIVE_TIMEOUT_S:g} s; "
+                "the destination may be unreachable, or too full to accept it"
+            )
         delay_s = min(2 * delay_s, 4.0)
 
 
@@ -269,6 +296,35 @@ def _scratch_pgbackrest(config: ApplianceConfig) -> Iterator[tuple[PgBackRest, P
         pgbackrest = PgBackRest(Path(name), Path(name, "pgdata"))
         pgbackrest.configure(config.repository)
         yield pgbackrest, Path(name)
+
+
+@contextlib.asynccontextmanager
+async def _server_for_restore(
+    pgbackrest: PgBackRest, directory: Path, target_at: float
+) -> AsyncIterator[dict[str, str]]:
+    """Like `_restored_server`, but raise `EngineFailed` with the last restorable time if a gap precedes the target.
+
+    Recovery to a time needs a later commit, so it cannot reach the last commit before a gap. For the time that the
+    error names, all WAL up to the gap is replayed instead.
+    """
+    newest = (await pgbackrest.backups())[-1:]
+    has_gap = newest and not usable_backups(newest, await pgbackrest.segments())
+    if has_gap and (not target_at or target_at >= newest[0].timestamp.stop):
+        async with _restored_server(pgbackrest, directory, 0) as env:
+            last_commit_at = float(await query(env, _LAST_COMMIT_SQL))
+            end_at = int(max(last_commit_at, newest[0].timestamp.stop)) + 1
+            if not target_at or target_at > end_at:
+                end = f"{datetime.fromtimestamp(end_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
+                raise EngineFailed(
+                    f"the WAL archive has a gap, so the changes after {end} cannot be restored",
+                    hint=f"to accept their loss, restore with --at {end}",
+                )
+            if target_at >= last_commit_at:
+                yield env
+                return
+        shutil.rmtree(directory / "pgdata")
+    async with _restored_server(pgbackrest, directory, target_at) as env:
+        yield env
 
 
 @contextlib.asynccontextmanager
@@ -290,6 +346,11 @@ async def _restored_server(pgbackrest: PgBackRest, directory: Path, target_at: f
             while not _is_ready(directory / "pgdata/postmaster.pid"):
                 if server.returncode is not None:
                     errors = b" ".join(line for line in log_path.read_bytes().splitlines() if b"FATAL" in line)
+                    if b"recovery ended before configured recovery target" in errors:
+                        raise EngineFailed(
+                            "the backups do not cover that time, because the WAL archive has a gap or ends before it",
+                            hint="choose another time; `flynn pg backups` shows the recovery window and any gap",
+                        )
                     raise EngineFailed(f"the restored server did not start: {summarize(errors)}")
                 await asyncio.sleep(_POLL_INTERVAL_S)
             await query(env := socket_env(directory, 5432), _RESET_SETTINGS_SQL)

@@ -97,6 +97,7 @@ def server_parameters(memory_bytes: int, volume_bytes: int) -> dict[str, object]
         "temp_file_limit": f"{volume_mib // 4}MB",
         "superuser_reserved_connections": RESERVED_CONNECTIONS,
         "reserved_connections": RESERVED_CONNECTIONS,
+        "authentication_timeout": "10s",  # A client occupies a connection slot before it has authenticated.
         "random_page_cost": 1.1,
         "jit": "off",
         "shared_preload_libraries": "pg_stat_statements",
