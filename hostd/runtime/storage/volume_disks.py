@@ -113,6 +113,8 @@ def mount(path: Path, size_bytes: int = 0) -> VolumeDisk:
         OSError: The mount failed. ENOSPC means that the host's disk is too full to recover the volume.
     """
     attached = _find_mounted(path)
+    if attached is None:
+        _restore_recovery_flag(path)
     if attached is None and _needs_replay(path):
         _replay_journal(path)
         attached = _find_mounted(path)
@@ -143,6 +145,20 @@ def _find_mounted(path: Path) -> tuple[int, int] | None:
     while loopdev.is_attached(number) and not loopdev.is_mounted(number) and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)
     return loopdev.find_attached(path)
+
+
+def _restore_recovery_flag(path: Path) -> None:
+    """Set `needs_recovery` if the journal still has transactions.
+
+    Linux 6.1 clears the flag if the journal aborts during the unmount. It also records an error. Without the flag,
+    `e2fsck -p` gives up and a mount would discard the journal.
+    """
+    if _needs_replay(path) or not _superblock_field(path, _ERROR_COUNT_OFFSET_BYTES) or not has_space_for_repair(path):
+        return
+    header = commands.run("dumpe2fs", "-h", str(path)).stdout
+    if re.search(r"^Journal start: +[1-9]", header, re.MULTILINE):
+        # Until the replay, the bitmaps may not match their checksums. `-n` ignores that.
+        _run_e2fsprogs("debugfs", "-w", "-n", "-R", "feature needs_recovery", str(path))
 
 
 def _replay_journal(path: Path) -> None:

@@ -165,7 +165,8 @@ def write_synced(file: Path, content: bytes) -> None:
         os.fsync(stream.fileno())
 
 
-def test_synced_files_survive_mount_attempts_on_a_full_host_disk(small_store: VolumeStore) -> None:
+@pytest.mark.parametrize("is_flag_lost", [False, True], ids=["as-unmounted", "recovery-flag-lost"])
+def test_synced_files_survive_mount_attempts_on_a_full_host_disk(small_store: VolumeStore, is_flag_lost: bool) -> None:
     files = {f"{number}/file": os.urandom(5000) for number in range(40)}
     with contextlib.closing(mount_volume(small_store)) as disk:
         for name, content in files.items():  # The new directories and inodes are only in the journal so far.
@@ -179,6 +180,9 @@ def test_synced_files_survive_mount_attempts_on_a_full_host_disk(small_store: Vo
         assert raised.value.errno == errno.ENOSPC
     filler.unlink()
     os.sync()
+    if is_flag_lost:  # Linux 6.1 leaves this state in some runs.
+        script = b"feature -needs_recovery\nssv error_count 1\n"
+        subprocess.run(["debugfs", "-w", "-n", "-f", "-", small_store.path_of("data")], input=script, check=True)
     with contextlib.closing(mount_volume(small_store)) as disk:
         assert [name for name, content in files.items() if (data_dir(disk) / name).read_bytes() != content] == []
         write_synced(data_dir(disk) / "new", b"writable")
