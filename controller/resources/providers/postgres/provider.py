@@ -94,9 +94,12 @@ END $$;
 _CREATE_SQL = """
 SELECT 'CREATE ROLE {name}' WHERE to_regrole('{name}') IS NULL \\gexec
 SELECT 'CREATE DATABASE {name} OWNER {name}' WHERE '{name}' NOT IN (SELECT datname FROM pg_database) \\gexec
-REVOKE ALL ON DATABASE {name} FROM PUBLIC;
+SELECT 'REVOKE ALL ON DATABASE {name} FROM PUBLIC' FROM pg_database WHERE datname = '{name}' AND datacl IS NULL \\gexec
 """
 _LOGIN_SQL = """
+-- A working login is left as it is. Its user could lock its row, and thereby block a rotation.
+SELECT count(*) < 2 AS needs_setup FROM pg_roles WHERE rolname IN ('{user}', '{dump_user}') AND rolcanlogin \\gset
+\\if :needs_setup
 BEGIN;
 SELECT 'CREATE ROLE {user} IN ROLE {name}' WHERE to_regrole('{user}') IS NULL \\gexec
 SELECT 'CREATE ROLE {dump_user} IN ROLE {name}' WHERE to_regrole('{dump_user}') IS NULL \\gexec
@@ -105,6 +108,7 @@ ALTER ROLE {user} LOGIN CONNECTION LIMIT {connections_max} PASSWORD '{password}'
 ALTER ROLE {dump_user} LOGIN BYPASSRLS CONNECTION LIMIT 4 PASSWORD '{password}';
 GRANT {user}, pg_use_reserved_connections TO {dump_user};
 COMMIT;
+\\endif
 """
 _RESET_SETTINGS_SQL = (
     "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
