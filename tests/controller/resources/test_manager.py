@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack
 from typing import Any
@@ -117,7 +118,13 @@ async def test_only_relevant_jobs_start_a_pass_which_reads_the_inventory_once(
         reads.append(items)
         return decode(items)
 
-    await running_app(servers.client, servers.host, name="first")  # The passes for the appliance end meanwhile.
+    async def is_idle() -> bool:
+        count_before = servers.pass_count
+        await asyncio.sleep(1)  # No event marks the last of the passes that the new appliance causes.
+        return servers.pass_count == count_before
+
+    await running_app(servers.client, servers.host, name="first")
+    await async_wait_until("the manager is idle", is_idle)
     count = servers.pass_count
     await running_app(servers.client, servers.host, name="second")
     assert servers.pass_count == count
