@@ -58,7 +58,7 @@ scenario-test: images ## Test node removal, key rotation, updates and unhealthy 
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
 	@PARTITIONS=all $(PYTEST) -rP tests/lab/test_partitions.py
 
-test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, an hour; PART=isolation, kernel, jobs or systemd)
+test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd)
 	@$(PROVISION) packages vm
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART))
 

@@ -59,7 +59,7 @@ TEST_PARTS = {
     "jobs": (),
     "systemd": (SYSTEMD_TESTS,),
 }
-"""Subsets that can run separately, because the whole run takes an hour. `jobs` is everything not in another part."""
+"""Subsets that can run separately, because the whole run takes three hours. `jobs` is what no other part covers."""
 QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
 """Advance the guest clock by 2 ns per instruction, so that load on the host cannot cause timeouts in the guest.
 
