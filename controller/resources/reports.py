@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 
 from controller.resources.inventory import is_applied
 from controller.resources.observed import ObservedMember, member_name
@@ -25,11 +24,6 @@ VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95
 """The smallest volume has no room for another WAL segment at little more than this."""
 _LOST_DATA_ADVICE = "Recover the volume, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
-
-
-def format_time(timestamp_s: float) -> str:
-    """Format a Unix time as `2026-11-23T08:18:38Z`, which `restore --at` accepts without quoting."""
-    return f"{datetime.fromtimestamp(timestamp_s, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:

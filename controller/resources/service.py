@@ -32,6 +32,7 @@ from controller.resources.types import (
     Resource,
     ResourceInfo,
     TaskRequest,
+    format_time,
 )
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of
@@ -152,7 +153,7 @@ class ResourceService:
         if source.target_at and not first_at <= source.target_at <= now_s:
             raise Invalid(
                 f"{resource.name} cannot be restored to that time",
-                hint=f"choose a time from {reports.format_time(first_at + 1)} to {reports.format_time(now_s)}",
+                hint=f"choose a time from {format_time(first_at + 1)} to {format_time(now_s)}",
             )
 
     async def _require_ready(self, name: str) -> None:

@@ -8,6 +8,7 @@ backups of one appliance or volume. It is a resource too, of the internal provid
 from __future__ import annotations
 
 import hashlib
+from datetime import UTC, datetime
 from typing import Literal
 
 import msgspec
@@ -448,3 +449,8 @@ class BackupKey(msgspec.Struct, frozen=True, kw_only=True):
 
     def __repr__(self) -> str:
         return f"BackupKey({self.path!r})"
+
+
+def format_time(timestamp_s: float) -> str:
+    """Format a Unix time as `2026-11-23T08:18:38Z`, which `restore --at` accepts without quoting."""
+    return f"{datetime.fromtimestamp(timestamp_s, UTC):%Y-%m-%dT%H:%M:%SZ}"

@@ -14,7 +14,6 @@ import shutil
 import tempfile
 from abc import abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit
 
@@ -22,7 +21,7 @@ from controller.errors import EngineFailed
 from controller.resources.providers.base import LocalMember, Provider
 from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
 from controller.resources.providers.restic import ResticRepository, ResticSnapshot
-from controller.resources.types import ApplianceConfig, BackupHistory, RepositoryAccess
+from controller.resources.types import ApplianceConfig, BackupHistory, RepositoryAccess, format_time
 from discovery.wire.errors import Invalid, NotFound
 from hostd.types import MIB
 
@@ -94,8 +93,8 @@ async def _downloaded_dump(config: ApplianceConfig, target_at: float) -> AsyncIt
             raise NotFound(f"{config.name} has no backups yet")
         candidates = [snapshot for snapshot in snapshots if not target_at or snapshot.time.timestamp() <= target_at]
         if not candidates:
-            oldest = datetime.fromtimestamp(snapshots[0].backup.finished_at + 1, UTC)
-            raise Invalid(f"{config.name} has no backup that old", hint=f"choose {oldest:%Y-%m-%dT%H:%M:%SZ} or later")
+            oldest = format_time(snapshots[0].backup.finished_at + 1)
+            raise Invalid(f"{config.name} has no backup that old", hint=f"choose {oldest} or later")
         with (directory / _DUMP_NAME).open("wb") as file:
             await restic.dump(candidates[-1].id, _DUMP_NAME, file.fileno())
         yield candidates[-1], directory / _DUMP_NAME

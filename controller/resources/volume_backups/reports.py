@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from controller.resources.reports import format_time
-from controller.resources.types import VolumeBackupPolicy
+from controller.resources.types import VolumeBackupPolicy, format_time
 from controller.resources.volume_backups.planning import has_elapsed
 from controller.resources.volume_backups.types import (
     CompletedRestore,

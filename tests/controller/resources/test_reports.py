@@ -17,6 +17,7 @@ from controller.resources.types import (
     Inventory,
     StoredBackup,
     Verification,
+    format_time,
 )
 from controller.scheduler.volumes import problem_of
 from controller.types import NodeState
@@ -165,7 +166,7 @@ def test_failed_backup_and_failed_test_restore_are_problems() -> None:
 
 
 def test_reported_time_is_accepted_by_restore() -> None:
-    text = reports.format_time(1_800_000_000.5)
+    text = format_time(1_800_000_000.5)
     assert (text, parse_restore_time(text, 0)) == ("2027-01-15T08:00:00Z", (1_800_000_000, False))
 
 

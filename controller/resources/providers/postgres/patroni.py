@@ -204,9 +204,8 @@ class PatroniSupervisor:
         """
         while True:
             await self._member.changed(5 * _CHECK_INTERVAL_S)
-            own = self._peers.get(self._name, _PatroniMember())
             is_last = list(self._member.config.members) == [self._member.number]
-            if is_last and not self._leader and (own.role, own.state) == ("replica", "running"):
+            if is_last and not self._leader and self._member.is_promotable:
                 log.warning("taking over as the last member")
                 try:
                     await self._request("POST", "/failover", {"candidate": self._name})

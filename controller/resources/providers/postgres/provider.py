@@ -32,7 +32,7 @@ from controller.resources.providers.postgres import client, settings
 from controller.resources.providers.postgres.client import BIN_DIR, query, session_env, socket_env
 from controller.resources.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
 from controller.resources.providers.postgres.pgbackrest import PgBackRest, usable_backups
-from controller.resources.types import ApplianceConfig, BackupHistory, Database, RepositoryAccess
+from controller.resources.types import ApplianceConfig, BackupHistory, Database, RepositoryAccess, format_time
 from discovery.wire import clock
 from discovery.wire.files import write_private
 from hostd.types import INTERNAL_ROUTER_HOST, Resources
@@ -318,7 +318,7 @@ async def _server_for_restore(
             last_commit_at = float(await query(env, _LAST_COMMIT_SQL))
             end_at = int(max(last_commit_at, newest[0].timestamp.stop)) + 1
             if not target_at or target_at > end_at:
-                end = f"{datetime.fromtimestamp(end_at, UTC):%Y-%m-%dT%H:%M:%SZ}"
+                end = format_time(end_at)
                 raise EngineFailed(
                     f"the WAL archive has a gap, so the changes after {end} cannot be restored",
                     hint=f"to accept their loss, restore with --at {end}",
