@@ -63,11 +63,11 @@ from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import StorageStep
+from hostd.types import HOST_SERVICE
 from netns.links import open_links
 
 log = logging.getLogger(__name__)
 
-HOST_SERVICE = "hostd"
 HOST_PORT = 1113
 """The API port to advertise if `api_listen` has none."""
 _REOPEN_DELAY_MIN_S, _REOPEN_DELAY_MAX_S = 1.0, 30.0
@@ -100,7 +100,7 @@ class HostDaemon:
                 "cpus": str(os.cpu_count() or 1),
             },
         )
-        self._context.registry.register_nowait(self._instance)
+        self._context.registry.register_nowait(self._instance)  # Routers expect a host to register before its jobs.
         if self._context.retirement is not None:
             self._jobs.refuse_all(self._context.retirement.message)
         await self._recovery.open()

@@ -30,6 +30,8 @@ ROUTED_PORTS_PREFIX = "/discoverd/routed_ports/"
 """Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
 UPDATES_PREFIX = "/update/"
 """The store prefix of the state of `hostd update`."""
+UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
+"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
 PROBLEMS_PREFIX = "/problems/"
 """Key prefix under which each platform component publishes its problems, as a JSON list of `Condition`."""
 CONTROLLER_LEADER_KEY = "/controller/leader"
@@ -52,6 +54,8 @@ BUILD_CACHE_VOLUME = "build-cache"
 _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
 APP_PORTS = range(57000, 65536)
 """Host ports that the controller reserves for apps. hostd assigns one only to a `Port` whose `ranges` contain it."""
+HOST_SERVICE = "hostd"
+"""The service in which each host registers itself, with its host ID as the instance ID."""
 INTERNAL_ROUTER_HOST = "router.internal"
 """A name in every job's /etc/hosts for its node's gateway address, where the router serves the internal routes."""
 INTERNAL_ROUTER_PORTS = range(15700, 15956)

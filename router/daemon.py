@@ -27,12 +27,14 @@ import msgspec
 
 from discovery.client import Services, Store
 from discovery.types import Instance
+from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, serious_conditions
+from hostd.types import HOST_SERVICE, INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, serious_conditions
 from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
+from router.expired import ExpiredInstances, has_expired
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.internal import InternalRouter
@@ -86,6 +88,7 @@ class RouterDaemon:
         self._published_problems: dict[str, str] = {}
         self._problems_changed = asyncio.Event()
         self._instances: dict[tuple[str, str], Instance] = {}
+        self._expired = ExpiredInstances()
         self._internal = InternalRouter(settings, internal_address, store, self._instances.values(), host_ip)
         self._unreachable_hosts: frozenset[str] = frozenset()
         self._has_routes = asyncio.Event()
@@ -98,8 +101,10 @@ class RouterDaemon:
         for instance in self._instances.values():
             by_service.setdefault(instance.service, []).append(instance)
         unhealthy_hosts = {
-            instance.host for instance in by_service.get("hostd", ()) if serious_conditions(instance.meta)
+            instance.host for instance in by_service.get(HOST_SERVICE, ()) if serious_conditions(instance.meta)
         }
+        for instance in self._fallback_instances(set(by_service)):
+            by_service.setdefault(instance.service, []).append(instance)
         for service in CONTROL_SERVICES & by_service.keys():
             healthy_instances = [
                 instance
@@ -108,6 +113,17 @@ class RouterDaemon:
             ]
             by_service[service] = healthy_instances or by_service[service]
         return build_table(self._routes.values(), by_service, self._unreachable_hosts, ca_pem=self._ca_pem)
+
+    def _fallback_instances(self, registered_services: set[str]) -> list[Instance]:
+        # Compare the owner, because a new app can take a deleted app's name. System apps have no reserved ports.
+        owners = {r.service: r.owner for r in self._routes.values() if r.service not in CONTROL_SERVICES}
+        return [
+            instance
+            for instance in self._expired.all()
+            if instance.service not in registered_services
+            and owners.get(instance.service) == instance.meta.get("app", "")
+            and instance.host not in self._unreachable_hosts
+        ]
 
     async def run(self) -> None:
         """Serve until cancelled, then drain and stop both HAProxy processes."""
@@ -229,7 +245,7 @@ class RouterDaemon:
         async for event in self._store.watch(PORTS_REQUEST_KEY):
             if event.value is not None:
                 ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
-                ports |= {instance.port for instance in self._instances.values()}
+                ports |= {instance.port for instance in self._known_instances()}
                 ports |= {target.port for target in self._internal.targets.values() if target}
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:
@@ -237,23 +253,36 @@ class RouterDaemon:
                 except ServiceError as error:  # the controller retries
                     log.warning("failed to report backend ports: %s", error.message)
 
+    def _known_instances(self) -> list[Instance]:
+        return [*self._expired.all(), *self._instances.values()]
+
     async def _watch_instances(self) -> None:
         async for event in self._services.watch():
             if event.instance is None:
                 self._has_instances.set()
             elif event.kind == "down":
-                self._instances.pop((event.instance.service, event.instance.id), None)
+                await self._remove_instance(event.instance)
             else:
+                if event.kind == "up":
+                    self._expired.discard_replaced_by(event.instance)
                 self._instances[event.instance.service, event.instance.id] = event.instance
             self._internal.changed.set()
             self._table_changed.set()
 
+    async def _remove_instance(self, instance: Instance) -> None:
+        if instance.service == HOST_SERVICE or any(r.service == instance.service for r in self._routes.values()):
+            # Query the hosts, because the event for this instance's host may follow. Discovery answers from memory.
+            with contextlib.suppress(ServiceError):
+                if has_expired(instance, await self._services.instances(HOST_SERVICE)):
+                    self._expired.add(instance, clock.monotonic_s())
+        self._instances.pop((instance.service, instance.id), None)
+
     async def _probe_hosts(self) -> None:
         """Exclude hosts that this router cannot reach. Lease expiry is slower, and does not happen without a quorum."""
         while True:
-            hosts = {
-                instance.host: instance.port for instance in self._instances.values() if instance.service == "hostd"
-            }
+            if self._expired.discard_old(clock.monotonic_s()):
+                self._table_changed.set()
+            hosts = {i.host: i.port for i in self._known_instances() if i.service == HOST_SERVICE}
             async with asyncio.TaskGroup() as group:
                 probes = {h: group.create_task(_is_reachable(h, port)) for h, port in hosts.items() if len(hosts) > 1}
             unreachable_hosts = frozenset(host for host, probe in probes.items() if not probe.result())

@@ -25,10 +25,9 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from hostd.client import HostClient, NodeRecords
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
+from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
-HOSTD_SERVICE = "hostd"
 _RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
 _REJECTED_JOBS_MAX = 100
 CONCURRENT_STARTS_MAX = 8
@@ -299,7 +298,7 @@ class HostTracker:
             delays_s = iter(_RETRY_DELAYS_S)
             while True:
                 try:
-                    async for event in self._services.watch(HOSTD_SERVICE):
+                    async for event in self._services.watch(HOST_SERVICE):
                         delays_s = iter(_RETRY_DELAYS_S)
                         if event.kind == "current":
                             self._has_host_list, self._last_loss_s = True, clock.monotonic_s()

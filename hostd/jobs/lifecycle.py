@@ -405,7 +405,8 @@ class JobRun:
             index
             for index, port in self._service_ports()
             # A shared port receives connections for as long as the job listens, so the job must drain it itself.
-            if port.protocol == "tcp" and not port.is_shared and self._is_port_up.get(index)
+            # A job that was adopted while it was stopping has no recorded health, and may still have connections.
+            if port.protocol == "tcp" and not port.is_shared and self._is_port_up.get(index, self._is_adopted)
         ]
         port_numbers = [self._target_port(index) for index in up_indexes]
         if was_running and port_numbers:

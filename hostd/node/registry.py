@@ -107,7 +107,8 @@ class DiscoveryRegistry(Registry):
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
         key = (service, instance_id)
-        if self._desired_instances.pop(key, None) is None:
+        # The old lease may still hold an instance that this process has not registered.
+        if self._desired_instances.pop(key, None) is None and not self._old_lease:
             return
         self._registered_keys.discard(key)
         self._pending_deregistrations[key] = None
@@ -168,6 +169,9 @@ class DiscoveryRegistry(Registry):
                 await asyncio.sleep(_RETRY_DELAY_S)
 
     async def _renew(self) -> None:
+        if self._old_lease:  # It must not expire before the instances have moved to the new lease.
+            with contextlib.suppress(LeaseNotFound):
+                await self._store.lease_keep_alive(self._old_lease)
         started_at_s = clock.monotonic_s()
         if self._lease:
             try:
@@ -208,7 +212,7 @@ class DiscoveryRegistry(Registry):
             if self._desired_instances.get(key) is instance:
                 self._registered_keys.add(key)
             self._notify_waiters()
-        if self._old_lease:
+        if self._old_lease and self._registered_keys >= self._desired_instances.keys():
             with contextlib.suppress(LeaseNotFound):
                 await self._store.lease_revoke(self._old_lease)
             self._old_lease = 0

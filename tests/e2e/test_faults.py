@@ -20,6 +20,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.types import Instance
+from discovery.wire.http.sync_client import SyncHttpClient
 from tests.e2e.test_walkthrough import HttpLoad, kill_main_process, pids_named
 from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
@@ -227,7 +229,6 @@ def faulty_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
 # hostd
 
 
-@pytest.mark.timing  # Both restarts must finish before the host's lease expires.
 def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, faulty_app: VersionedApp) -> None:
     before = {str(job["spec"]["id"]): job["pid"] for job in list_jobs(sandbox)}  # type: ignore[index]
     with HttpLoad(sandbox, DOMAIN) as client:
@@ -239,6 +240,28 @@ def test_hostd_killed_under_load_loses_no_request_or_job(sandbox: Sandbox, fault
     assert len(before.items() - after.items()) == 1
     # Only requests in flight to the killed job may fail.
     assert sum(count for code, count in client.codes.items() if code != "200") <= 8, client.codes
+    check_no_leftovers(sandbox)
+
+
+def test_app_keeps_serving_while_hostd_is_down_for_longer_than_its_lease(
+    sandbox: Sandbox, faulty_app: VersionedApp
+) -> None:
+    def registered_instances() -> list[Instance]:
+        client = SyncHttpClient(f"unix://{sandbox.run_dir}/discovery/discovery.sock")
+        return client.request("GET", "/services/faulty-web/instances", into=list[Instance])
+
+    jobs, pid = up_jobs(sandbox, "faulty"), int((sandbox.run_dir / "hostd.pid").read_text())
+    with HttpLoad(sandbox, DOMAIN) as client:
+        assert len(registered_instances()) == 2
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            wait_until("the host's lease has expired", lambda: not registered_instances(), RECOVERY_TIMEOUT_S)
+            assert faulty_app.page() == f"version {faulty_app.version}"
+        finally:
+            restart_hostd(sandbox)
+        wait_until("the jobs are registered again", lambda: len(registered_instances()) == 2, RECOVERY_TIMEOUT_S)
+    assert set(client.codes) == {"200"}, client.codes
+    assert up_jobs(sandbox, "faulty") == jobs
     check_no_leftovers(sandbox)
 
 

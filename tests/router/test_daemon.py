@@ -22,6 +22,7 @@ from hostd.types import Condition
 from router.client import ROUTES_PREFIX, Routes
 from router.daemon import RouterDaemon
 from router.errors import RouteExists, RouteNotFound
+from router.expired import RETENTION_S, ExpiredInstances, has_expired
 from router.haproxy.config import HaproxySettings
 from router.table import RoutingTable, build_table
 from router.types import Route
@@ -115,6 +116,63 @@ async def test_unreachable_host_gets_no_requests(short_dir: Path) -> None:
                     await services.register(instance)
             async with running_router(short_dir, settings) as router:
                 await wait_for_server_hosts(router, [["127.0.0.1"]])
+
+
+async def register_with_host(store: Store, services: Services, instance: Instance) -> int:
+    """Register a host and then its instance under one lease, as hostd does. Return the lease."""
+    lease = await store.lease_grant(600)
+    await services.register(Instance(id="a", service="hostd", host=instance.host, port=1), lease=lease)
+    await services.register(msgspec.structs.replace(instance, meta={"host_id": "a", "app": "app"}), lease=lease)
+    return lease
+
+
+async def test_expired_instance_is_used_only_while_its_service_has_no_other(short_dir: Path) -> None:
+    settings = HaproxySettings(
+        directory=short_dir, http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+    )
+    address = f"unix://{short_dir}/d.sock"
+    async with running_discovery(short_dir), Store(address) as store, Services(address) as services:
+        route = await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
+        async with backend("web") as instance, running_router(short_dir, settings) as router:
+            lease = await register_with_host(store, services, instance)
+            await wait_for_status(settings, "a.test", 200)
+            await store.lease_revoke(lease)
+            await async_wait_until("the router has no registered instance", lambda: not router._instances)
+            await wait_for_server_hosts(router, [[instance.host]])
+            assert (await get(settings, "a.test"))[0] == 200
+
+            await Routes(store).remove(route.id)
+            new_route = await Routes(store).add(msgspec.structs.replace(route, owner="new app with the same name"))
+            await wait_for_server_hosts(router, [[]])
+            await Routes(store).remove(new_route.id)
+            await Routes(store).add(route)
+            await wait_for_server_hosts(router, [[instance.host]])
+
+            await services.register(Instance(id="replacement", service="web", host="127.0.0.2", port=1))
+            await wait_for_server_hosts(router, [["127.0.0.2"]])
+            await services.deregister("web", "replacement")
+            await wait_for_server_hosts(router, [[]])
+
+            await register_with_host(store, services, instance)
+            await wait_for_status(settings, "a.test", 200)
+            await services.deregister("web", instance.id)
+            await wait_for_status(settings, "a.test", 503)
+
+
+def test_instance_has_expired_if_its_host_has_registered_again() -> None:
+    instance = Instance(id="1", service="web", host="10.0.0.1", port=1, meta={"host_id": "a"}, created_index=5)
+    old_host, new_host = (Instance(id="a", service="hostd", host="10.0.0.1", port=2, created_index=i) for i in (4, 6))
+    assert not has_expired(instance, [old_host])
+    assert has_expired(instance, [new_host])
+
+
+def test_expired_instances_are_retained_for_a_limited_time() -> None:
+    expired, instance = ExpiredInstances(), Instance(id="1", service="web", host="10.0.0.1", port=1)
+    expired.add(instance, 100.0)
+    assert not expired.discard_old(100.0 + RETENTION_S)
+    assert expired.all() == [instance]
+    assert expired.discard_old(101.0 + RETENTION_S)
+    assert expired.all() == []
 
 
 async def test_routes_are_unique_and_tcp_ports_are_allocated(short_dir: Path) -> None:

@@ -48,7 +48,7 @@ from controller.types import App
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import VolumeRecord
+from hostd.types import HOST_SERVICE, VolumeRecord
 from router.client import Routes
 
 IN_PROGRESS_KEY = f"{BOOTSTRAP_PREFIX}restoring"
@@ -149,7 +149,7 @@ class ClusterRestore:
         self, records: Sequence[BackupRecord], entries: ArchiveEntries, resources: ClusterResourceRestore
     ) -> None:
         """Upload the dumps, volumes and blobs. Volumes from one node stay together, because a job may mount several."""
-        host_ids = sorted(instance.id for instance in await self._clients.services.instances("hostd"))
+        host_ids = sorted(instance.id for instance in await self._clients.services.instances(HOST_SERVICE))
         blobs = await self._clients.blobstore()
         placement: dict[str, str] = {}
         volumes = volumes_by_entry(records)

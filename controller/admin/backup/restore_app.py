@@ -60,7 +60,7 @@ from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import StrictStruct, VolumeRecord, serious_conditions
+from hostd.types import HOST_SERVICE, StrictStruct, VolumeRecord, serious_conditions
 from router import client as router
 from router.types import Route
 
@@ -329,7 +329,7 @@ class AppRestore:
 
     async def _place_volumes(self) -> dict[str, VolumeRecord]:
         """Return new records for the volumes in the archive, by entry name. Volumes from one node stay together."""
-        registered_hosts = {instance.id: instance for instance in await self._clients.services.instances("hostd")}
+        registered_hosts = {instance.id: instance for instance in await self._clients.services.instances(HOST_SERVICE)}
         nodes = [
             node
             for node in await NodeRecords(self._store).list()
@@ -442,7 +442,7 @@ class AppRestore:
     ) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
         """Return (current, new) pairs of volume records. A volume of which the backup has no copy is left unchanged."""
         current_volumes = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
-        registered_host_ids = {instance.id for instance in await self._clients.services.instances("hostd")}
+        registered_host_ids = {instance.id for instance in await self._clients.services.instances(HOST_SERVICE)}
         new_volumes = {
             volume.name: as_missing_volume(volume)
             for volume in self._saved_app.volumes.values()
@@ -493,7 +493,7 @@ class AppRestore:
 
     async def _stop_jobs(self) -> None:
         """Stop the old jobs first, so that a singleton of the old release never runs alongside the restored one."""
-        for instance in await self._clients.services.instances("hostd"):
+        for instance in await self._clients.services.instances(HOST_SERVICE):
             async with self._clients.node(instance.id) as host:
                 with suppress(Unavailable):  # the scheduler handles the jobs of a node that is failing
                     jobs = await host.jobs({"app": self._app.id}, active_only=True)

@@ -52,7 +52,7 @@ from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
-from hostd.types import TERMINAL_JOB_STATUSES, HostStatus, Job
+from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
 from router.client import Routes
 
 log = logging.getLogger(__name__)
@@ -286,7 +286,7 @@ class Bootstrapper:
         """Return the host's registration, which appears a moment after the host has started."""
         deadline_s = clock.monotonic_s() + REGISTRATION_TIMEOUT_S
         while clock.monotonic_s() < deadline_s:
-            for instance in await self._services.instances("hostd"):
+            for instance in await self._services.instances(HOST_SERVICE):
                 if instance.id == self.status.host_id:
                     return instance
             await asyncio.sleep(POLL_INTERVAL_S)

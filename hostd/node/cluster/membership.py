@@ -26,7 +26,7 @@ from hostd.config import HostdConfig
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
-from hostd.types import ROSTER_KEY, MembershipStatus, Node, Roster
+from hostd.types import HOST_SERVICE, ROSTER_KEY, MembershipStatus, Node, Roster
 
 log = logging.getLogger(__name__)
 
@@ -223,7 +223,7 @@ class NodeMembership:
             await asyncio.sleep(CHECK_INTERVAL_S)
             try:
                 await self._store.get(_HOST_INSTANCES_PREFIX + self._config.host_id)  # fails without a quorum
-                up_ids = {instance.id for instance in await self._services.instances("hostd")}
+                up_ids = {instance.id for instance in await self._services.instances(HOST_SERVICE)}
             except ServiceError:
                 await self._greet(self._peers(), is_store_readable=False)
             else:

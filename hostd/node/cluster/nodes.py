@@ -36,7 +36,7 @@ from hostd.config import HostdConfig
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import ROUTED_PORTS_PREFIX, Node, NodeStatus
+from hostd.types import HOST_SERVICE, ROUTED_PORTS_PREFIX, Node, NodeStatus
 
 log = logging.getLogger(__name__)
 
@@ -105,7 +105,7 @@ class ClusterView:
 
     async def statuses(self) -> list[NodeStatus]:
         """Return the status of every node, sorted by name. Raises `Unavailable` if the store does not respond."""
-        up_ids = {instance.id for instance in await self._services.instances("hostd")}
+        up_ids = {instance.id for instance in await self._services.instances(HOST_SERVICE)}
         async with HttpClient(f"unix://{self._config.discovery_socket}") as client:
             store = await client.request("GET", "/status", into=StoreStatus)
         roles = {

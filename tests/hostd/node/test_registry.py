@@ -145,6 +145,21 @@ async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(disco
     await new_registry.close()
 
 
+async def test_restarted_hostd_waits_for_the_deregistration_of_a_stopping_job(discovery: DiscoveryTestDaemon) -> None:
+    async with running_registry(discovery) as (registry, leases):
+        await registry.register(instance(1))
+    new_registry = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
+    async with asyncio.TaskGroup() as group:
+        deregistration = group.create_task(new_registry.deregister("web", "h-1", timeout_s=TIMEOUT_S))
+        assert await discovery.instance_ids() == {"h-1"}
+        assert not deregistration.done()
+        task = group.create_task(new_registry.run())
+        await deregistration
+        assert await discovery.instance_ids() == set()
+        task.cancel()
+    await new_registry.close()
+
+
 async def _discard_lease(_: int) -> None:
     return
 
