@@ -169,7 +169,8 @@ class NetworkStep:
         if await nat.members() != self._members:
             await nat.set_members(self._members)
         await self._ensure_port_mappings(nat)
-        await self._set_policies(nat)
+        if self._jobs:  # After a restart, the running jobs keep their rules until `reconcile` adopts them.
+            await self._set_policies(nat)
         await nat.set_uplinks(await self._uplinks(links))
         await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu_bytes)
         sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))

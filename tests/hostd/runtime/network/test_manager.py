@@ -221,12 +221,15 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
 async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
     config: HostdConfig, step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
-    running_state = await step.apply("running", (Port(),), False)
+    running_state = await step.apply("running", (Port(),), False, has_network_capabilities=True)
     await step.apply("dead", (Port(),), False)
     with topology.serve(55000, spawner.netns_of(running_state.netns_name)) as listener:
+        backend = step.backend
+        rule_count = dump_rules(backend).count(running_state.ip)
         await step.close()
         restarted_step = create_step(config, spawner)
         await restarted_step.prepare()
+        assert dump_rules(backend).count(running_state.ip) == rule_count
         await restarted_step.reconcile({"running": running_state})
         topology.connect(topology.NODE_IP, 55000).close()
         assert topology.accept_peer(listener) == topology.NODE_IP
@@ -238,6 +241,12 @@ async def test_restart_adopts_running_jobs_and_cleans_up_exited_ones(
     assert new_state.ip != running_state.ip
     await restarted_step.undo("running")
     await restarted_step.close()
+
+
+def dump_rules(backend: str) -> str:
+    return subprocess.check_output(
+        ["nft", "list", "ruleset"] if backend == "nft" else "iptables-legacy-save", text=True
+    )
 
 
 def run_command(command: str) -> None:
