@@ -21,7 +21,7 @@ import re
 import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
@@ -123,6 +123,9 @@ class StorageStep:
         self._volume_disks: dict[str, list[VolumeDisk]] = {}
         self._pending_close: deque[TempDisk | VolumeDisk] = deque()
         self._removal_executor = ThreadPoolExecutor(1, thread_name_prefix="hostd-removal")
+        self._unmount_executor = ThreadPoolExecutor(thread_name_prefix="hostd-unmount")
+        self._unmounts: dict[Future[None], set[str]] = {}
+        """The volumes that each unmount releases. Threads read it, so it is replaced and never modified."""
 
     async def open(self) -> None:
         """Create the directories and clean up after a crash. Raises `Unavailable` if there is no init executable."""
@@ -183,7 +186,6 @@ class StorageStep:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
             if spec.volumes or spec.mounts or (self._jobs_dir / spec.id).exists():
-                self._close_disks()  # `_mount_volumes` may wait for them.
                 return await asyncio.to_thread(self._prepare, spec, lower, etc, uid_base, cgroups)
             # Creating a few files is faster than waking a thread.
             return self._prepare(spec, lower, etc, uid_base, cgroups)
@@ -319,7 +321,7 @@ class StorageStep:
         for index, volume in enumerate(spec.volumes):
             if self.volumes.path_of(volume.name).is_file() and self.volumes.size_bytes(volume.name) < volume.size_bytes:
                 # A mounted volume cannot grow, so wait until the mounts of ended jobs are closed.
-                self._removal_executor.submit(lambda: None).result()
+                wait([unmount for unmount, names in self._unmounts.items() if volume.name in names])
             fill = copyup.volume_initializer(image, volume.path)
             disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:
@@ -338,11 +340,14 @@ class StorageStep:
             asyncio.get_running_loop().run_in_executor(None, disk.enable_direct_io)
 
     def _release(self, job_id: str) -> None:
-        disk = self._temp_disks.pop(job_id, None)
-        self._pending_close.extend(self._volume_disks.pop(job_id, ()))
-        if disk is not None:
-            self._pending_close.append(disk)
-        if self._pending_close:
+        disks: list[TempDisk | VolumeDisk] = [*self._volume_disks.pop(job_id, ())]
+        if (disk := self._temp_disks.pop(job_id, None)) is not None:
+            disks.append(disk)  # For an adopted job this is its root, which can keep its volumes mounted.
+        if disks and (names := self.volumes.used_by(job_id)):
+            unfinished = {unmount: held for unmount, held in self._unmounts.items() if not unmount.done()}
+            self._unmounts = unfinished | {self._unmount_executor.submit(item.close): names for item in disks}
+        elif disks:
+            self._pending_close.extend(disks)
             # Deferred so that the thread does not compete with the caller for the GIL.
             asyncio.get_running_loop().call_soon(self._close_disks)
         if (secrets_fd := self._secret_fds.pop(job_id, -1)) >= 0:
@@ -426,8 +431,8 @@ class StorageStep:
     async def undo(self, job_id: str) -> None:
         """Release the job's disks and volumes, and remove `jobs/<id>` if it exists."""
         self._layers_by_job.pop(parse_job_id(job_id), None)
-        self.volumes.release(job_id)
         self._release(job_id)
+        self.volumes.release(job_id)
         if not self._move_to_trash(job_id):
             await asyncio.to_thread(remove_tree, self._jobs_dir / job_id, _log_removal_failure)
 
@@ -478,6 +483,7 @@ class StorageStep:
         for job_id in {*self._temp_disks, *self._secret_fds, *self._volume_disks}:
             self._release(job_id)
         self._close_disks()
+        await asyncio.to_thread(self._unmount_executor.shutdown)
         await asyncio.to_thread(self._removal_executor.shutdown)
         await asyncio.to_thread(self.disks.close)
         await asyncio.to_thread(self.layers.close)

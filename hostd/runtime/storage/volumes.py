@@ -110,6 +110,11 @@ class VolumeStore:
                 if not self._users[name]:
                     del self._users[name]
 
+    def used_by(self, job_id: str) -> set[str]:
+        """Return the volumes that a job has acquired."""
+        with self._usage_lock:
+            return {name for name, users in self._users.items() if job_id in users}
+
     def users(self, name: str) -> tuple[str, ...]:
         """Return the jobs that have the volume mounted."""
         return tuple(sorted(self._users.get(name, ())))

@@ -7,8 +7,10 @@ import os
 import shutil
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
@@ -276,14 +278,27 @@ async def test_volume_size_is_enforced(step: StorageStep, tmp_path: Path) -> Non
 
 
 async def test_volume_grows_although_its_previous_mount_is_closed_late(step: StorageStep) -> None:
+    step._unmount_executor = ThreadPoolExecutor(1)
     step.disks.unavailable_reason = ""
     layer = add_base_layer(step)
     for size_bytes in (64 * MIB, 128 * MIB):
         volume = VolumeMount(name="data", path="/data", size_bytes=size_bytes)
         await step.apply(job_spec(layer, volumes=(volume,)), hostname="web-1")
         assert step.volumes.size_bytes("data") == size_bytes
-        step._removal_executor.submit(time.sleep, 1)  # like the deletion of another job's large directory
+        step._unmount_executor.submit(time.sleep, 1)  # like an unmount that has much data to write
         await step.undo("web-1")
+
+
+async def test_growing_volume_does_not_wait_for_unrelated_deletions(step: StorageStep) -> None:
+    step.disks.unavailable_reason = ""
+    layer, has_grown = add_base_layer(step), threading.Event()
+    deletion = step._removal_executor.submit(has_grown.wait, 30 * TIMEOUT_MULTIPLIER)
+    for size_bytes in (64 * MIB, 128 * MIB):
+        volume = VolumeMount(name="data", path="/data", size_bytes=size_bytes)
+        await step.apply(job_spec(layer, volumes=(volume,)), hostname="web-1")
+        await step.undo("web-1")
+    assert (step.volumes.size_bytes("data"), deletion.done()) == (128 * MIB, False)
+    has_grown.set()
 
 
 @pytest.mark.parametrize("size_bytes", [0, 64 * MIB])
