@@ -5,6 +5,7 @@ Every `HostClient` method raises the error that hostd raised (`hostd.errors`), o
 
 from __future__ import annotations
 
+import re
 import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -379,15 +380,21 @@ class NodeRecords:
         """Raise `NodeHasVolumes`, naming each volume and its app, if a node holds the data of apps."""
         if volumes := await self.volumes(id):
             names = ", ".join(sorted(f"{volume.name} of app {volume.app_name}" for volume in volumes))
-            has_database = any(volume.name.startswith(DATABASE_MEMBER_PREFIX) for volume in volumes)
-            drain_hint = f"`hostd drain {id}` makes a database's primary hand over, if it has a standby. "
-            raise NodeHasVolumes(
-                f"node {id} has volumes that would be lost: {names}",
-                hint="while it is up, move each with `flynn -a APP volume move NAME NODE`. "
-                f"{drain_hint if has_database else ''}"
-                f"`hostd remove --force {id}` removes it anyway. These apps then stay down until `hostd restore --app` "
-                "or `flynn volume reset`",
+            members = [volume for volume in volumes if re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", volume.name)]
+            hint = (
+                "while it is up, move each with `flynn -a APP volume move NAME NODE`. "
+                f"`hostd remove --force {id}` removes it anyway"
             )
+            if len(members) < len(volumes):
+                hint += ". An app then stays down until `hostd restore --app` or `flynn volume reset`"
+            if members:
+                hint += (
+                    ". A backup store is then replaced, but its backups are lost. "
+                    f"For a database with a standby, run `hostd drain {id}` first, so that its primary hands over. "
+                    "A database without a primary needs `flynn pg promote` if one member is left, "
+                    "or `flynn pg|redis|mysql restore --at latest` if none is"
+                )
+            raise NodeHasVolumes(f"node {id} has volumes that would be lost: {names}", hint=hint)
 
     async def remove(self, id: str) -> None:
         """Remove a node, if it exists."""

@@ -24,6 +24,10 @@ VOLUME_WARNING_PERCENT = 80
 _VOLUME_FULL_PERCENT = 95
 """The smallest volume has no room for another WAL segment at little more than this."""
 _LOST_DATA_ADVICE = "Recover the volume, or restore from the backups with `flynn pg|redis|mysql restore --at latest`."
+_LOST_STORE_ADVICE = (
+    "Its backups are lost unless you recover the volume. Running databases and volumes get another backup store "
+    "automatically. Check their new backups with `flynn pg|redis|mysql backups` and `flynn volume backups`."
+)
 
 
 def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
@@ -46,7 +50,7 @@ def guarantee_of(members: Sequence[ObservedMember], members_max: int) -> str:
         if len(members) >= 3:
             return "Only one member is healthy. New commits are on one disk only, until a second one is."
         return "One of two members is healthy. New commits are on one disk only, until the other member returns."
-    growth = "More members are starting." if len(members) > 1 else "Members are added as nodes join."
+    growth = "More members are starting or lagging." if len(members) > 1 else "Members are added as nodes join."
     return f"One member, without failover. If its disk is lost, restore the last backup. {growth}"
 
 
@@ -131,20 +135,29 @@ def _recovery_advice(members: Sequence[ObservedMember], resource_name: str) -> s
     return f"{reason} Bring another node back, or run `hostd remove --force NODE` for each lost one and then {command}."
 
 
-def _describe_member(member: ObservedMember) -> str:
+def _displayed_role(member: ObservedMember, *, has_primary: bool) -> str:
+    """Return the role, or `lagging` for a running replica that does not keep up with the primary."""
+    return "lagging" if has_primary and member.role == "starting" and member.is_promotable else member.role
+
+
+def _describe_member(member: ObservedMember, *, has_primary: bool = False) -> str:
     if member.is_lost:
         state = "corrupt" if member.is_volume_corrupt else "lost"
         return f"the volume of {member_name(member.number)} on node {member.host_id} is {state}"
     if member.node_state == "down":
         return f"node {member.host_id} of {member_name(member.number)} is down"
-    return f"{member_name(member.number)} on node {member.host_id} is {member.role}"
+    return (
+        f"{member_name(member.number)} on node {member.host_id} is {_displayed_role(member, has_primary=has_primary)}"
+    )
 
 
 def describe_waiting_restart(waiting: Collection[int], blockers: Sequence[ObservedMember]) -> str:
     """Return why members keep their old settings, or an empty string if none waits for a blocker."""
     if not waiting or not blockers:
         return ""
-    names, reasons = ", ".join(map(member_name, sorted(waiting))), ", ".join(map(_describe_member, blockers))
+    names = ", ".join(map(member_name, sorted(waiting)))
+    # Only healthy members wait, so there is a primary.
+    reasons = ", ".join(_describe_member(member, has_primary=True) for member in blockers)
     hint = (
         " If a node is lost, run `hostd remove --force NODE`." if any(m.node_state == "down" for m in blockers) else ""
     )
@@ -167,6 +180,7 @@ def resource_info(
     members_max: int,
 ) -> ResourceInfo:
     """Return the representation of a resource in the API. `state` is the result of `resource_state`."""
+    has_primary = any(member.role == "primary" for member in members)
     return ResourceInfo(
         name=resource.name,
         provider=resource.provider,
@@ -176,8 +190,13 @@ def resource_info(
         is_dedicated=not appliance.is_shared,
         attachments={app_names[id]: variable for id, variable in resource.attachments.items() if id in app_names},
         members=tuple(
-            MemberInfo(number=m.number, host_id=m.host_id, role=m.role, volume_used_percent=m.volume_used_percent)
-            for m in members
+            MemberInfo(
+                number=member.number,
+                host_id=member.host_id,
+                role=_displayed_role(member, has_primary=has_primary),
+                volume_used_percent=member.volume_used_percent,
+            )
+            for member in members
         ),
         guarantee=guarantee_of(members, members_max),
         memory_bytes=appliance.memory_bytes,
@@ -200,10 +219,14 @@ def appliance_problems(
     def problem(kind: str, text: str, hint: str) -> Condition:
         return Condition(kind, f"{subject} {text.removesuffix('.')}.", hint, app=appliance.name)
 
-    unhealthy = ", ".join(_describe_member(member) for member in members if not member.is_healthy)
+    has_primary = any(member.role == "primary" for member in members)
+    unhealthy = ", ".join(
+        _describe_member(member, has_primary=has_primary) for member in members if not member.is_healthy
+    )
     if members and all(member.is_lost for member in members):
-        yield problem("database-lost", f"has no data: {unhealthy}", _LOST_DATA_ADVICE)
-    elif not any(member.role == "primary" for member in members):
+        hint = _LOST_STORE_ADVICE if appliance.provider == BACKUP_PROVIDER else _LOST_DATA_ADVICE
+        yield problem("database-lost", f"has no data: {unhealthy}", hint)
+    elif not has_primary:
         hint = _recovery_advice(members, next(iter(resource_names), "NAME")) or log_hint
         yield problem("database-down", f"accepts no writes: {unhealthy or 'it has no member'}", hint)
     elif unhealthy:

@@ -378,7 +378,7 @@ class NewResourceJob(StrictStruct, frozen=True, kw_only=True):
 
 
 class MemberInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A member of an appliance. Its `role` is a `MemberRole`, or `down`."""
+    """A member of an appliance. Its `role` is a `MemberRole`, `lagging` or `down`."""
 
     number: int
     host_id: str

@@ -205,7 +205,7 @@ def test_standby_that_has_lost_its_slot_is_copied_again(lab: Lab, app: DatabaseA
     assert not (data_directory(app, app.node) / "pg_wal" / needed_segment).exists()
     notes = add_note(app)
     standby.power_on()
-    wait_until("the standby runs", lambda: server(app).members[1].role == "starting", 180)
+    wait_until("the standby runs", lambda: server(app).members[1].role in ("starting", "lagging"), 180)
     assert findings(app.node, "database-degraded")
     wait_for_members(app, 2, REINITIALIZE_AFTER_S + 120)
     job = member_job(app, standby)

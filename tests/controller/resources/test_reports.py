@@ -10,6 +10,7 @@ from controller.cli.resources.engines import parse_restore_time
 from controller.resources import records, reports
 from controller.resources.observed import ObservedMember, member_name
 from controller.resources.types import (
+    BACKUP_PROVIDER,
     ApplianceStatus,
     BackupHistory,
     CopySource,
@@ -140,6 +141,24 @@ def test_server_without_a_primary_names_the_next_command(members: list[ObservedM
     problem, *_ = reports.appliance_problems(add_appliance(Inventory(), *members), members, ApplianceStatus(), ["db"])
     known_commands = ("log", "resize db", "hostd remove", "promote -r db", "--at latest")
     assert [text for text in known_commands if text in problem.hint] == commands
+
+
+def test_lost_backup_store_is_not_to_be_restored() -> None:
+    store = add_appliance(Inventory(), REMOVED, provider=BACKUP_PROVIDER)
+    (problem,) = reports.appliance_problems(store, [REMOVED], ApplianceStatus(), [])
+    assert problem.kind == "database-lost"
+    assert ("restore" in problem.hint, "another backup store" in problem.hint) == (False, True)
+
+
+@pytest.mark.parametrize(("first", "role"), [(PRIMARY, "lagging"), (REMOVED, "starting")])
+def test_running_replica_behind_a_primary_is_shown_as_lagging(first: ObservedMember, role: str) -> None:
+    inventory, members = Inventory(), [first, REPLICA, member(3, "starting")]
+    appliance = add_appliance(inventory, *members)
+    resource = add_resource(inventory, appliance)
+    info = reports.resource_info(resource, appliance, members, ("ready", ""), app_names={}, members_max=3)
+    assert [item.role for item in info.members] == [first.role, role, "starting"]
+    (problem,) = reports.appliance_problems(appliance, members, ApplianceStatus(), ["db"])
+    assert f"member-2 on node b is {role}, member-3 on node c is starting" in problem.message
 
 
 def test_corrupt_only_member_is_reported_with_the_restore_command() -> None:

@@ -41,7 +41,14 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
             await store.put(REDUNDANT_VOLUMES_KEY, msgspec.json.encode(["0" * 16]))
             await asyncio.wait_for(cluster._wait_for_handover(config, "a", {"postgres", "redis"}), 30)
             assert capsys.readouterr().out.startswith("redis has no other member. It stays on a")
-            with pytest.raises(NodeHasVolumes, match=r"lost: member-2 of app redis$"):
+            with pytest.raises(NodeHasVolumes, match=r"lost: member-2 of app redis$") as refusal:
                 await NodeRecords(store).check_no_volumes("a")
+            assert "volume reset" not in refusal.value.hint
+            assert all(text in refusal.value.hint for text in ("backup store", "pg promote", "restore --at latest"))
+            volume = msgspec.structs.replace(volume, name="member-photos", host_id="c")
+            await store.put(f"{APP_VOLUMES_PREFIX}shop.member-photos", msgspec.json.encode(volume))
+            with pytest.raises(NodeHasVolumes) as refusal:
+                await NodeRecords(store).check_no_volumes("c")
+            assert ("volume reset" in refusal.value.hint, "pg promote" in refusal.value.hint) == (True, False)
     finally:
         process.kill()
