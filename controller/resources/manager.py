@@ -40,7 +40,7 @@ from discovery.client import compare_value
 from discovery.types import Delete
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import PROBLEMS_PREFIX, REDUNDANT_VOLUMES_KEY, TERMINAL_JOB_STATUSES, Condition
+from hostd.types import PROBLEMS_PREFIX, REDUNDANT_VOLUMES_KEY, TERMINAL_JOB_STATUSES, UPDATE_LOCK_KEY, Condition
 from router.client import internal_route_key
 
 log = logging.getLogger(__name__)
@@ -49,6 +49,8 @@ REPLACE_AFTER_S = 600.0
 """How long a node may be down before its members are replaced and its backup store is abandoned."""
 STALLED_AFTER_S = 600.0
 """How long a member may be unhealthy beside a primary before it no longer counts as a copy that is catching up."""
+FAILOVER_GRACE_S = 30.0
+"""How long a replicated server may have no primary before its members are restarted with new settings."""
 EXPIRY_INTERVAL_S = 600.0
 PROBLEM_GRACE_S = 30.0
 """How long a problem that a failover or a restart can cause must last before it is reported."""
@@ -78,7 +80,9 @@ class ResourceManager:
         self._notifier = ChangeNotifier()
         self._published: dict[str, bytes] = {}
         self._down_node_ages, self._problem_ages = AgeTracker(), AgeTracker()
-        self._unhealthy_ages = AgeTracker()
+        self._unhealthy_ages, self._no_primary_ages = AgeTracker(), AgeTracker()
+        self._failing_over: set[str] = set()
+        self._updating_host_id = ""
         self._appliance_ids: list[str] = []
         self._last_expiry_s = clock.monotonic_s()
 
@@ -91,6 +95,7 @@ class ResourceManager:
             partial(self._relay_store_changes, store_keys.INVENTORY_VERSION_KEY),
             partial(self._relay_store_changes, store_keys.APPLIANCE_DATA_PREFIX),
             partial(self._relay_store_changes, store_keys.IMAGES_PREFIX),
+            self._watch_update_lock,
             partial(self._relay_changes, self._hosts.notifier),
             partial(self._relay_changes, self._desired.notifier),
         ]
@@ -111,8 +116,16 @@ class ResourceManager:
                 await self._notifier.wait(version, delay_s)
 
     async def _relay_store_changes(self, prefix: str) -> None:
-        async for _ in self._store.raw.watch(prefix):
-            self._notifier.notify()
+        async for event in self._store.raw.watch(prefix):
+            # A configuration is the output of a pass, so its change needs no further pass.
+            if event.key not in map(store_keys.config_key, self._appliance_ids):
+                self._notifier.notify()
+
+    async def _watch_update_lock(self) -> None:
+        async for event in self._store.raw.watch(UPDATE_LOCK_KEY):
+            if not event.is_current:
+                self._updating_host_id = (event.value or b"").decode()
+                self._notifier.notify()
 
     async def _relay_changes(self, source: ChangeNotifier) -> None:
         last_state = None
@@ -149,6 +162,10 @@ class ResourceManager:
             self._last_expiry_s = clock.monotonic_s()
         self._appliance_ids = [appliance.id for appliance in inventory.appliances.values()]
         members = self._members(inventory, statuses)
+        without_primary = {
+            name for name, items in members.items() if len(items) > 1 and all(m.role != "primary" for m in items)
+        }
+        self._failing_over = without_primary - self._no_primary_ages.older_than(FAILOVER_GRACE_S, without_primary)
         failures = []
         for name, appliance in inventory.appliances.items():
             try:
@@ -236,7 +253,10 @@ class ResourceManager:
         running_members = members if planning.should_run(inventory, appliance) else []
         leaving, waiting_reason = set[int](), ""
         if artifact_ids:
-            leaving, waiting_reason = await self._deployer.deploy(appliance, running_members, artifact_ids)
+            leaving, waiting_reason = await self._deployer.deploy(
+                appliance, running_members, artifact_ids, is_failing_over=appliance.name in self._failing_over
+            )
+        leaving |= {member.number for member in members if member.host_id == self._updating_host_id}
         addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}
         await self._publish(
             store_keys.config_key(appliance.id), appliance_config(inventory, appliance, bucket, addresses, leaving)

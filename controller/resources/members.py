@@ -86,7 +86,12 @@ class MemberDeployer:
         self._volumes = AppVolumes(store, hosts)
 
     async def deploy(
-        self, appliance: Appliance, members: Sequence[ObservedMember], artifact_ids: tuple[str, ...]
+        self,
+        appliance: Appliance,
+        members: Sequence[ObservedMember],
+        artifact_ids: tuple[str, ...],
+        *,
+        is_failing_over: bool,
     ) -> tuple[set[int], str]:
         """Take the next step toward running exactly `members`.
 
@@ -102,7 +107,7 @@ class MemberDeployer:
         # The report of a member that is being replaced may still show it as healthy.
         members = [member if member_name(member.number) in current else _as_down(member) for member in members]
         growing = {n for n in outdated if await self._is_growing(appliance, current[member_name(n)])}
-        restarts, leaving = plan_restarts(members, outdated, growing)
+        restarts, leaving = plan_restarts(members, outdated, growing, is_failing_over=is_failing_over)
         running_types = {member_name(number) for number in releases.keys() - restarts}
         for type, release_id in current.items():
             if type not in running_types:

@@ -121,15 +121,22 @@ def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember])
 
 
 def plan_restarts(
-    members: Sequence[ObservedMember], outdated: Collection[int], growing: Collection[int] = ()
+    members: Sequence[ObservedMember],
+    outdated: Collection[int],
+    growing: Collection[int] = (),
+    *,
+    is_failing_over: bool = False,
 ) -> tuple[set[int], set[int]]:
     """Return the members to restart with their new settings now, and those that should not be the primary.
 
     Unhealthy members restart at once. Healthy ones restart one at a time, unless there are `restart_blockers`. The
     primary is last, after a switchover. `growing` are the outdated members whose volume the restart enlarges.
+    No member restarts during a failover, because all of them are briefly unhealthy then.
     """
     healthy = [member for member in members if member.is_healthy]
     draining = {member.number for member in members if member.is_draining}
+    if is_failing_over:
+        return set(), draining
     restarts = set(outdated) - {member.number for member in healthy}
     if restarts or restart_blockers(members, growing):
         return restarts, draining

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 from collections.abc import Callable, Collection
 
@@ -17,10 +18,12 @@ from controller.resources.observed import ObservedMember, observe_members
 from controller.resources.providers.base import Provider
 from controller.resources.providers.registry import find_provider
 from controller.resources.records import find_resource
+from controller.resources.store_keys import appliance_prefix, config_key
 from controller.resources.tasks import TaskJobs
 from controller.resources.types import (
     Appliance,
     ApplianceResize,
+    ApplianceStatus,
     BackupKey,
     BackupReport,
     CopySource,
@@ -43,7 +46,6 @@ from discovery.wire.errors import Conflict, Invalid
 
 ADD_TIMEOUT_S = 2.0
 LOGIN_CHANGE_TIMEOUT_S = 20.0
-_POLL_INTERVAL_S = 0.04
 _PENDING_STATES = ("provisioning", "unavailable")
 
 
@@ -75,24 +77,35 @@ class ResourceService:
 
     async def _describe(self, inventory: Inventory, resource: Resource) -> ResourceInfo:
         appliance, provider = inventory.appliances[resource.appliance], find_provider(resource.provider)
-        status, members = await self.inventory.status(appliance.id), await self._members(appliance)
+        status = await self.inventory.status(appliance.id)
+        members = await self._members(appliance, status)
         state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
         app_names = {app.id: app.name for app in await self._store.apps()}
         return reports.resource_info(
             resource, appliance, members, state, app_names=app_names, members_max=provider.members_max
         )
 
-    async def _members(self, appliance: Appliance) -> list[ObservedMember]:
+    async def _members(self, appliance: Appliance, status: ApplianceStatus | None = None) -> list[ObservedMember]:
         await self._jobs.wait_for_hosts()
-        status = await self.inventory.status(appliance.id)
+        status = status or await self.inventory.status(appliance.id)
         return observe_members(appliance, status, await self._store.volumes(appliance.id), self._hosts)
 
     async def _wait_until_applied(self, name: str, timeout_s: float) -> ResourceInfo:
-        """Return a resource's state once its server has applied it. The server retries after an error."""
-        deadline_s = clock.monotonic_s() + timeout_s
-        while (info := await self.get(name)).state in _PENDING_STATES and clock.monotonic_s() < deadline_s:
-            await asyncio.sleep(_POLL_INTERVAL_S)
-        return info
+        """Return a resource's state once its server has applied it, or after `timeout_s`.
+
+        The state is checked after each report of the server, which retries after an error.
+        """
+        inventory = await self.inventory.read()
+        appliance_id = inventory.appliances[find_resource(inventory, name).appliance].id
+        watch, is_current = self._store.raw.watch(appliance_prefix(appliance_id)), False
+        with contextlib.suppress(TimeoutError):
+            async with contextlib.aclosing(watch) as events, asyncio.timeout(timeout_s):
+                async for event in events:
+                    is_current = is_current or event.is_current
+                    is_report = is_current and event.key != config_key(appliance_id)
+                    if is_report and (info := await self.get(name)).state not in _PENDING_STATES:
+                        return info
+        return await self.get(name)
 
     # Lifecycle
 
@@ -291,13 +304,14 @@ class ResourceService:
         """Return the backups of a resource's appliance."""
         inventory = await self.inventory.read()
         appliance = inventory.appliances[find_resource(inventory, name).appliance]
-        history = reports.current_history(appliance, await self.inventory.status(appliance.id))
+        status = await self.inventory.status(appliance.id)
+        history = reports.current_history(appliance, status)
         repository, destination, shares_disk = inventory.resources.get(appliance.repository), "not chosen yet", False
         if repository and repository.appliance:
             backup_store = inventory.appliances[repository.appliance]
             host_id = next((m.host_id for m in await self._members(backup_store)), backup_store.preferred_host_id)
             destination = f"node {host_id}"
-            shares_disk = reports.shares_disk(await self._members(appliance), host_id)
+            shares_disk = reports.shares_disk(await self._members(appliance, status), host_id)
         elif repository and (bucket := await self.inventory.bucket()):
             destination = f"S3 bucket {bucket.url}"
         return BackupReport(

@@ -26,10 +26,12 @@ from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Un
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.cli import background
+from hostd.cli.cluster import databases_without_handover
+from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import HostStatus
+from hostd.types import DATABASE_MEMBER_PREFIX, UPDATE_LOCK_KEY, HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
 STORE_START_TIMEOUT_S = 20.0
@@ -38,6 +40,7 @@ MIN_UPTIME_S = 3.0
 """The minimum uptime of the new processes after their checks."""
 INSTALL_TIMEOUT_S = 900.0
 LOCK_TIMEOUT_S = 180.0
+SWITCHOVER_TIMEOUT_S = 45.0
 _STOP_GRACE_S = 5.0
 _LOCK_TTL_S = 45
 _POLL_INTERVAL_S = 0.2
@@ -200,9 +203,31 @@ class VersionSwitch:
             async with background_task(self._renew_lease(lease)):
                 await retry_check("cannot take the update lock", lambda: self._acquire_lock(lease), LOCK_TIMEOUT_S)
                 async with background_task(updates.keep_registered(self._store, self._config.host_id)):
+                    await self._wait_for_switchovers()
                     yield
         finally:
             await _succeeds(lambda: self._store.lease_revoke(lease))
+
+    async def _wait_for_switchovers(self) -> None:
+        """Wait for this node's database primaries to hand over, which the controller requests when it sees the lock.
+
+        A primary cannot send its heartbeat while its node's store restarts, and its standbys would then depose it.
+        The update continues after the timeout, because the new version may be what repairs the database.
+        """
+        records, node_id = NodeRecords(self._store), self._config.host_id
+
+        async def check() -> None:
+            needed_volumes = await records.volumes(node_id)
+            app_ids = {volume.app_id for volume in needed_volumes if volume.name.startswith(DATABASE_MEMBER_PREFIX)}
+            if names := databases_without_handover(node_id, app_ids, needed_volumes, await records.all_volumes())[0]:
+                raise Unavailable(f"no other node is the primary of {', '.join(names)}")
+
+        if not await _succeeds(check):
+            self._report("waiting for database primaries to hand over")
+            try:
+                await retry_check("continuing without a switchover", check, SWITCHOVER_TIMEOUT_S)
+            except Internal as error:
+                self._report(error.message)
 
     async def _renew_lease(self, lease: int) -> None:
         while True:
@@ -210,11 +235,11 @@ class VersionSwitch:
             await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
     async def _acquire_lock(self, lease: int) -> None:
-        owner, current_lock = self._config.host_id.encode(), await self._store.get(updates.UPDATE_LOCK_KEY)
+        owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK_KEY)
         if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(
-            updates.UPDATE_LOCK_KEY, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
+            UPDATE_LOCK_KEY, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
         )
 
     async def _try_version(self) -> tuple[updates.UpdateOutcome, str]:

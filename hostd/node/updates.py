@@ -32,8 +32,6 @@ CLUSTER_VERSION_KEY = UPDATES_PREFIX + "version"
 """The ID of the last version whose rollout completed. A failed rollout returns to it."""
 PENDING_UPDATES_PREFIX = UPDATES_PREFIX + "pending/"
 """Key prefix. For each node UUID, it holds the ID of the version that the node must switch to as soon as it can."""
-UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
-"""The name of the node that is restarting, under a lease."""
 _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 PROBE_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.resources import background, inventory, manager, planning, store_keys
+from controller.resources import background, inventory, manager, planning, service, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import (
     Appliance,
@@ -19,12 +19,15 @@ from controller.resources.types import (
     ImageStatus,
     Inventory,
     MemberReport,
+    NewResource,
+    ResourceInfo,
     StoredBackup,
 )
 from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import NewApp
 from discovery.wire import clock
+from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job, LayerRef
 from tests.controller.client import FullControllerClient
@@ -127,11 +130,35 @@ async def test_only_relevant_jobs_start_a_pass_which_reads_the_inventory_once(
     await async_wait_until("the manager is idle", is_idle)
     count = servers.pass_count
     await running_app(servers.client, servers.host, name="second")
+    await servers.store.raw.put(store_keys.config_key(appliance.id), b"{}")
+    assert await is_idle()
     assert servers.pass_count == count
     monkeypatch.setattr(inventory, "decode_inventory", count_read)
     servers.host.end(servers.jobs(appliance)["member-1"].spec.id)
     await async_wait_until("the member's exit starts a pass", lambda: servers.pass_count > count)
     await async_wait_until("each pass has read once", lambda: len(reads) == servers.pass_count - count)
+
+
+async def test_add_responds_when_the_server_reports_the_database(
+    servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_recorded() -> bool:
+        return "shop-postgres" in (await servers.inventory.read()).resources
+
+    monkeypatch.setattr(service, "ADD_TIMEOUT_S", 600.0)
+    appliance = await servers.add("db")
+    await servers.change(appliance, is_shared=True)
+    await servers.report(appliance, 1, role="primary")
+    await servers.client.create_app(NewApp(name="shop"))
+    async with HttpClient(servers.client.address, key=KEY) as http, asyncio.TaskGroup() as group:
+        new = NewResource(provider="postgres")
+        response = group.create_task(http.request("POST", "/apps/shop/resources", into=ResourceInfo, body=new))
+        await async_wait_until("the resource is recorded", is_recorded)
+        await servers.finish_pass()
+        assert not response.done()
+        status = applied_status((await servers.inventory.read()).resources["shop-postgres"])
+        await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
+        assert (await response).state == "ready"
 
 
 async def test_image_is_rebuilt_only_for_a_new_failure_of_its_current_build(servers: ManagedServers) -> None:

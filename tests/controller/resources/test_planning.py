@@ -133,6 +133,12 @@ def test_outdated_members_restart_one_at_a_time_with_the_primary_last(
     assert plan_restarts(members, outdated) == (restarts, leaving)
 
 
+def test_failover_during_a_rolling_restart_stops_no_member() -> None:
+    members = [member(1, "down"), member(2, "starting"), member(3, "starting")]
+    assert plan_restarts(members, {1, 2, 3}, is_failing_over=True) == (set(), set())
+    assert plan_restarts(members, {1, 2, 3}) == ({1, 2, 3}, set())
+
+
 FULL_PRIMARY = member(1, "primary", volume_used_percent=90)
 SECOND_DOWN = member(2, "down", node_state="down")
 
