@@ -5,7 +5,6 @@ Every `HostClient` method raises the error that hostd raised (`hostd.errors`), o
 
 from __future__ import annotations
 
-import re
 import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -23,7 +22,6 @@ from hostd.errors import NodeHasVolumes
 from hostd.types import (
     API_VERSION,
     APP_VOLUMES_PREFIX,
-    DATABASE_MEMBER_PREFIX,
     NODES_PREFIX,
     REDUNDANT_VOLUMES_KEY,
     ROSTER_KEY,
@@ -380,7 +378,7 @@ class NodeRecords:
         """Raise `NodeHasVolumes`, naming each volume and its app, if a node holds the data of apps."""
         if volumes := await self.volumes(id):
             names = ", ".join(sorted(f"{volume.name} of app {volume.app_name}" for volume in volumes))
-            members = [volume for volume in volumes if re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", volume.name)]
+            members = [volume for volume in volumes if volume.is_database_member]
             hint = (
                 "while it is up, move each with `flynn -a APP volume move NAME NODE`. "
                 f"`hostd remove --force {id}` removes it anyway"

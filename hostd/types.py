@@ -902,6 +902,11 @@ class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
     obsolete_copies: dict[str, str] = {}
 
     @property
+    def is_database_member(self) -> bool:
+        """Whether it is named like the volume of a database member or a backup store."""
+        return re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", self.name) is not None
+
+    @property
     def name_on_host(self) -> str:
         return str(VolumeName(self.app_name, self.name, self.id))
 

@@ -8,7 +8,6 @@ all older copies unusable.
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Collection, Iterable, Mapping
 
@@ -21,7 +20,7 @@ from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
-from hostd.types import BUILD_CACHE_VOLUME, DATABASE_MEMBER_PREFIX, JobSpec, VolumeMove, VolumeName, VolumeRecord
+from hostd.types import BUILD_CACHE_VOLUME, JobSpec, VolumeMove, VolumeName, VolumeRecord
 
 
 def new_volume_id() -> str:
@@ -44,7 +43,7 @@ def problem_of(volume: VolumeRecord, node_state: NodeState) -> str:
         f"restore the app from a backup with `hostd restore --app {app} --overwrite FILE`, "
         f"or start with an empty volume using `flynn -a {app} volume reset {volume.name}`"
     )
-    if re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", volume.name):
+    if volume.is_database_member:
         is_lost = node_state == "removed" or volume.state == "missing"
         step = "or give it up" if is_lost else f"run `hostd remove --force {node}`"
         remedies = (

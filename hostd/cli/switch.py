@@ -31,7 +31,7 @@ from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import DATABASE_MEMBER_PREFIX, UPDATE_LOCK_KEY, HostStatus
+from hostd.types import UPDATE_LOCK_KEY, HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
 STORE_START_TIMEOUT_S = 20.0
@@ -218,7 +218,7 @@ class VersionSwitch:
 
         async def check() -> None:
             needed_volumes = await records.volumes(node_id)
-            app_ids = {volume.app_id for volume in needed_volumes if volume.name.startswith(DATABASE_MEMBER_PREFIX)}
+            app_ids = {volume.app_id for volume in needed_volumes if volume.is_database_member}
             if names := databases_without_handover(node_id, app_ids, needed_volumes, await records.all_volumes())[0]:
                 raise Unavailable(f"no other node is the primary of {', '.join(names)}")
 

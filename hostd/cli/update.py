@@ -26,7 +26,6 @@ from hostd.node import discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
-from hostd.types import DATABASE_MEMBER_PREFIX
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
@@ -222,7 +221,7 @@ class ClusterUpdate:
         _print_progress(f"The cluster runs version {target_version}.")
         with contextlib.suppress(ServiceError):  # the update is complete, and must not be rolled back for this
             volumes = await NodeRecords(self._store).all_volumes()
-            if any(volume.name.startswith(DATABASE_MEMBER_PREFIX) for volume in volumes):
+            if any(volume.is_database_member for volume in volumes):
                 _print_progress(
                     "Databases now restart with this version in the background, one member at a time. "
                     "Run `hostd doctor` before you stop a node."
