@@ -81,7 +81,6 @@ class ResourceManager:
         self._published: dict[str, bytes] = {}
         self._down_node_ages, self._problem_ages = AgeTracker(), AgeTracker()
         self._unhealthy_ages, self._no_primary_ages = AgeTracker(), AgeTracker()
-        self._failing_over: set[str] = set()
         self._updating_host_id = ""
         self._appliance_ids: list[str] = []
         self._last_expiry_s = clock.monotonic_s()
@@ -165,12 +164,14 @@ class ResourceManager:
         without_primary = {
             name for name, items in members.items() if len(items) > 1 and all(m.role != "primary" for m in items)
         }
-        self._failing_over = without_primary - self._no_primary_ages.older_than(FAILOVER_GRACE_S, without_primary)
+        failing_over = without_primary - self._no_primary_ages.older_than(FAILOVER_GRACE_S, without_primary)
         failures = []
         for name, appliance in inventory.appliances.items():
             try:
                 await self._delete_stale_heartbeats(appliance, statuses.get(appliance.id, ApplianceStatus()))
-                await self._reconcile_appliance(inventory, appliance, members[name], bucket)
+                await self._reconcile_appliance(
+                    inventory, appliance, members[name], bucket, is_failing_over=name in failing_over
+                )
             except ServiceError as error:  # One appliance must not block the others.
                 failures.append(error)
         await self._background.start_due_work(group, inventory, statuses, bucket)
@@ -241,7 +242,13 @@ class ResourceManager:
                 await self._store.raw.txn([compare_value(key, msgspec.json.encode(report))], [Delete(key)])
 
     async def _reconcile_appliance(
-        self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember], bucket: BucketAccess | None
+        self,
+        inventory: Inventory,
+        appliance: Appliance,
+        members: Sequence[ObservedMember],
+        bucket: BucketAccess | None,
+        *,
+        is_failing_over: bool,
     ) -> None:
         if records.is_obsolete(inventory, appliance):
             log.info("deleting appliance %s", appliance.name)
@@ -254,7 +261,7 @@ class ResourceManager:
         leaving, waiting_reason = set[int](), ""
         if artifact_ids:
             leaving, waiting_reason = await self._deployer.deploy(
-                appliance, running_members, artifact_ids, is_failing_over=appliance.name in self._failing_over
+                appliance, running_members, artifact_ids, is_failing_over=is_failing_over
             )
         leaving |= {member.number for member in members if member.host_id == self._updating_host_id}
         addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}

@@ -119,7 +119,8 @@ class MemberDeployer:
                 await self._start(app, member, releases[member.number])
         await self._remove_unused_releases(app, formations, {release.id for release in releases.values()})
         await self._remove_retired_volumes(appliance)
-        return leaving, describe_waiting_restart(outdated - restarts, restart_blockers(members, growing))
+        waiting = set() if is_failing_over else outdated - restarts
+        return leaving, describe_waiting_restart(waiting, restart_blockers(members, growing))
 
     async def _is_growing(self, appliance: Appliance, release_id: str) -> bool:
         """Return whether a member's running release has a smaller volume than the appliance."""
