@@ -25,6 +25,7 @@ from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.timeout(900)]
+GAP_MAY_BE_REPAIRED = pytest.mark.flaky(reason="within five minutes, the primary detects a gap and takes a new backup")
 ITEMS_SQL = "SELECT * FROM item ORDER BY id"
 FILL_SQL = """
 CREATE TABLE item (id serial PRIMARY KEY, name text NOT NULL);
@@ -115,6 +116,16 @@ def run_in_repository(node: Machine, script: str) -> str:
     (job,) = active_jobs(node, "backups-")
     command = ("sh", "-ec", f"cd /data/*/pgbackrest; {script}")
     return node.run("hostd", "exec", "-u", f"{JOB_UID}:{JOB_UID}", job.spec.id, "--", *command)
+
+
+def create_wal_gap(app: DatabaseApp) -> None:
+    """Remove a WAL segment that follows the newest backup. The primary's next check is then five minutes away."""
+    app.flynn("pg", "backups", "create")
+    wait_until("the backup's test restore has finished", lambda: not app.backups().is_verification_pending, 240)
+    ((segment,),) = app.query(NEXT_SEGMENT_SQL)
+    app.query(NEXT_SEGMENT_SQL)
+    script = f"rm -v archive/main/*/{segment[:16]}/{segment}-*.zst"
+    wait_until("the segment is archived and then removed", lambda: run_in_repository(app.node, script), 60)
 
 
 def expect_failed_verification(app: DatabaseApp) -> str:
@@ -313,21 +324,23 @@ def test_corrupt_backup_file_fails_the_test_restore(shop: DatabaseApp) -> None:
     expect_failed_verification(shop)
 
 
-def test_gap_in_the_wal_archive_fails_the_test_restore(shop: DatabaseApp) -> None:
-    # The last backup must be recent. After five minutes, the primary would detect the gap and take a new backup.
-    newest_backup(shop)
-    ((segment,),) = shop.query(NEXT_SEGMENT_SQL)
-    shop.query(NEXT_SEGMENT_SQL)
-    script = f"rm -v archive/main/*/{segment[:16]}/{segment}-*.zst"
-    wait_until("the segment is archived and then removed", lambda: run_in_repository(shop.node, script), 60)
+@GAP_MAY_BE_REPAIRED
+def test_restore_stops_at_a_gap_in_the_wal_archive(shop: DatabaseApp) -> None:
+    create_wal_gap(shop)
     rows = shop.query(ITEMS_SQL)
     shop.query("INSERT INTO item (name) VALUES ('after the gap')")
-    result = shop.try_flynn("pg", "restore", "--at", "latest", "--as", "LATEST")
+    name = f"RESTORED_{len(rows)}"  # A rerun has one more row, and needs new names.
+    result = shop.try_flynn("pg", "restore", "--at", "latest", "--as", f"{name}_LATEST")
     last_time = re.search(r"restore with --at ([0-9TZ:-]+)", result.err)
     assert result.status != 0, result.text
     assert last_time, result.text
-    shop.flynn("pg", "restore", "--at", last_time[1], "--as", "SALVAGED")
-    assert shop.query(ITEMS_SQL, "SALVAGED_URL") == rows
+    shop.flynn("pg", "restore", "--at", last_time[1], "--as", name)
+    assert shop.query(ITEMS_SQL, f"{name}_URL") == rows
+
+
+@GAP_MAY_BE_REPAIRED
+def test_gap_in_the_wal_archive_fails_the_test_restore(shop: DatabaseApp) -> None:
+    create_wal_gap(shop)
     assert "gap" in expect_failed_verification(shop)
 
 
