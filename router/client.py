@@ -6,13 +6,15 @@ takes effect within milliseconds.
 
 from __future__ import annotations
 
+import base64
 import builtins
+import hashlib
 import logging
 import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Sequence
-from typing import NoReturn
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import NoReturn, TypeVar
 
 import msgspec
 
@@ -20,13 +22,19 @@ from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from router.types import Route, RouteStatus
+from router.types import AppPolicy, EdgeSettings, Route, RouteStatus
 
 log = logging.getLogger(__name__)
+RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 ROUTES_PREFIX = "/router/routes/"
 LAST_ADDED_KEY = "/router/last_added"
 """A key that changes with every new route, so that two conflicting routes cannot be added concurrently."""
+SETTINGS_KEY = "/router/settings"
+POLICIES_PREFIX = "/router/policies/"
+"""Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
+CERTIFICATES_PREFIX = "/router/certificates/"
+"""Key prefix, followed by a host name, of its `CertificateRecord`."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 PORTS_REQUEST_KEY = "/router/ports_request"
@@ -235,7 +243,7 @@ class Routes:
                 )
             result = await self._store.txn(
                 [compare_revision(LAST_ADDED_KEY, last_added.mod_revision if last_added else 0)],
-                [Put(route_key(new_route), msgspec.json.encode(new_route)), Put(LAST_ADDED_KEY, new_route.id.encode())],
+                [Put(route_key(new_route), encode_route(new_route)), Put(LAST_ADDED_KEY, new_route.id.encode())],
             )
             if result.succeeded:
                 return new_route
@@ -272,7 +280,7 @@ class Routes:
             updated_route = validate_route(msgspec.structs.replace(route, **fields))
             if updated_route == route:
                 return route
-            put = Put(key, msgspec.json.encode(updated_route))
+            put = Put(key, encode_route(updated_route))
             if (await self._store.txn([compare_revision(key, item.mod_revision)], [put])).succeeded:
                 return updated_route
         raise RouteNotFound(f"route {id} was just removed")
@@ -289,9 +297,68 @@ class Routes:
         return self._store.watch(ROUTES_PREFIX)
 
 
+class _StoredRoute(Route, frozen=True, kw_only=True, omit_defaults=True):
+    """A route without its default values. Routers of older versions reject fields that they do not know."""
+
+
+def encode_route(route: Route) -> bytes:
+    """Encode a route for the store."""
+    return msgspec.json.encode(_StoredRoute(**msgspec.structs.asdict(route)))
+
+
 def decode_route(value: bytes) -> Route:
     """Decode a stored route."""
     return msgspec.json.decode(value, type=Route)
+
+
+def host_names(route: Route, settings: EdgeSettings) -> tuple[str, ...]:
+    """Return a route's domain, followed by its aliases. A route without a domain has no names."""
+    label, _, parent = route.domain.partition(".")
+    if not label or label == "*" or parent != settings.domain:
+        return (route.domain,) if route.domain else ()
+    return (route.domain, *(f"{label}.{alias}" for alias in settings.alias_domains if alias != parent))
+
+
+def basic_auth_digest(route_id: str, username: str, password: str) -> str:
+    """Return the SHA-256 (hex) of the route's ID followed by the credentials as the `Authorization` header has them.
+
+    HAProxy computes this for every request in its event loop, which rules out a slow password hash.
+    """
+    credentials = base64.b64encode(f"{username}:{password}".encode())
+    return hashlib.sha256(route_id.encode() + credentials).hexdigest()
+
+
+async def read_settings(store: Store) -> EdgeSettings:
+    """Return the routers' settings. Raises `Unavailable`."""
+    item = await store.get(SETTINGS_KEY)
+    return msgspec.json.decode(item.value, type=EdgeSettings) if item else EdgeSettings()
+
+
+async def update_settings(store: Store, change: Callable[[EdgeSettings], EdgeSettings]) -> EdgeSettings:
+    """Apply `change` to the routers' settings atomically, and return the result. Raises `Unavailable`."""
+    return await _update_record(store, SETTINGS_KEY, EdgeSettings(), change)
+
+
+async def read_policy(store: Store, app_id: str) -> AppPolicy:
+    """Return an app's policy. Raises `Unavailable`."""
+    item = await store.get(POLICIES_PREFIX + app_id)
+    return msgspec.json.decode(item.value, type=AppPolicy) if item else AppPolicy()
+
+
+async def update_policy(store: Store, app_id: str, change: Callable[[AppPolicy], AppPolicy]) -> AppPolicy:
+    """Apply `change` to an app's policy atomically, and return the result. Raises `Unavailable`."""
+    return await _update_record(store, POLICIES_PREFIX + app_id, AppPolicy(), change)
+
+
+async def _update_record(store: Store, key: str, default: RecordT, change: Callable[[RecordT], RecordT]) -> RecordT:
+    while True:
+        item = await store.get(key)
+        old = msgspec.json.decode(item.value, type=type(default)) if item else default
+        if (new := change(old)) == old:
+            return new
+        write = Delete(key) if new == default else Put(key, msgspec.json.encode(new))
+        if (await store.txn([compare_revision(key, item.mod_revision if item else 0)], [write])).succeeded:
+            return new
 
 
 async def request_backend_ports(store: Store, request_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Routes: from a domain and path, or from a TCP port, to a service."""
+"""Routes, certificates and the settings that all routers share."""
 
 from __future__ import annotations
 
@@ -6,20 +6,36 @@ from typing import Literal
 
 import msgspec
 
+RouteKind = Literal["http", "tcp", "udp"]
+BackendProtocol = Literal["http1", "h2c"]
+Balance = Literal["round_robin", "least_connections", "random"]
+HttpsRedirect = Literal["auto", "on", "off"]
+ProxyProtocol = Literal["off", "v1", "v2"]
+TlsMode = Literal["off", "terminate", "passthrough"]
+CertificateSource = Literal["cluster_ca", "acme", "custom"]
+
+
+class BasicAuthUser(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A login for HTTP basic authentication (RFC 7617). `digest` is the result of `router.client.basic_auth_digest`."""
+
+    username: str
+    digest: str
+
 
 class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A route to a service. `owner` is the ID of the app that it belongs to.
 
     An `http` route has a `domain`, which may be a wildcard such as `*.example.com`, and a `path` that starts and ends
-    with `/`. `certificate` and `private_key` are PEM. If they are empty, the default certificate is served.
+    with `/`. `certificate` and `private_key` are PEM. They take precedence over the domain's `CertificateRecord`.
 
-    A `tcp` route has a `port` and no domain. With a `proxy_token` (hex), each connection starts with a PROXY protocol
-    v2 header. The header carries the client's address, and as its unique ID the HMAC-SHA256 of that address, keyed
-    with the token.
+    A `tcp` or `udp` route has a `port`. A `tcp` route with a `tls_mode` may also have a `domain`, which selects it by
+    SNI among the routes on that port. With a `proxy_token` (hex), each connection starts with a PROXY protocol v2
+    header. The header carries the client's address, and as its unique ID the HMAC-SHA256 of that address, keyed with
+    the token.
     """
 
     id: str
-    kind: Literal["http", "tcp"]
+    kind: RouteKind
     service: str
     owner: str = ""
     domain: str = ""
@@ -30,6 +46,19 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     private_key: str = ""
     proxy_token: str = ""
     created_at: float = 0
+    balance: Balance = "round_robin"
+    backend_protocol: BackendProtocol = "http1"
+    """`h2c` is HTTP/2 without TLS, which gRPC requires."""
+    https_redirect: HttpsRedirect = "auto"
+    """`auto` redirects once the host name has a certificate record from an ACME CA or from the user."""
+    hsts_max_age_s: int = 0
+    redirect_host: str = ""
+    """If set, requests are redirected to this host instead of being forwarded."""
+    basic_auth: tuple[BasicAuthUser, ...] = ()
+    allowed_networks: tuple[str, ...] = ()
+    """Networks in CIDR notation. If there are any, other clients are refused."""
+    proxy_protocol: ProxyProtocol = "off"
+    tls_mode: TlsMode = "off"
 
     @property
     def pem(self) -> str:
@@ -41,3 +70,49 @@ class RouteStatus(Route, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A route and its status. `problem` explains why a router cannot serve it as configured."""
 
     problem: str = ""
+
+
+class AppPolicy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Settings that apply to all routes of an app."""
+
+    is_in_maintenance: bool = False
+    has_access_log: bool = False
+    sleep_after_s: float = 0
+    """If positive, the app is stopped after this long without a request, and routers hold requests until it is up."""
+    reports_load: bool = False
+    """Whether routers report the app's concurrent requests even if it cannot sleep. Autoscaling needs this."""
+
+
+class EdgeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Cluster-wide settings of the routers."""
+
+    domain: str = ""
+    """The cluster's domain. An app's default route is `APP.DOMAIN`."""
+    alias_domains: tuple[str, ...] = ()
+    """A route for `NAME.DOMAIN` also serves `NAME.ALIAS`, unless another route has that name."""
+    trusted_proxies: tuple[str, ...] = ()
+    """Networks in CIDR notation whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are believed."""
+    has_http3: bool = False
+    acme_thumbprint: str = ""
+    """The ACME account key's thumbprint (RFC 7638). If set, routers answer HTTP-01 challenges."""
+
+
+class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The certificate that routers serve for one host name, which may be a wildcard.
+
+    `certificate` is the PEM chain, starting with the leaf. `owner` is the ID of the app that added a `custom` one.
+    """
+
+    name: str
+    source: CertificateSource
+    certificate: str
+    private_key: str
+    issuer: str
+    issued_at: float
+    expires_at: float
+    owner: str = ""
+
+    @property
+    def pem(self) -> str:
+        """The chain and its private key as a single PEM bundle."""
+        return f"{self.certificate.strip()}\n{self.private_key.strip()}\n"
