@@ -1,7 +1,7 @@
 """The router's public API: validate routes and keep them in the discovery store.
 
-A route's key is derived from its domain and path, or from its TCP port. The routers watch these keys, so a change
-takes effect within milliseconds.
+A route's key is derived from its domain and path, or from its port and SNI name. The routers watch these keys, so a
+change takes effect within milliseconds.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import builtins
 import hashlib
+import ipaddress
 import logging
 import os
 import re
@@ -46,8 +47,32 @@ INTERNAL_PORTS = INTERNAL_ROUTER_PORTS
 INTERNAL_PREFIX = "/router/internal/"
 INTERNAL_ROUTES_PREFIX = INTERNAL_PREFIX + "routes/"
 """Key prefix, followed by a port, of the name of the service (UTF-8) that the port forwards to."""
-TCP_PORT_MIN, TCP_PORT_MAX = 3000, 3500
-RESERVED_TCP_PORTS = frozenset({80, 443})
+AUTOMATIC_PORTS = range(3000, 3501)
+"""The ports for TCP and UDP routes that do not specify one."""
+ALLOWED_NETWORKS_MAX = 100
+_RESERVED_PORTS = {
+    "tcp": {80: "HTTP routes", 443: "HTTP routes"} | dict.fromkeys(INTERNAL_PORTS, "databases"),
+    "udp": {53: "the nodes' DNS server", 443: "HTTP/3", 1113: "the nodes' probes", 51820: "WireGuard"},
+}
+_HTTP_OPTIONS = {
+    "path": "a path",
+    "is_sticky": "sticky sessions",
+    "certificate": "its own certificate",
+    "private_key": "its own certificate",
+    "backend_protocol": "a backend protocol",
+    "https_redirect": "an HTTPS redirect",
+    "hsts_max_age_s": "HSTS",
+    "redirect_host": "a redirect",
+    "basic_auth": "basic authentication",
+}
+_TCP_OPTIONS = {"proxy_protocol": "the PROXY protocol", "proxy_token": "a PROXY token", "tls_mode": "a TLS mode"}
+_UNSUPPORTED_OPTIONS = {
+    "http": _TCP_OPTIONS,
+    "tcp": _HTTP_OPTIONS,
+    "udp": _HTTP_OPTIONS | _TCP_OPTIONS | {"domain": "a domain"},
+}
+"""By kind of route, the fields that must have their default value, each with its name in messages."""
+_DEFAULT_ROUTE = Route(id="", kind="http", service="")
 _LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
 _DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")
 _TOKEN_PATTERN = re.compile(r"[0-9a-f]*")
@@ -59,25 +84,69 @@ def validate_route(route: Route) -> Route:
 
     Raises:
         InvalidCertificate: The certificate and key cannot be served.
-        InvalidRoute: The domain, path or port cannot be routed.
+        InvalidRoute: The domain, path or port cannot be routed, or an option is invalid for this kind of route.
     """
     if not route.service:
         raise InvalidRoute("the route does not specify a service")
-    if route.kind == "tcp":
-        if route.domain or not 1 <= route.port <= 65535 or route.port in RESERVED_TCP_PORTS:
-            hint = "use a port from 1 to 65535 other than 80 and 443, and no domain"
-            raise InvalidRoute(f"invalid TCP route on port {route.port}", hint=hint)
-        if route.port in INTERNAL_PORTS:
-            hint = f"use a port outside {INTERNAL_PORTS[0]} to {INTERNAL_PORTS[-1]}"
-            raise InvalidRoute(f"port {route.port} is reserved for databases", hint=hint)
-        if not _TOKEN_PATTERN.fullmatch(route.proxy_token):
-            raise InvalidRoute("the route's PROXY token is not hexadecimal")
-        return route
-    domain = route.domain.lower().rstrip(".")
+    for field, option in _UNSUPPORTED_OPTIONS[route.kind].items():
+        if getattr(route, field) != getattr(_DEFAULT_ROUTE, field):
+            raise InvalidRoute(
+                f"{route.kind.upper()} routes cannot have {option}",
+                hint=f"`flynn route add {route.kind} --help` lists their options",
+            )
+    route = msgspec.structs.replace(route, allowed_networks=_validate_networks(route.allowed_networks))
+    return _validate_http_route(route) if route.kind == "http" else _validate_port_route(route)
+
+
+def _validate_networks(networks: Sequence[str]) -> tuple[str, ...]:
+    """Return the networks in canonical CIDR notation, without duplicates."""
+    if len(networks) > ALLOWED_NETWORKS_MAX:
+        raise InvalidRoute(f"too many allowed networks ({len(networks)})", hint=f"use at most {ALLOWED_NETWORKS_MAX}")
+    canonical_networks = []
+    for text in networks:
+        try:
+            network = ipaddress.ip_network(text)
+        except ValueError:
+            network = None
+        if network is None or "%" in text:  # Python accepts arbitrary text as an IPv6 zone.
+            hint = "use an address, or a network without host bits, such as 192.0.2.0/24 or 2001:db8::/32"
+            raise InvalidRoute(f"invalid network {text[:80]!r}", hint=hint)
+        canonical_networks.append(str(network))
+    return tuple(dict.fromkeys(canonical_networks))
+
+
+def _validate_domain(text: str) -> str:
+    domain = text.lower().rstrip(".")
     if len(domain) > 253 or not _DOMAIN_PATTERN.fullmatch(domain):
+        raise InvalidRoute(f"invalid domain {text[:80]!r}", hint="use a name such as www.example.com or *.example.com")
+    return domain
+
+
+def _validate_port_route(route: Route) -> Route:
+    if not 1 <= route.port <= 65535:
+        raise InvalidRoute(f"invalid port {route.port}", hint="use a port from 1 to 65535")
+    if user := _RESERVED_PORTS[route.kind].get(route.port):
         raise InvalidRoute(
-            f"invalid domain {route.domain[:80]!r}", hint="use a name such as www.example.com or *.example.com"
+            f"{route.kind.upper()} port {route.port} is reserved for {user}",
+            hint="choose another port, or omit the port to get a free one",
         )
+    if not _TOKEN_PATTERN.fullmatch(route.proxy_token):
+        raise InvalidRoute("the route's PROXY token is not hexadecimal")
+    if route.tls_mode == "off":
+        if route.domain:
+            raise InvalidRoute(
+                "a TCP route can have a domain only with TLS, because it is selected by SNI",
+                hint="set the TLS mode to terminate or passthrough, or omit the domain",
+            )
+        return route
+    # Without a domain, the route would receive the connections for other apps' names, under their certificates.
+    if not route.domain:
+        raise InvalidRoute("a TCP route with TLS needs a domain", hint="give the name that clients connect to")
+    return msgspec.structs.replace(route, domain=_validate_domain(route.domain))
+
+
+def _validate_http_route(route: Route) -> Route:
+    domain = _validate_domain(route.domain)
     path = "/" + route.path.strip("/") + "/" if route.path.strip("/") else "/"
     if len(path) > 500 or not _PATH_PATTERN.fullmatch(path):
         raise InvalidRoute(
@@ -127,9 +196,9 @@ def validate_key_pair(pem: str) -> None:
 
 def route_key(route: Route) -> str:
     """Return the store key of a validated route."""
-    return (
-        f"{ROUTES_PREFIX}tcp/{route.port}" if route.kind == "tcp" else f"{ROUTES_PREFIX}http/{route.domain}{route.path}"
-    )
+    if route.kind == "http":
+        return f"{ROUTES_PREFIX}http/{route.domain}{route.path}"
+    return f"{ROUTES_PREFIX}{route.kind}/{route.port}" + (f"/{route.domain}" if route.domain else "")
 
 
 def internal_route_key(port: int) -> str:
@@ -151,19 +220,25 @@ def primary_key(service: str) -> str:
 
 
 def route_name(route: Route) -> str:
-    """Return a route's name for messages: its port, or its domain and path."""
-    return f"port {route.port}" if route.kind == "tcp" else route.domain + route.path.rstrip("/")
+    """Return a route's name for messages, such as `example.com/api`, `db.example.com:5432` or `UDP port 3000`."""
+    if route.kind == "http":
+        return route.domain + route.path.rstrip("/")
+    return f"{route.domain}:{route.port}" if route.domain else f"{route.kind.upper()} port {route.port}"
 
 
 def find_conflict(new_route: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
-    """Return an existing route that conflicts with `new_route`, if there is one."""
+    """Return an existing route that conflicts with `new_route`, if there is one.
+
+    Only routes with a domain can share a port. A domain has one owner, across HTTP and TCP routes.
+    """
     for other in routes:
-        if route_key(other) == route_key(new_route):
+        has_same_port = (other.kind, other.port) == (new_route.kind, new_route.port)
+        if route_key(other) == route_key(new_route) or (has_same_port and not (other.domain and new_route.domain)):
             return other
     overlapping_routes = [
         r for r in routes if r.domain and (_covers(r.domain, new_route.domain) or _covers(new_route.domain, r.domain))
     ]
-    if new_route.kind == "tcp" or any(
+    if not new_route.domain or any(
         (r.owner, r.domain) == (new_route.owner, new_route.domain) for r in overlapping_routes
     ):
         return None
@@ -180,6 +255,18 @@ def find_conflict(new_route: Route, routes: Sequence[Route], *, is_default: bool
 def _covers(domain: str, name: str) -> bool:
     """Return whether `domain` matches `name`. Either may be a wildcard."""
     return name == domain or (domain.startswith("*.") and name.endswith(domain[1:]))
+
+
+def _with_port(route: Route, routes: Sequence[Route]) -> Route:
+    """Assign a free port to a TCP or UDP route that has none. Raises `RouteExists`."""
+    if route.kind == "http" or route.port:
+        return route
+    used_ports = {other.port for other in routes if other.kind == route.kind}
+    for port in AUTOMATIC_PORTS:
+        if port not in used_ports:
+            return msgspec.structs.replace(route, port=port)
+    message = f"all {route.kind.upper()} ports from {AUTOMATIC_PORTS[0]} to {AUTOMATIC_PORTS[-1]} are routed"
+    raise RouteExists(message, hint="specify a port", owner="")
 
 
 class Routes:
@@ -220,7 +307,7 @@ class Routes:
         raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
 
     async def add(self, route: Route, *, is_default: bool = False) -> Route:
-        """Add a route. A TCP route with port 0 gets the lowest free port from 3000.
+        """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
         The owner of a domain owns all its paths, and a wildcard claims every name that it matches. An app's default
         domain (`is_default`) is exempt from other owners' wildcards.
@@ -230,12 +317,11 @@ class Routes:
             RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
                 `detail["owner"]` is the owner of the existing route.
         """
-        if route.kind == "tcp" and route.port == 0:
-            return await self._add_free_port(route)
-        new_route = validate_route(route)
         while True:
             last_added = await self._store.get(LAST_ADDED_KEY)
-            if conflict := find_conflict(new_route, await self.list(), is_default=is_default):
+            routes = await self.list()
+            new_route = validate_route(_with_port(route, routes))
+            if conflict := find_conflict(new_route, routes, is_default=is_default):
                 raise RouteExists(
                     f"{route_name(conflict)} is already routed",
                     hint="remove the existing route first (see `flynn route`), or choose another name",
@@ -247,16 +333,6 @@ class Routes:
             )
             if result.succeeded:
                 return new_route
-
-    async def _add_free_port(self, route: Route) -> Route:
-        used_ports = {r.port for r in await self.list() if r.kind == "tcp"}
-        for port in range(TCP_PORT_MIN, TCP_PORT_MAX + 1):
-            if port not in used_ports:
-                try:
-                    return await self.add(msgspec.structs.replace(route, port=port))
-                except RouteExists:
-                    continue  # Another caller took the port first.
-        raise RouteExists(f"all TCP ports from {TCP_PORT_MIN} to {TCP_PORT_MAX} are routed", owner="")
 
     async def remove(self, id: str) -> Route:
         """Remove a route by its ID and return it.
@@ -280,6 +356,10 @@ class Routes:
             updated_route = validate_route(msgspec.structs.replace(route, **fields))
             if updated_route == route:
                 return route
+            if route_key(updated_route) != key:
+                raise InvalidRoute(
+                    "a route's domain, path and port cannot be changed", hint="add a new route and remove this one"
+                )
             put = Put(key, encode_route(updated_route))
             if (await self._store.txn([compare_revision(key, item.mod_revision)], [put])).succeeded:
                 return updated_route

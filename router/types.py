@@ -28,8 +28,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     An `http` route has a `domain`, which may be a wildcard such as `*.example.com`, and a `path` that starts and ends
     with `/`. `certificate` and `private_key` are PEM. They take precedence over the domain's `CertificateRecord`.
 
-    A `tcp` or `udp` route has a `port`. A `tcp` route with a `tls_mode` may also have a `domain`, which selects it by
-    SNI among the routes on that port. With a `proxy_token` (hex), each connection starts with a PROXY protocol v2
+    A `tcp` or `udp` route has a `port`. A `tcp` route with a `tls_mode` also has a `domain`, which selects it by SNI
+    among the routes on that port. With a `proxy_token` (hex), each connection starts with a PROXY protocol v2
     header. The header carries the client's address, and as its unique ID the HMAC-SHA256 of that address, keyed with
     the token.
     """

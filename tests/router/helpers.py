@@ -19,7 +19,7 @@ from discovery.client import Store
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
 from router.haproxy.config import HaproxySettings
-from router.types import Route
+from router.types import Route, RouteKind
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession, serving
@@ -44,6 +44,11 @@ async def backend(name: str, before_response: Callable[[], Awaitable[None]] | No
 
 def route(service: str, domain: str, path: str = "/", **fields: object) -> Route:
     return Route(id=domain + path, kind="http", service=service, domain=domain, path=path, **fields)  # type: ignore[arg-type]
+
+
+def port_route(kind: RouteKind, port: int, service: str = "web", **fields: object) -> Route:
+    id = f"{kind}-{port}-{fields.get('domain', '')}"
+    return Route(id=id, kind=kind, service=service, port=port, **fields)  # type: ignore[arg-type]
 
 
 async def get(settings: HaproxySettings, host: str, path: str = "/") -> tuple[int, str]:

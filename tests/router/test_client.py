@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
 import pytest
 
-from router.client import route_key, validate_route
-from router.errors import InvalidCertificate, InvalidRoute
+from discovery.client import Store
+from router.client import Routes, find_conflict, route_key, validate_route
+from router.errors import InvalidCertificate, InvalidRoute, RouteExists
 from router.types import Route
-from tests.router.helpers import EC_KEY_OPTIONS, RSA_KEY_OPTIONS, create_certificate_and_key
+from tests.router.helpers import (
+    EC_KEY_OPTIONS,
+    RSA_KEY_OPTIONS,
+    create_certificate_and_key,
+    port_route,
+    running_discovery,
+)
 
 
 def http_route(domain: str, path: str = "/") -> Route:
@@ -40,6 +48,66 @@ def test_domain_and_path_are_normalized() -> None:
 def test_reserved_and_invalid_tcp_ports_are_rejected(port: int) -> None:
     with pytest.raises(InvalidRoute):
         validate_route(Route(id="1", kind="tcp", service="web", port=port))
+
+
+@pytest.mark.parametrize(
+    ("route", "reason"),
+    [
+        (port_route("udp", 53), "DNS"),
+        (port_route("udp", 443), "HTTP/3"),
+        (port_route("udp", 51820), "WireGuard"),
+        (port_route("udp", 3000, domain="a.test"), "cannot have a domain"),
+        (port_route("udp", 3000, proxy_protocol="v2"), "cannot have the PROXY protocol"),
+        (port_route("tcp", 3000, is_sticky=True), "cannot have sticky sessions"),
+        (port_route("tcp", 3000, hsts_max_age_s=1), "cannot have HSTS"),
+        (port_route("tcp", 3000, domain="a.test"), "only with TLS"),
+        (port_route("tcp", 3000, tls_mode="terminate"), "needs a domain"),
+        (port_route("tcp", 3000, tls_mode="passthrough", domain="a.test }"), "invalid domain"),
+        (port_route("tcp", 3000, allowed_networks=("192.0.2.1/24",)), "invalid network"),
+        (port_route("udp", 3000, allowed_networks=("fe80::1%x; allow all",)), "invalid network"),
+        (port_route("http", 0, domain="a.test", tls_mode="terminate"), "cannot have a TLS mode"),
+    ],
+)
+def test_invalid_option_is_rejected_with_a_reason(route: Route, reason: str) -> None:
+    with pytest.raises(InvalidRoute, match=reason):
+        validate_route(route)
+
+
+def sni_route(domain: str, port: int, owner: str) -> Route:
+    return port_route("tcp", port, domain=domain, tls_mode="terminate", owner=owner)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_conflict"),
+    [
+        (sni_route("a.test", 5432, "a"), sni_route("b.test", 5432, "b"), False),
+        (sni_route("a.test", 5432, "a"), sni_route("a.test", 5433, "a"), False),
+        (sni_route("a.test", 5432, "a"), port_route("http", 0, domain="a.test", owner="a"), False),
+        (port_route("tcp", 3000, owner="a"), port_route("udp", 3000, owner="b"), False),
+        (sni_route("a.test", 5432, "a"), sni_route("a.test", 5432, "a"), True),
+        (sni_route("a.test", 5432, "a"), sni_route("a.test", 5433, "b"), True),
+        (sni_route("x.a.test", 5432, "a"), sni_route("*.a.test", 5433, "b"), True),
+        (sni_route("a.test", 5432, "a"), port_route("http", 0, domain="a.test", owner="b"), True),
+        (sni_route("a.test", 5432, "a"), port_route("tcp", 5432, owner="a"), True),
+        (port_route("udp", 3000, owner="a"), port_route("udp", 3000, owner="b"), True),
+    ],
+)
+def test_routes_conflict_in_either_order(first: Route, second: Route, is_conflict: bool) -> None:
+    assert (find_conflict(second, [first], is_default=False) is not None) == is_conflict
+    assert (find_conflict(first, [second], is_default=False) is not None) == is_conflict
+
+
+async def test_concurrent_routes_get_distinct_free_ports_for_each_protocol(tmp_path: Path) -> None:
+    async with running_discovery(tmp_path), Store(f"unix://{tmp_path}/d.sock") as store:
+        routes = Routes(store)
+        database = await routes.add(sni_route("DB.test.", 0, "a"))
+        assert route_key(database) == "/router/routes/tcp/3000/db.test"
+        added = await asyncio.gather(*(routes.add(port_route(kind, 0)) for kind in ("tcp", "udp", "udp")))
+        assert sorted((route.kind, route.port) for route in added) == [("tcp", 3001), ("udp", 3000), ("udp", 3001)]
+        with pytest.raises(RouteExists, match=r"db\.test:3000 is already routed"):
+            await routes.add(sni_route("db.test", 0, "b"))
+        with pytest.raises(InvalidRoute, match="cannot be changed"):
+            await routes.update(database.id, domain="other.test")
 
 
 def test_certificate_without_key_is_rejected() -> None:
