@@ -23,7 +23,7 @@ from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from router.types import AppPolicy, EdgeSettings, Route, RouteStatus
+from router.types import AcmeStatus, AppPolicy, EdgeSettings, Route, RouteStatus
 
 log = logging.getLogger(__name__)
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
@@ -36,6 +36,8 @@ POLICIES_PREFIX = "/router/policies/"
 """Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
 CERTIFICATES_PREFIX = "/router/certificates/"
 """Key prefix, followed by a host name, of its `CertificateRecord`."""
+ACME_STATUS_PREFIX = "/router/acme/status/"
+"""Key prefix, followed by a host name, of its `AcmeStatus`."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 PORTS_REQUEST_KEY = "/router/ports_request"
@@ -439,6 +441,12 @@ async def _update_record(store: Store, key: str, default: RecordT, change: Calla
         write = Delete(key) if new == default else Put(key, msgspec.json.encode(new))
         if (await store.txn([compare_revision(key, item.mod_revision if item else 0)], [write])).succeeded:
             return new
+
+
+async def read_acme_statuses(store: Store) -> dict[str, AcmeStatus]:
+    """Return the status of every name that ACME has worked on, by name. Raises `Unavailable`."""
+    items = (await store.range(ACME_STATUS_PREFIX)).items
+    return {status.name: status for status in (msgspec.json.decode(item.value, type=AcmeStatus) for item in items)}
 
 
 async def request_backend_ports(store: Store, request_id: str) -> None:

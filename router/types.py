@@ -13,6 +13,8 @@ HttpsRedirect = Literal["auto", "on", "off"]
 ProxyProtocol = Literal["off", "v1", "v2"]
 TlsMode = Literal["off", "terminate", "passthrough"]
 CertificateSource = Literal["cluster_ca", "acme", "custom"]
+AcmeErrorKind = Literal["", "precheck", "unavailable", "refused"]
+"""The name is not ready for an order, a CA or DNS server did not work, or a CA rejected the order."""
 
 
 class BasicAuthUser(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -116,3 +118,28 @@ class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     def pem(self) -> str:
         """The chain and its private key as a single PEM bundle."""
         return f"{self.certificate.strip()}\n{self.private_key.strip()}\n"
+
+
+class AcmeStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The outcome of the last attempt to obtain or renew one name's certificate. It contains no secrets.
+
+    `owner` is the ID of the app that routes the name. `error` is empty after a success. `directory` identifies the CA
+    that issued the current certificate. `renew_at` is on that CA's clock, and all other times are on the controller's.
+    """
+
+    name: str
+    owner: str = ""
+    error: str = ""
+    error_kind: AcmeErrorKind = ""
+    failure_count: int = 0
+    attempted_at: float = 0
+    next_attempt_at: float = 0
+    renew_at: float = 0
+    directory: str = ""
+    ordered_at: tuple[float, ...] = ()
+    """The times of recent orders, which count against the CA's rate limits."""
+    blocked_until: dict[str, float] = {}
+    """The end of each CA's `Retry-After`, by directory URL."""
+    dns_answers: tuple[str, ...] = ()
+    """What DNS returned for a name that failed its precheck. A different answer triggers the next attempt."""
+    settings_serial: int = 0
