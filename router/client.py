@@ -23,7 +23,7 @@ from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from router.types import AcmeStatus, AppPolicy, EdgeSettings, Route, RouteStatus
+from router.types import AcmeStatus, AppPolicy, EdgeSettings, LoadReport, Route, RouteStatus
 
 log = logging.getLogger(__name__)
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
@@ -34,6 +34,10 @@ LAST_ADDED_KEY = "/router/last_added"
 SETTINGS_KEY = "/router/settings"
 POLICIES_PREFIX = "/router/policies/"
 """Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
+LOAD_PREFIX = "/router/load/"
+"""Each router with a `LoadReport` that is not empty has one leased key under this prefix. It is written on change."""
+LOAD_INTERVAL_S = 2.0
+"""How often a router measures the load."""
 CERTIFICATES_PREFIX = "/router/certificates/"
 """Key prefix, followed by a host name, of its `CertificateRecord`."""
 ACME_STATUS_PREFIX = "/router/acme/status/"
@@ -447,6 +451,22 @@ async def read_acme_statuses(store: Store) -> dict[str, AcmeStatus]:
     """Return the status of every name that ACME has worked on, by name. Raises `Unavailable`."""
     items = (await store.range(ACME_STATUS_PREFIX)).items
     return {status.name: status for status in (msgspec.json.decode(item.value, type=AcmeStatus) for item in items)}
+
+
+async def watch_load(store: Store) -> AsyncIterator[dict[str, LoadReport]]:
+    """Yield the reports of all routers by store key, at first and after every change. Malformed ones are omitted."""
+    reports: dict[str, LoadReport] = {}
+    is_current = False
+    async for event in store.watch(LOAD_PREFIX):
+        is_current |= event.is_current
+        reports.pop(event.key, None)
+        if event.value is not None:
+            try:
+                reports[event.key] = msgspec.json.decode(event.value, type=LoadReport)
+            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+                log.warning("ignoring malformed load report %s: %s", event.key, error)
+        if is_current:
+            yield dict(reports)
 
 
 async def request_backend_ports(store: Store, request_id: str) -> None:

@@ -85,6 +85,23 @@ class AppPolicy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether routers report the app's concurrent requests even if it cannot sleep. Autoscaling needs this."""
 
 
+class ServiceLoad(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One router's traffic to a service. A WebSocket or a connection on a TCP route counts as one request."""
+
+    app_id: str
+    concurrent_requests: int = 0
+    """The requests in progress when the router last polled HAProxy, including those that it holds."""
+    request_count: int = 0
+    """The requests so far. It starts from an arbitrary value when the service appears in the report."""
+
+
+class LoadReport(msgspec.Struct, frozen=True, kw_only=True):
+    """One router's load by service name, for the awake apps that have `sleep_after_s` or `reports_load`."""
+
+    host_ip: str
+    services: dict[str, ServiceLoad] = {}
+
+
 class EdgeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Cluster-wide settings of the routers."""
 

@@ -1,0 +1,35 @@
+"""Following the routers' load reports."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from controller.edge.load import LoadTracker
+from discovery.client import Store
+from router.client import LOAD_PREFIX
+from router.types import LoadReport, ServiceLoad
+from tests.controller.conftest import DiscoveryDaemon
+from tests.support.waiting import async_wait_until
+
+
+def encode_report(host_ip: str, concurrent_requests: int) -> bytes:
+    load = ServiceLoad(app_id="id", concurrent_requests=concurrent_requests)
+    return msgspec.json.encode(LoadReport(host_ip=host_ip, services={"shop-web": load}))
+
+
+async def test_load_is_summed_over_the_routers_with_a_valid_report(discovery: DiscoveryDaemon) -> None:
+    async with Store(discovery.address) as store, asyncio.TaskGroup() as group:
+        lease = await store.lease_grant(600)
+        await store.put(LOAD_PREFIX + "a", encode_report("10.0.0.1", 2))
+        await store.put(LOAD_PREFIX + "b", encode_report("10.0.0.2", 3), lease=lease)
+        await store.put(LOAD_PREFIX + "c", b"not json")
+        tracker = LoadTracker(store)
+        task = group.create_task(tracker.run())
+        await async_wait_until("the reports are loaded", lambda: tracker.is_current)
+        assert tracker.concurrent_requests("shop-web") == 5
+        assert tracker.concurrent_requests("other-web") is None
+        await store.lease_revoke(lease)
+        await async_wait_until("the expired report is dropped", lambda: tracker.concurrent_requests("shop-web") == 2)
+        task.cancel()
