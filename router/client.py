@@ -14,7 +14,7 @@ import logging
 import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import NoReturn, TypeVar
 
 import msgspec
@@ -23,7 +23,16 @@ from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from router.types import AcmeStatus, AppPolicy, EdgeSettings, LoadReport, Route, RouteStatus
+from router.types import (
+    AcmeStatus,
+    AppPolicy,
+    CertificateRecord,
+    CertificateSource,
+    EdgeSettings,
+    LoadReport,
+    Route,
+    RouteStatus,
+)
 
 log = logging.getLogger(__name__)
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
@@ -42,6 +51,8 @@ CERTIFICATES_PREFIX = "/router/certificates/"
 """Key prefix, followed by a host name, of its `CertificateRecord`."""
 ACME_STATUS_PREFIX = "/router/acme/status/"
 """Key prefix, followed by a host name, of its `AcmeStatus`."""
+CERTIFICATE_PEM_MAX_BYTES = 15_000
+"""The limit for a chain and its key together. A runtime API command must fit into HAProxy's buffer of 16 KiB."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 PORTS_REQUEST_KEY = "/router/ports_request"
@@ -403,6 +414,108 @@ def host_names(route: Route, settings: EdgeSettings) -> tuple[str, ...]:
     if not label or label == "*" or parent != settings.domain:
         return (route.domain,) if route.domain else ()
     return (route.domain, *(f"{label}.{alias}" for alias in settings.alias_domains if alias != parent))
+
+
+def is_host_name(name: str) -> bool:
+    """Return whether `name` is a normalized host name or a wildcard such as `*.example.com`."""
+    return len(name) <= 253 and bool(_DOMAIN_PATTERN.fullmatch(name))
+
+
+def covering_names(name: str) -> tuple[str, ...]:
+    """Return the certificate names that are valid for `name`: itself, then the wildcard for its first label."""
+    label, _, parent = name.partition(".")
+    return (name, f"*.{parent}") if parent and label != "*" else (name,)
+
+
+def covering_record(name: str, records: Mapping[str, CertificateRecord]) -> CertificateRecord | None:
+    """Return the record for exactly `name`, or else the wildcard record that covers it. `records` is keyed by name."""
+    return next((records[candidate] for candidate in covering_names(name) if candidate in records), None)
+
+
+def certificate_record(
+    name: str, source: CertificateSource, certificate: str, private_key: str, *, now_s: float | None, owner: str = ""
+) -> CertificateRecord:
+    """Validate a PEM chain and its key, and return the record that serves them for `name`. Loads `cryptography`.
+
+    Text around the PEM blocks and CRLF line endings are removed. `now_s` is the Unix time at which the certificate must
+    be valid, or `None` to accept any validity period.
+
+    Raises:
+        InvalidCertificate: The pair cannot be served, or clients would reject it for this name.
+    """
+    from router import pem
+
+    if not is_host_name(name):
+        raise InvalidCertificate(f"invalid host name {name[:80]!r}", hint="use a name such as www.example.com")
+    chain = pem.read_chain(certificate)
+    record = pem.build_record(name, source, chain, private_key, now_s)
+    if set(names := pem.dns_names(chain[0])).isdisjoint(covering_names(name)):
+        listed = ", ".join(filter(is_host_name, names[:5])) or "no DNS names"
+        hint = "use a certificate that lists the name as a subject alternative name"
+        raise InvalidCertificate(f"the certificate does not cover {name}: it has {listed}", hint=hint)
+    if len(record.pem) > CERTIFICATE_PEM_MAX_BYTES:
+        raise InvalidCertificate(
+            f"the chain and its key have {len(record.pem)} bytes, more than the limit of {CERTIFICATE_PEM_MAX_BYTES}",
+            hint="remove the root certificate from the chain, or use a certificate with fewer names",
+        )
+    validate_key_pair(record.pem)
+    return msgspec.structs.replace(record, owner=owner)
+
+
+def decode_certificate(key: str, value: bytes) -> CertificateRecord | None:
+    """Decode a stored certificate record. Return `None` if it is malformed, or stored under another name."""
+    try:
+        record = msgspec.json.decode(value, type=CertificateRecord)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return None
+    return record if key == CERTIFICATES_PREFIX + record.name and is_host_name(record.name) else None
+
+
+class Certificates:
+    """The cluster's certificate records, one per name. All methods raise `Unavailable`."""
+
+    _PRECEDENCE = ("cluster_ca", "acme", "custom")
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def list(self) -> dict[str, CertificateRecord]:
+        """Return all well-formed records by name."""
+        items = (await self._store.range(CERTIFICATES_PREFIX)).items
+        return {record.name: record for item in items if (record := decode_certificate(item.key, item.value))}
+
+    async def get(self, name: str) -> CertificateRecord | None:
+        """Return the record for exactly this name, if there is one."""
+        item = await self._store.get(CERTIFICATES_PREFIX + name)
+        return decode_certificate(item.key, item.value) if item else None
+
+    async def put(self, record: CertificateRecord) -> bool:
+        """Store a record, unless the name has one of higher precedence: `custom`, then `acme`, then `cluster_ca`.
+
+        Returns whether the record was stored.
+        """
+        rank = self._PRECEDENCE.index
+        return await self._swap(record.name, record, lambda old: not old or rank(old.source) <= rank(record.source))
+
+    async def replace(self, old: CertificateRecord, new: CertificateRecord) -> bool:
+        """Replace exactly `old`, regardless of precedence. Return `False` if the name's record has changed."""
+        return await self._swap(old.name, new, lambda current: current == old)
+
+    async def remove(self, record: CertificateRecord) -> bool:
+        """Remove exactly this record. Return `False` if the name's record has changed."""
+        return await self._swap(record.name, None, lambda current: current == record)
+
+    async def _swap(
+        self, name: str, new: CertificateRecord | None, may_replace: Callable[[CertificateRecord | None], bool]
+    ) -> bool:
+        key = CERTIFICATES_PREFIX + name
+        write = Put(key, msgspec.json.encode(new)) if new else Delete(key)
+        while True:
+            item = await self._store.get(key)
+            if not may_replace(decode_certificate(key, item.value) if item else None):
+                return False
+            if (await self._store.txn([compare_revision(key, item.mod_revision if item else 0)], [write])).succeeded:
+                return True
 
 
 def basic_auth_digest(route_id: str, username: str, password: str) -> str:

@@ -19,3 +19,7 @@ class InvalidRoute(Invalid):
 
 class InvalidCertificate(InvalidRoute):
     code = "invalid_certificate"
+
+
+class CertificateNotFound(NotFound):
+    code = "certificate_not_found"

@@ -23,7 +23,7 @@ from pathlib import Path
 from discovery.wire.clock import monotonic_s
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
-from router import certs
+from router.certs.files import write_certificates
 from router.haproxy import config
 from router.haproxy.ports import ListeningSockets
 from router.haproxy.runtime_api import RuntimeApi
@@ -224,7 +224,7 @@ class Haproxy:
 
     def _write_config_files(self, table: RoutingTable) -> None:
         settings = self.settings
-        certs.write_certificates(settings.directory, settings.crt_list, table.certificates)
+        write_certificates(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, config.render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)

@@ -18,7 +18,7 @@ from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from router.certs import write_self_signed
+from router.certs.files import write_self_signed
 from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table

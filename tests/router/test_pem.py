@@ -1,0 +1,101 @@
+"""Tests for validating certificates, and for the records that hold them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from datetime import UTC, datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from discovery.client import Store
+from discovery.wire.tls import certificates as x509
+from router.client import CERTIFICATES_PREFIX, Certificates, certificate_record, covering_record
+from router.errors import InvalidCertificate
+from router.types import CertificateRecord
+from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, running_discovery
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+CA = x509.create_ca("Test CA")
+CA_PEM = CA.certificate_pem.decode()
+
+
+def pair(
+    *names: str, not_before: datetime = x509.EARLIEST_VALID_TIME, not_after: datetime = x509.NO_EXPIRY
+) -> tuple[str, str]:
+    alt_names = [x509.host_alt_name(name) for name in names]
+    subject = x509.subject_name("a.test")
+    issued = x509.issue(CA, subject, [x509.SERVER_AUTH], alt_names, not_before=not_before, not_after=not_after)
+    return issued.certificate_pem.decode(), issued.key_pem.decode()
+
+
+def custom_record(name: str, certificate: str, key: str) -> CertificateRecord:
+    return certificate_record(name, "custom", certificate, key, now_s=NOW.timestamp())
+
+
+def test_invalid_certificates_are_refused_with_a_reason(tmp_path: Path) -> None:
+    certificate, key = pair("a.test")
+    client_only = x509.create_self_signed("a.test", ["a.test"], [x509.CLIENT_AUTH])
+    cases = [
+        ("does not belong", (certificate, pair("a.test")[1])),
+        ("passphrase", create_certificate_and_key(tmp_path, *RSA_KEY_OPTIONS, "-passout", "pass:secret")),
+        ("expired on 2029-01-01", pair("a.test", not_after=NOW.replace(year=2029))),
+        ("not valid before 2031-01-01", pair("a.test", not_before=NOW.replace(year=2031))),
+        (r"does not cover a.test: it has b.test, \*.a.test", pair("b.test", "*.a.test")),
+        ("it has no DNS names", pair()),
+        ("1024 bits is too weak", create_certificate_and_key(tmp_path, "-newkey", "rsa:1024", "-nodes")),
+        ("do not support", create_certificate_and_key(tmp_path, "-newkey", "ed25519", "-nodes")),
+        ("out of order", (CA_PEM + certificate, key)),
+        ("was not issued by Other", (certificate + x509.create_ca("Other").certificate_pem.decode(), key)),
+        ("was not issued by Test CA", (certificate + x509.create_ca("Test CA").certificate_pem.decode(), key)),
+        ("more than the limit", pair("a.test", *(f"{'x' * 50}{number}.test" for number in range(200)))),
+        ("not for TLS servers", (client_only.certificate_pem.decode(), client_only.key_pem.decode())),
+        ("certificate is malformed", (certificate.replace("M", "!", 3), key)),
+        ("key is malformed", (certificate, key[:100])),
+        ("no PEM certificate", (key, certificate)),
+        ("no PEM private key", (certificate, certificate)),
+    ]
+    for reason, (bad_certificate, bad_key) in cases:
+        with pytest.raises(InvalidCertificate, match=reason):
+            custom_record("a.test", bad_certificate, bad_key)
+
+
+def test_line_endings_and_surrounding_text_are_removed() -> None:
+    certificate, key = pair("*.A.test")
+    bundle = f"\ufeffBag Attributes\n\n{key}\nsubject=é\n{certificate}\n\n{CA_PEM}end".replace("\n", "\r\n")
+    record = custom_record("www.a.test", bundle, bundle)
+    assert (record.certificate, record.private_key, record.issuer) == (certificate + CA_PEM, key, "Test CA")
+
+
+def test_exact_record_takes_precedence_and_a_wildcard_covers_one_label() -> None:
+    records = {name: custom_record(name, *pair(name)) for name in ("*.a.test", "www.a.test")}
+    expected = {"www.a.test": "www.a.test", "x.a.test": "*.a.test", "*.a.test": "*.a.test"}
+    for name in (*expected, "a.test", "x.y.a.test", "*.y.a.test"):
+        assert covering_record(name, records) == records.get(expected.get(name, ""))
+
+
+def test_router_does_not_load_cryptography() -> None:
+    code = "import sys, router.daemon; sys.exit('cryptography' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+async def test_records_are_replaced_by_precedence_and_only_if_unchanged() -> None:
+    custom = custom_record("a.test", *pair("a.test"))
+    acme, cluster_ca = (msgspec.structs.replace(custom, source=source) for source in ("acme", "cluster_ca"))
+    with tempfile.TemporaryDirectory(prefix="router-") as directory:
+        async with running_discovery(Path(directory)), Store(f"unix://{directory}/d.sock") as store:
+            certificates = Certificates(store)
+            await store.put(CERTIFICATES_PREFIX + "a.test", b"{")
+            await store.put(CERTIFICATES_PREFIX + "b.test", msgspec.json.encode(custom))
+            assert await certificates.list() == {}
+            results = [await certificates.put(record) for record in (cluster_ca, acme, cluster_ca, acme, custom, acme)]
+            assert results == [True, True, False, True, True, False]
+            assert not await certificates.remove(acme)
+            assert not await certificates.replace(acme, cluster_ca)
+            assert await certificates.replace(custom, cluster_ca)
+            assert await certificates.list() == {"a.test": cluster_ca}
+            assert await certificates.remove(cluster_ca)
+            assert await certificates.get("a.test") is None
