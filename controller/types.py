@@ -9,11 +9,14 @@ import msgspec
 
 from controller.errors import InvalidName
 from hostd.types import ImageDefaults, LayerRef, Port, Resources, StrictStruct, VolumeMount
+from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
 
 APP_NAME_LENGTH_MAX = 40
 PROCESS_COUNT_MAX = 500
 """The maximum number of jobs of one process type."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
+BASIC_AUTH_PASSWORD_LENGTH_MIN = 16
+"""Routers use a fast hash and do not limit attempts, so a password must be too long to guess."""
 REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
 REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
@@ -391,14 +394,14 @@ class DeploymentEvent(StrictStruct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class NewRoute(StrictStruct, frozen=True, kw_only=True):
-    """A request to add a route.
+class NewRoute(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to add a route. `router.types.Route` describes the fields.
 
-    An HTTP route uses `domain` and `path`. A TCP route uses `port`, where 0 selects a free port. An empty `service`
-    means `APP-web`.
+    For a TCP or UDP route, the `port` 0 selects a free port. An empty `service` means `APP-web`. `basic_auth` maps user
+    names to passwords of at least `BASIC_AUTH_PASSWORD_LENGTH_MIN` characters.
     """
 
-    kind: Literal["http", "tcp"] = "http"
+    kind: RouteKind = "http"
     domain: str = ""
     path: str = "/"
     port: int = 0
@@ -406,15 +409,42 @@ class NewRoute(StrictStruct, frozen=True, kw_only=True):
     is_sticky: bool = False
     certificate: str = ""
     private_key: str = ""
+    balance: Balance = "round_robin"
+    backend_protocol: BackendProtocol = "http1"
+    https_redirect: HttpsRedirect = "auto"
+    hsts_max_age_s: int = 0
+    redirect_host: str = ""
+    basic_auth: dict[str, str] = {}
+    allowed_networks: tuple[str, ...] = ()
+    proxy_protocol: ProxyProtocol = "off"
+    tls_mode: TlsMode = "off"
 
 
-class RouteChange(StrictStruct, frozen=True, kw_only=True):
-    """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key."""
+class RouteChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+    """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key.
+
+    `basic_auth` is merged into the route's logins: a password adds or replaces that user, and `None` removes the user.
+    """
 
     service: str | None = None
     is_sticky: bool | None = None
     certificate: str | None = None
     private_key: str | None = None
+    balance: Balance | None = None
+    backend_protocol: BackendProtocol | None = None
+    https_redirect: HttpsRedirect | None = None
+    hsts_max_age_s: int | None = None
+    redirect_host: str | None = None
+    basic_auth: dict[str, str | None] | None = None
+    allowed_networks: tuple[str, ...] | None = None
+    proxy_protocol: ProxyProtocol | None = None
+    tls_mode: TlsMode | None = None
+
+
+class Maintenance(StrictStruct, frozen=True, kw_only=True):
+    """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
+
+    is_enabled: bool
 
 
 class SshKey(StrictStruct, frozen=True, kw_only=True):

@@ -20,11 +20,11 @@ from controller.api.endpoints import (
     releases,
     resources,
     review_apps,
-    routes,
     schedules,
     ssh_keys,
     volumes,
 )
+from controller.api.endpoints.edge import maintenance, routes
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -61,6 +61,7 @@ _RESOURCE_ENDPOINTS = (
     *schedules.endpoints,
     *logs.endpoints,
     *routes.endpoints,
+    *maintenance.endpoints,
     *ssh_keys.endpoints,
     *events.endpoints,
 )

@@ -19,6 +19,7 @@ from controller.types import (
     AppDeleted,
     AppVolume,
     Formation,
+    Maintenance,
     NewApp,
     Release,
     parse_app_name,
@@ -94,9 +95,9 @@ def _appliance_note(app: App) -> str:
 
 
 def route_url(route: Route, git_address: str) -> str:
-    """Return a route's URL. A TCP route uses the host of `git_address`, because git goes through the same router."""
-    if route.kind == "tcp":
-        return f"tcp://{git_address.rpartition(':')[0]}:{route.port}"
+    """Return a route's URL. Without a domain, it has the host of `git_address`, because git uses the same router."""
+    if route.kind != "http":
+        return f"{route.kind}://{route.domain or git_address.rpartition(':')[0]}:{route.port}"
     scheme = "https" if route.certificate else "http"
     return f"{scheme}://{route.domain}{'' if route.path == '/' else route.path}"
 
@@ -113,13 +114,17 @@ def info(session: Session, is_json: bool) -> None:
     counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
     git_url = git.app_url(session.cluster.git_address, app.name)
     urls = [route_url(route, session.cluster.git_address) for route in routes]
+    is_in_maintenance = session.request("GET", session.app_path("maintenance"), Maintenance).is_enabled
     if is_json:
-        output.print_json({"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts})
+        summary = {"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts}
+        output.print_json(summary | {"is_in_maintenance": is_in_maintenance})
         return
     print(f"=== {app.name}")
+    if is_in_maintenance:
+        print("Status:   in maintenance; end it with `flynn maintenance off`")
     print(f"Git URL:  {git_url}")
     for url in urls:
-        print(f"{'TCP' if url.startswith('tcp:') else 'Web'} URL:  {url}")
+        print(f"{'Web' if url.startswith('http') else url[:3].upper()} URL:  {url}")
     print(f"Release:  {version or 'none yet; deploy with `git push flynn main`'}")
     print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
 

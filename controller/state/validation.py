@@ -18,6 +18,7 @@ import msgspec
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
 from controller.types import (
+    BASIC_AUTH_PASSWORD_LENGTH_MIN,
     PROCESS_COUNT_MAX,
     App,
     Artifact,
@@ -37,7 +38,9 @@ from controller.types import (
 )
 from discovery.wire.errors import Invalid
 from hostd.types import BUILD_CACHE_VOLUME, INTERNAL_ROUTER_PORTS, check_mounts, check_resources
-from router.types import Route
+from router.client import basic_auth_digest
+from router.errors import InvalidRoute
+from router.types import BasicAuthUser, Route
 
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
@@ -222,9 +225,38 @@ def public_release(release: Release, owner: App) -> Release:
 
 
 def build_route(new: NewRoute, owner: App, now_s: float) -> Route:
-    """Return the record of an app's new route. The service defaults to the app's web service."""
-    fields = msgspec.structs.asdict(new) | {"service": new.service or service_name(owner.name, "web")}
-    return Route(**fields, id=secrets.token_hex(16), owner=owner.id, created_at=now_s)
+    """Return the record of an app's new route. The service defaults to the app's web service.
+
+    Raises `InvalidRoute` if a password is too short.
+    """
+    route_id = secrets.token_hex(16)
+    fields = msgspec.structs.asdict(new) | {
+        "service": new.service or service_name(owner.name, "web"),
+        "basic_auth": merge_logins(route_id, (), new.basic_auth),
+    }
+    return Route(**fields, id=route_id, owner=owner.id, created_at=now_s)
+
+
+def merge_logins(
+    route_id: str, logins: tuple[BasicAuthUser, ...], passwords: Mapping[str, str | None]
+) -> tuple[BasicAuthUser, ...]:
+    """Return a route's logins with new passwords, by user name. `None` removes a user.
+
+    Raises `InvalidRoute` if a password is too short, or if a user to remove does not exist.
+    """
+    digests = {login.username: login.digest for login in logins}
+    for username, password in passwords.items():
+        if password is None:
+            if digests.pop(username, None) is None:
+                raise InvalidRoute(f"the route has no user {username[:80]!r}", hint="see `flynn route show`")
+        elif len(password) < BASIC_AUTH_PASSWORD_LENGTH_MIN:
+            raise InvalidRoute(
+                f"the password of {username[:80]!r} is too short",
+                hint=f"use at least {BASIC_AUTH_PASSWORD_LENGTH_MIN} characters, or let `flynn route` generate one",
+            )
+        else:
+            digests[username] = basic_auth_digest(route_id, username, password)
+    return tuple(BasicAuthUser(username=username, digest=digest) for username, digest in digests.items())
 
 
 def process_count_max(process: ProcessType) -> int:

@@ -23,6 +23,7 @@ from tests.controller.conftest import KEY, PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
 
 REQUEST_BODIES = {
+    "Maintenance": {"is_enabled": False},
     "MoveVolume": {"host_id": "one"},
     "NewArtifact": {"kind": "image", "layers": []},
     "NewDeployment": {"release_id": "v1"},

@@ -411,6 +411,7 @@ class FakeControllerApi:
         fields = msgspec.structs.asdict(new_route) | {
             "service": new_route.service or f"{app.name}-web",
             "port": new_route.port or 3000,
+            "basic_auth": (),
         }
         if new_route.kind == "http":
             fields["port"] = 0
@@ -428,6 +429,9 @@ class FakeControllerApi:
         if not matches:
             raise RouteNotFound("no such route")
         self.routes.remove(matches[0])
+
+    async def get_maintenance(self, request: server.RequestContext) -> types.Maintenance:
+        return types.Maintenance(is_enabled=False)
 
     async def list_keys(self, request: server.RequestContext) -> list[types.SshKey]:
         return self.keys
@@ -501,6 +505,7 @@ class FakeControllerApi:
             ("GET", "/apps/{app}/jobs/{job}/attach", self.attach_job, None),
             ("GET", "/apps/{app}/log", self.log, None),
             ("GET", "/apps/{app}/routes", self.list_routes, None),
+            ("GET", "/apps/{app}/maintenance", self.get_maintenance, None),
             ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
             ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),

@@ -34,8 +34,8 @@ def app(controller: FakeControllerApi) -> str:
     ("args", "candidates"),
     [
         (["rel"], ["release"]),
-        (["route", ""], ["add", "list", "remove", "update"]),
-        (["route", "add", ""], ["http", "tcp"]),
+        (["route", ""], ["add", "list", "remove", "show", "update"]),
+        (["route", "add", ""], ["http", "tcp", "udp"]),
         (["-a", ""], ["example"]),
         (["info", "-a", "ex"], ["example"]),
         (["-c", ""], ["default"]),

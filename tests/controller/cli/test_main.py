@@ -94,7 +94,7 @@ def test_dashed_spellings_and_aliases_select_the_same_command(
         (["scael"], "did you mean `flynn scale`?"),
         (["xyzzy"], "`flynn --help` lists"),
         (["route", "ad"], "did you mean `flynn route add`?"),
-        (["route", "xyzzy"], "available commands: list, add, update, remove"),
+        (["route", "xyzzy"], "available commands: list, show, add, update, remove"),
         (["--bogus", "ps"], "no such option '--bogus'"),
         (["-a"], "option '-a' requires an argument"),
         (["ps", "--bogus"], "no such option '--bogus'"),

@@ -34,7 +34,6 @@ def test_http_route_options_are_sent_to_the_controller(
     route = controller.routes[0]
     assert (route.domain, route.path, route.service, route.is_sticky) == ("www.example.test", "/api/v1/", "other", True)
     assert (route.certificate, route.private_key) == ("CERT", "KEY")
-    assert "KEY" not in flynn.ok("route", "--json")
 
 
 def test_route_is_updated_in_place(flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path) -> None:
@@ -89,9 +88,9 @@ def test_list_shows_routes_and_their_problems(flynn: FlynnRunner, controller: Fa
     controller.route_problems["route0003"] = "not served: port 3306: Address already in use"
     lines = [line.split() for line in flynn.ok("route").splitlines()]
     assert lines == [
-        ["ROUTE", "SERVICE", "ID", "STICKY", "TLS", "PROBLEM"],
-        ["http:www.example.test", "example-web", "route0002", "no"],
-        ["tcp:3306", "db", "route0003", "no", *controller.route_problems["route0003"].split()],
+        ["ROUTE", "SERVICE", "ID", "OPTIONS", "PROBLEM"],
+        ["http:www.example.test", "example-web", "route0002"],
+        ["tcp:3306", "db", "route0003", *controller.route_problems["route0003"].split()],
     ]
     assert json.loads(flynn.ok("routes", "--json"))[0]["domain"] == "www.example.test"
 

@@ -108,6 +108,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("PUT", "/apps/{app}/review-apps"): NewReviewApp(branch="fix"),
         ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
+        ("PUT", "/apps/{app}/maintenance"): {"is_enabled": True},
         ("POST", "/apps/{app}/routes"): NewRoute(domain="a.test"),
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
         ("DELETE", "/apps/{app}/routes/{route}"): None,

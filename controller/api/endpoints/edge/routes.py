@@ -1,4 +1,4 @@
-"""Endpoints for HTTP and TCP routes. Responses and events never contain a route's secrets."""
+"""Endpoints for HTTP, TCP and UDP routes. Responses and events never contain a route's secrets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from msgspec.structs import asdict, replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.state import ownership
+from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put
 from controller.types import (
     App,
@@ -40,7 +40,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
-    if new.kind == "tcp" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
+    if new.kind != "http" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
         raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
     await backend.provisioner.check_domain(app, new.domain)
     route = await backend.provisioner.add_route(app, new)
@@ -54,8 +54,10 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     backend, change = request.backend, request.body
     route = await _find_route(backend, request.app, request.http.path["route"])
     fields = {name: value for name, value in asdict(change).items() if value is not None}
-    if route.kind == "tcp" and fields.keys() - {"service"}:
-        raise InvalidRoute("a TCP route has no certificate or sticky sessions", hint="only its service can be changed")
+    if route.kind != "http" and change.certificate and (change.tls_mode or route.tls_mode) != "terminate":
+        raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="add `--tls terminate`")
+    if change.basic_auth is not None:
+        fields["basic_auth"] = validation.merge_logins(route.id, route.basic_auth, change.basic_auth)
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
     route = await backend.routes.update(route.id, **fields)
@@ -83,4 +85,5 @@ async def _record_event(store: ControllerStore, kind: str, route: Route) -> None
 
 
 def _redact(route: RouteT) -> RouteT:
-    return replace(route, private_key="", proxy_token="")
+    logins = tuple(replace(login, digest="") for login in route.basic_auth)
+    return replace(route, private_key="", proxy_token="", basic_auth=logins)

@@ -1,0 +1,123 @@
+"""Route options and maintenance mode, from the command line to the records in a real store."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import msgspec
+import pytest
+
+from controller.daemon import ControllerDaemon
+from discovery.client import Store
+from router.client import POLICIES_PREFIX, Routes, basic_auth_digest, read_policy
+from router.types import Route
+from tests.controller.cli.conftest import CommandResult, FlynnRunner
+from tests.controller.conftest import KEY, DiscoveryDaemon, running_controller
+
+ThreadedFlynn = Callable[..., Awaitable[CommandResult]]
+PASSWORD = "correct horse: battery staple"
+
+
+@pytest.fixture
+async def controller(discovery: DiscoveryDaemon) -> AsyncIterator[ControllerDaemon]:
+    async with running_controller(discovery) as controller:
+        yield controller
+
+
+@pytest.fixture
+async def flynn(
+    controller: ControllerDaemon, unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
+) -> ThreadedFlynn:
+    """Run command lines for the app `example` in a thread, while the event loop serves the controller."""
+
+    async def run(line: str, *args: str, code: int = 0) -> CommandResult:
+        result = await asyncio.to_thread(unconfigured_flynn, *line.split(), *args)
+        assert result.code == code, result
+        return result
+
+    await run(f"cluster add default http://127.0.0.1:{controller.port} {KEY}")
+    await run("create example")
+    monkeypatch.setenv("FLYNN_APP", "example")
+    return run
+
+
+async def newest_route(store: Store) -> Route:
+    return (await Routes(store).list())[-1]
+
+
+async def test_http_options_are_stored_shown_and_removed(flynn: ThreadedFlynn, raw_store: Store) -> None:
+    await flynn(
+        "route add http a.test --balance least-connections --grpc --https-redirect on --hsts --sticky "
+        "--redirect-to www.a.test --allow 10.0.0.0/8 --allow 2001:db8::/32 --basic-auth ann"
+    )
+    route = await newest_route(raw_store)
+    assert (route.balance, route.backend_protocol, route.https_redirect) == ("least_connections", "h2c", "on")
+    assert (route.hsts_max_age_s, route.redirect_host) == (31536000, "www.a.test")
+    assert route.allowed_networks == ("10.0.0.0/8", "2001:db8::/32")
+    options = "redirect-to=www.a.test,https-redirect=on,hsts,basic-auth,allow,sticky,balance=least-connections,h2c"
+    assert options in (await flynn("route")).out.split()
+    assert {"ann", "10.0.0.0/8", "31536000", "h2c"} <= set((await flynn("route show a.test")).out.split())
+
+    await flynn("route update a.test --hsts-max-age 60")
+    assert await newest_route(raw_store) == msgspec.structs.replace(route, hsts_max_age_s=60)
+    await flynn(
+        "route update a.test --balance round-robin --no-grpc --https-redirect auto --no-hsts --no-sticky "
+        "--no-redirect --allow-all --no-basic-auth --no-cert"
+    )
+    identity = {name: getattr(route, name) for name in ("id", "kind", "service", "owner", "domain", "created_at")}
+    assert await newest_route(raw_store) == Route(**identity)
+
+
+async def test_passwords_and_digests_are_never_returned(
+    flynn: ThreadedFlynn, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    generated = (await flynn("route add http a.test --basic-auth ann")).out.split()[-1]
+    monkeypatch.setattr(sys, "stdin", io.StringIO(PASSWORD + "\n"))
+    output = (await flynn("route update a.test --basic-auth bob --password-stdin")).out
+    route = await newest_route(raw_store)
+    assert [login.digest for login in route.basic_auth] == [
+        basic_auth_digest(route.id, "ann", generated),
+        basic_auth_digest(route.id, "bob", PASSWORD),
+    ]
+    output += (await flynn("route --json")).out
+    output += "".join(item.value.decode() for item in (await raw_store.range("/controller/")).items)
+    assert output.count('"bob"') == 2, "the listing and the event name the user"
+    for secret in (generated, PASSWORD, *(login.digest for login in route.basic_auth)):
+        assert secret not in output
+
+    await flynn("route update a.test --remove-user ann")
+    assert (await newest_route(raw_store)).basic_auth == route.basic_auth[1:]
+
+
+async def test_mistakes_leave_a_protected_route_unchanged(
+    flynn: ThreadedFlynn, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await flynn("route add http a.test --basic-auth ann")
+    route = await newest_route(raw_store)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("short\n"))
+    for arguments, message in {
+        ("--basic-auth", "ann", "--password-stdin"): "too short",
+        ("--basic-auth", "ann:secret"): "only a user name",
+        ("--basic-auth", ""): "empty",
+        ("--password-stdin",): "needs a user",
+        ("--basic-auth", "bob", "--no-basic-auth"): "contradicts",
+        ("--remove-user", "bob"): "no user 'bob'",
+        ("--remove-user", "ann"): "--no-basic-auth",
+    }.items():
+        assert message in (await flynn("route update a.test", *arguments, code=64)).err
+    assert await newest_route(raw_store) == route
+
+
+async def test_maintenance_mode_is_stored_and_shown(flynn: ThreadedFlynn, raw_store: Store) -> None:
+    await flynn("maintenance on")
+    app_id = json.loads((await flynn("info --json")).out)["app"]["id"]
+    assert (await read_policy(raw_store, app_id)).is_in_maintenance
+    assert (await flynn("maintenance")).out == "on\n"
+    assert "in maintenance" in (await flynn("info")).out
+    await flynn("maintenance off")
+    assert "maintenance" not in (await flynn("info")).out
+    assert not (await raw_store.range(POLICIES_PREFIX)).items
