@@ -38,6 +38,7 @@ from router.expired import ExpiredInstances, has_expired
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.internal import InternalRouter
+from router.records import EdgeRecords
 from router.table import RoutingTable, build_table
 from router.types import Route
 
@@ -94,6 +95,7 @@ class RouterDaemon:
         self._has_routes = asyncio.Event()
         self._has_instances = asyncio.Event()
         self._table_changed = asyncio.Event()
+        self._records = EdgeRecords(store, self._table_changed.set)
 
     def desired_table(self) -> RoutingTable:
         """Return the routing table for the current routes and instances."""
@@ -112,7 +114,15 @@ class RouterDaemon:
                 if instance.host not in unhealthy_hosts | self._unreachable_hosts
             ]
             by_service[service] = healthy_instances or by_service[service]
-        return build_table(self._routes.values(), by_service, self._unreachable_hosts, ca_pem=self._ca_pem)
+        return build_table(
+            self._routes.values(),
+            by_service,
+            self._unreachable_hosts,
+            ca_pem=self._ca_pem,
+            settings=self._records.settings,
+            policies=self._records.policies,
+            certificates=self._records.certificates,
+        )
 
     def _fallback_instances(self, registered_services: set[str]) -> list[Instance]:
         # Compare the owner, because a new app can take a deleted app's name. System apps have no reserved ports.
@@ -144,6 +154,8 @@ class RouterDaemon:
     async def _serve_public_routes(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_routes())
+            group.create_task(self._records.run())
+            await self._records.wait_current()
             await self._has_routes.wait()
             await self._has_instances.wait()
             group.create_task(self._reconcile())

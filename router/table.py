@@ -9,13 +9,12 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
-from router.types import Route
-
-WILDCARD_LABELS_MAX = 5
+from router.rules import HttpRule, policy_flags
+from router.types import AppPolicy, Balance, CertificateRecord, EdgeSettings, Route
 
 
 @dataclass(frozen=True, order=True)
@@ -32,21 +31,16 @@ class BackendServer:
 
 @dataclass(frozen=True)
 class Backend:
-    """The servers of one service. A sticky backend pins each client to a server with a cookie."""
+    """The servers of one route. A sticky backend pins each client to a server with a cookie."""
 
     name: str
     service: str
     mode: str
     is_sticky: bool
     servers: tuple[BackendServer, ...]
-
-
-@dataclass(frozen=True, order=True)
-class HttpRule:
-    """Sends requests to a backend. `key` is matched against the host and path, for example `www.example.com/api/`."""
-
-    key: str
-    backend: str
+    route_id: str = ""
+    owner: str = ""
+    balance: Balance = "round_robin"
 
 
 @dataclass(frozen=True, order=True)
@@ -76,18 +70,27 @@ class RoutingTable:
     backends: tuple[Backend, ...] = ()
     ca_pem: str = ""
     """The cluster's CA bundle. Without it, servers with a `tls_name` are omitted."""
+    settings: EdgeSettings = field(default_factory=EdgeSettings)
+    policies: Mapping[str, AppPolicy] = field(default_factory=dict)
+    """The policies by app ID."""
+    certificate_records: Mapping[str, CertificateRecord] = field(default_factory=dict)
+    """The certificate records by host name."""
 
     @property
     def static_config(self) -> object:
         """The parts that only a reload can change. A new backend may also require one."""
-        return has_wildcards(self), self.tcp, self.certificates, self.ca_pem
+        return self.tcp, self.certificates, self.ca_pem
 
 
-def backend_name(service: str, mode: str, is_sticky: bool) -> str:
-    """Return a backend name that is valid in HAProxy and unique to the service."""
-    safe_name = re.sub(r"[^a-z0-9-]", "_", service.lower())[:60]
-    suffix = hashlib.sha256(service.encode()).hexdigest()[:8]
-    return f"{mode}-{safe_name}-{suffix}" + ("-sticky" if is_sticky else "")
+def backend_name(route: Route) -> str:
+    """Return a backend name that is valid in HAProxy and unique to the route.
+
+    The name changes with the options that HAProxy cannot change in a running backend or server.
+    """
+    safe_name = re.sub(r"[^a-z0-9-]", "_", route.service.lower())[:40]
+    options = route.is_sticky, route.balance, route.backend_protocol, route.proxy_protocol, bool(route.proxy_token)
+    identity = repr((route.id, route.service, options))
+    return f"{route.kind}-{safe_name}-{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
 
 
 def server_for(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> BackendServer:
@@ -102,55 +105,79 @@ def build_table(
     unreachable_hosts: Container[str] = frozenset(),
     *,
     ca_pem: str = "",
+    settings: EdgeSettings | None = None,
+    policies: Mapping[str, AppPolicy] | None = None,
+    certificates: Mapping[str, CertificateRecord] | None = None,
 ) -> RoutingTable:
     """Build the routing table. If two routes have the same domain and path, or the same port, the older one wins.
 
-    Instances on `unreachable_hosts` get no requests, unless their service has no other instance.
+    Instances on `unreachable_hosts` get no requests, unless their service has no other instance. `policies` are keyed
+    by app ID, and `certificates` by host name.
     """
-    http: dict[str, HttpRule] = {}
-    tcp: dict[int, TcpRule] = {}
-    certificates: dict[str, Certificate] = {}
-    backends: dict[str, Backend] = {}
-    for route in sorted(routes, key=lambda r: (r.created_at, r.id)):
-        is_sticky = route.kind == "http" and route.is_sticky
-        name = backend_name(route.service, route.kind, is_sticky)
-        if route.kind == "tcp":
-            name += "-proxy" if route.proxy_token else ""
-            tcp.setdefault(route.port, TcpRule(route.port, name, route.proxy_token))
-        else:
-            key = route.domain.lower() + route.path
-            http.setdefault(key, HttpRule(key, name))
-            if route.certificate and route.private_key:
-                certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
-        tcp_instances = [i for i in instances.get(route.service, ()) if i.protocol == "tcp"]
-        reachable_instances = [i for i in tcp_instances if i.host not in unreachable_hosts] or tcp_instances
-        tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
-        if tls_name and not ca_pem:
-            reachable_instances = []
-        servers = tuple(sorted({server_for(i, bool(route.proxy_token), tls_name) for i in reachable_instances}))
-        backends[name] = Backend(name, route.service, route.kind, is_sticky, servers)
+    routes = sorted(routes, key=lambda r: (r.created_at, r.id))
+    policies = dict(policies or {})
+    usable_instances = {service: _usable_instances(instances[service], unreachable_hosts) for service in instances}
+    backends = [_backend(route, usable_instances.get(route.service, ()), ca_pem) for route in routes]
     return RoutingTable(
-        tuple(sorted(http.values())),
-        tuple(sorted(tcp.values())),
-        tuple(sorted(certificates.values())),
-        tuple(backends[name] for name in sorted(backends)),
+        _http_rules(routes, policies),
+        _tcp_rules(routes),
+        _route_certificates(routes),
+        tuple(sorted(backends, key=lambda backend: backend.name)),
         ca_pem=ca_pem,
+        settings=settings or EdgeSettings(),
+        policies=policies,
+        certificate_records=dict(certificates or {}),
     )
 
 
-def has_wildcards(table: RoutingTable) -> bool:
-    """Return whether any rule needs the label-by-label lookup."""
-    return any(rule.key.startswith("*.") for rule in table.http)
+def _usable_instances(instances: Iterable[Instance], unreachable_hosts: Container[str]) -> list[Instance]:
+    tcp_instances = [instance for instance in instances if instance.protocol == "tcp"]
+    return [instance for instance in tcp_instances if instance.host not in unreachable_hosts] or tcp_instances
+
+
+def _backend(route: Route, instances: Iterable[Instance], ca_pem: str) -> Backend:
+    tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
+    if tls_name and not ca_pem:
+        instances = ()
+    servers = tuple(sorted({server_for(instance, bool(route.proxy_token), tls_name) for instance in instances}))
+    is_sticky = route.kind == "http" and route.is_sticky
+    return Backend(
+        backend_name(route), route.service, route.kind, is_sticky, servers, route.id, route.owner, route.balance
+    )
+
+
+def _http_rules(routes: Iterable[Route], policies: Mapping[str, AppPolicy]) -> tuple[HttpRule, ...]:
+    rules: dict[str, HttpRule] = {}
+    for route in routes:
+        if route.kind == "http":
+            key = route.domain.lower() + route.path
+            flags = policy_flags(policies.get(route.owner, AppPolicy()))
+            rules.setdefault(key, HttpRule(key, backend_name(route), flags))
+    return tuple(sorted(rules.values()))
+
+
+def _tcp_rules(routes: Iterable[Route]) -> tuple[TcpRule, ...]:
+    rules: dict[int, TcpRule] = {}
+    for route in routes:
+        if route.kind == "tcp":
+            rules.setdefault(route.port, TcpRule(route.port, backend_name(route), route.proxy_token))
+    return tuple(sorted(rules.values()))
+
+
+def _route_certificates(routes: Iterable[Route]) -> tuple[Certificate, ...]:
+    certificates: dict[str, Certificate] = {}
+    for route in routes:
+        if route.kind == "http" and route.certificate and route.private_key:
+            certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
+    return tuple(sorted(certificates.values()))
 
 
 def without_reload(running: RoutingTable, desired: RoutingTable, backend_names: Container[str]) -> RoutingTable:
     """Return the part of `desired` that can be applied without a reload, using only `backend_names`."""
     backends = {backend.name: replace(backend, servers=()) for backend in running.backends}
     backends |= {backend.name: backend for backend in desired.backends if backend.name in backend_names}
-    rules = (rule for rule in desired.http if has_wildcards(running) or not rule.key.startswith("*."))
-    return replace(
-        running, http=tuple(rule for rule in rules if rule.backend in backend_names), backends=tuple(backends.values())
-    )
+    rules = tuple(rule for rule in desired.http if rule.backend in backend_names)
+    return replace(running, http=rules, backends=tuple(backends.values()), policies=desired.policies)
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Render HAProxy's configuration and route map from a routing table. All functions are pure.
+"""HAProxy's settings, and the parts of its configuration that all frontends share. All functions are pure.
 
 Supports HAProxy 2.6 (Debian 12) to 3.0 (Debian 13). TLS follows Mozilla's intermediate profile, guideline 6.0 of
 April 2026.
@@ -8,42 +8,21 @@ Source: HAProxy configuration manual, sections 4 and 5; management manual, secti
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from router.table import WILDCARD_LABELS_MAX, Backend, BackendServer, RoutingTable, has_wildcards
+from router.table import Backend, BackendServer
 
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 500ms"
 """Close a removed server's idle connections within half a second. hostd waits for that before it signals the job."""
 
-PROXY_HEADERS = "|".join(
-    (
-        # A client could list the router's headers here, and a proxy inside the app would then strip them.
-        "connection$",
-        "forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$|x[-_]client[-_]ip$|true[-_]client[-_]ip$|x[-_]request[-_]start$",
-        "proxy$",  # CGI programs would read it as HTTP_PROXY.
-    )
-)
-"""Request headers that only the router may set. They are removed from client requests.
-
-Underscores match too, because CGI and WSGI do not distinguish them from dashes.
-"""
-
-SAFE_REQUEST_ID_ACL = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
-"""An ACL that accepts a client's own request ID if it is safe to log."""
-
 MAX_CONNS_PER_IP_UNDER_LOAD = 64
 """The connection limit per address when a frontend is busy, so that a few clients cannot take every connection."""
-
-RESERVED_LOCAL_CONNS = 20
-"""Connections reserved for this host, because hostd replaces a router that fails its health check."""
 
 CLIENT_KEY = "src,ipmask(32,64)"
 """The key that identifies a client. An IPv6 client can use any address in its /64."""
 
-NOT_FOUND_BODY = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
 UNAVAILABLE_RESPONSE = """HTTP/1.0 503 Service Unavailable\r
 Content-Type: text/plain\r
 Cache-Control: no-store\r
@@ -63,8 +42,10 @@ CIPHERS = ":".join(
 CIPHERSUITES = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 CURVES = "X25519:prime256v1:secp384r1"
 
-SPARE_BACKENDS = tuple(f"spare-{number}" for number in range(32))
-"""Empty backends for services that get their first route at run time. Only a reload can create backends."""
+ALGORITHMS = {"round_robin": "roundrobin", "least_connections": "leastconn", "random": "random"}
+
+SPARE_BACKENDS = tuple(f"http-spare-{number}" for number in range(32))
+"""Empty backends for routes that are added at run time. Only a reload can create backends."""
 
 HARD_STOP_AFTER_S = 900
 """The grace period for connections after a reload.
@@ -113,16 +94,8 @@ class HaproxySettings:
         return self.directory / "503.http"
 
 
-def _quote(text: str) -> str:
-    return '"' + text.replace("\\", "\\\\") + '"'
-
-
-def render_map(table: RoutingTable) -> str:
-    """Render the route map, with one `host/path/ backend` line per rule."""
-    return "".join(f"{rule.key} {rule.backend}\n" for rule in table.http)
-
-
-def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
+def global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
+    """Render the `global` section. `descriptors` maps each port to its listening socket."""
     user_lines = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
@@ -146,6 +119,12 @@ def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -
         "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
         *user_lines,
         "",
+    ]
+
+
+def defaults_section(settings: HaproxySettings) -> list[str]:
+    """Render the timeouts and options that all frontends and backends inherit."""
+    return [
         "defaults",
         "    log global",
         "    mode http",
@@ -183,89 +162,19 @@ def _global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -
     ]
 
 
-def _source_tables() -> list[str]:
+def source_tables() -> list[str]:
     """Render the stick tables that count each address's connections across all ports."""
     table = "    stick-table type ipv6 size 100k expire 1m store conn_cur"
     return ["backend sources", table, "", "backend h2-sources", table, ""]
 
 
-def _connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> list[str]:
+def connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> list[str]:
     """Limit connections per address, more strictly while the frontend has more than `busy_threshold` of them."""
     is_busy = f"{{ fe_conn gt {busy_threshold} }}"
     return [
         f"    tcp-request connection track-sc0 {CLIENT_KEY} table sources",
         f"    tcp-request connection reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
         f"    tcp-request connection reject if {{ sc0_conn_cur gt {MAX_CONNS_PER_IP_UNDER_LOAD} }} {is_busy}",
-    ]
-
-
-def _frontend(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
-    lookup = f"map_beg({settings.map_file})"
-    has_no_backend = "!{ var(txn.backend) -m found }"
-    remote_connections_max = settings.connections_max - RESERVED_LOCAL_CONNS
-    source_limit = settings.source_connections_max
-    tls = f"ssl crt-list {settings.crt_list} alpn h2,http/1.1"
-    lines = [
-        "frontend http",
-        f"    bind fd@{descriptors[settings.http_port]}",
-        f"    bind fd@{descriptors[settings.https_port]} {tls}",
-        "    tcp-request connection set-var(sess.local_addr) dst",
-        "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
-        "    acl is_local src,strcmp(sess.local_addr) eq 0",
-        f"    tcp-request connection reject if {{ fe_conn gt {remote_connections_max} }} !is_local",
-        *_connection_limit_rules(settings, settings.connections_max * 3 // 4),
-        # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
-        f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
-        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_limit} }}",
-        f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
-        "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
-        "    http-request add-header X-Forwarded-For %[var(sess.client)]",
-        "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",
-        "    http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
-        "    http-request add-header X-Forwarded-Port %[dst_port]",
-        "    http-request add-header X-Request-Start t=%[date(0,ms)]",
-        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
-        # Fast path: most requests match as sent. Otherwise strip the port from the host and lowercase it.
-        f"    http-request set-var(txn.backend) base,concat(/),{lookup}",
-        "    http-request allow if { var(txn.backend) -m found }",
-        "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower",
-        "    http-request set-var(txn.path) path,concat(/)",
-        f"    http-request set-var(txn.backend) var(txn.host),concat(,txn.path),{lookup}",
-    ]
-    if has_wildcards(table):
-        for label_count in range(1, WILDCARD_LABELS_MAX + 1):
-            wildcard_key = r"var(txn.host),regsub('^([^.]+\.){" + str(label_count) + "}','*.'),concat(,txn.path)"
-            lines += [
-                f"    http-request set-var(txn.wildcard_key) {_quote(wildcard_key)} if {has_no_backend}",
-                f"    http-request set-var(txn.backend) var(txn.wildcard_key),{lookup} if {has_no_backend}",
-            ]
-    return [
-        *lines,
-        # The health check, for local clients only. It also works if an app uses the host's address as its domain.
-        "    acl is_health_check path /ping",
-        "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
-        "    use_backend unknown-host if is_health_check is_local is_addressed_by_ip",
-        "    use_backend %[var(txn.backend)]",
-        "    default_backend unknown-host",
-        "",
-    ]
-
-
-def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
-    """Render the backend that returns 404 for unrouted requests and answers the router's health check."""
-    address = settings.bind_address or "127.0.0.1"
-    return [
-        "backend unknown-host",
-        # The health check is forwarded from the HTTP port to the TLS port, so it tests both ports.
-        "    acl is_health_check path /ping",
-        "    acl is_local src,strcmp(sess.local_addr) eq 0",
-        f'    http-request return status 404 content-type text/plain string "{NOT_FOUND_BODY}" '
-        "unless is_health_check is_local",
-        "    http-request return status 200 if { ssl_fc }",
-        f"    http-request set-header Host {address}",
-        "    http-reuse never",
-        f"    server tls {address}:{settings.https_port} ssl verify none",
-        "",
     ]
 
 
@@ -276,19 +185,15 @@ def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     return SERVER_OPTIONS + proxy + tls
 
 
-def _signed_source(token: str) -> str:
-    """Return the log format of the client's address signed with `token`. The token itself is never sent."""
-    return f"%[src,hmac(sha256,{base64.b64encode(token.encode()).decode()}),hex]"
-
-
-def _cluster_ca_backend(settings: HaproxySettings) -> list[str]:
+def cluster_ca_backend(settings: HaproxySettings) -> list[str]:
     """Load the CA bundle at startup, because a server added at run time can use only files that are already loaded."""
     server = f"    server unused 127.0.0.1:1 disabled ssl verify required ca-file {settings.ca_file}"
     return ["backend cluster-ca", server, ""]
 
 
-def _backend(backend: Backend, settings: HaproxySettings) -> list[str]:
-    lines = [f"backend {backend.name}", f"    mode {backend.mode}", "    balance roundrobin"]
+def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
+    """Render a backend and its servers."""
+    lines = [f"backend {backend.name}", f"    mode {backend.mode}", f"    balance {ALGORITHMS[backend.balance]}"]
     if backend.mode == "http":
         lines.append("    http-reuse safe")
     if backend.mode == "tcp":
@@ -301,25 +206,3 @@ def _backend(backend: Backend, settings: HaproxySettings) -> list[str]:
         ]
     lines += [f"    server {s.name} {s.host}:{s.port} {server_options(s, settings)}" for s in backend.servers]
     return [*lines, ""]
-
-
-def render(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> str:
-    """Render the configuration file. `descriptors` maps each port to its listening socket."""
-    lines = _global_section(settings, descriptors) + _source_tables() + _frontend(table, settings, descriptors)
-    lines += _unknown_host_backend(settings)
-    for rule in table.tcp:
-        lines += [
-            f"frontend tcp-{rule.port}",
-            f"    bind fd@{descriptors[rule.port]}",
-            "    mode tcp",
-            *_connection_limit_rules(settings, settings.connections_max // 8),
-            "    timeout client 1h",
-            *([f"    unique-id-format {_signed_source(rule.proxy_token)}"] if rule.proxy_token else []),
-            f"    default_backend {rule.backend}",
-            "",
-        ]
-    for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in SPARE_BACKENDS)):
-        lines += _backend(backend, settings)
-    if table.ca_pem:
-        lines += _cluster_ca_backend(settings)
-    return "\n".join(lines)

@@ -1,8 +1,8 @@
 """Supervise HAProxy: start it, apply changes at run time where possible, and otherwise reload it without a gap.
 
 The router acts as HAProxy's master process. A reload starts a new process on the same listening sockets. The old
-process is asked to finish only once the new one is serving, so a failed reload does not affect it. The configuration
-on disk is updated after every run-time change, so that it always describes the running state.
+process is asked to finish only once the new one is serving, so a failed reload does not affect it. The files on disk
+are written only for a start or a reload.
 
 Source: HAProxy 2.6 management manual, sections 3 and 4.
 """
@@ -25,9 +25,11 @@ from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router.certs.files import write_certificates
 from router.haproxy import config
+from router.haproxy.maps import render_map
 from router.haproxy.ports import ListeningSockets
+from router.haproxy.render import render
 from router.haproxy.runtime_api import RuntimeApi
-from router.table import RoutingTable, rule_changes, server_changes, without_reload
+from router.table import Backend, RoutingTable, rule_changes, server_changes, without_reload
 from router.types import Route
 
 log = logging.getLogger(__name__)
@@ -65,6 +67,15 @@ class Haproxy:
     @property
     def pid(self) -> int:
         return self._process.pid if self._process is not None else 0
+
+    def running_backends(self) -> dict[str, Backend]:
+        """Return the routes' backends by their names in the current process.
+
+        A backend that was added at run time has the name of a spare. A spare may have served a removed route before,
+        and HAProxy's counters for it then do not start at zero.
+        """
+        names = self._backend_names
+        return {names[backend.name]: backend for backend in self.running_table.backends if backend.name in names}
 
     async def apply(self, table: RoutingTable) -> None:
         """Make HAProxy serve `table`, reloading it only if necessary. See also `is_reload_deferred`.
@@ -115,7 +126,9 @@ class Haproxy:
     def _assign_spares(self, table: RoutingTable) -> bool:
         """Assign spare backends to new backends, and return whether every one is now available."""
         new_backends = [backend for backend in table.backends if backend.name not in self._backend_names]
-        eligible_names = [backend.name for backend in new_backends if backend.mode == "http" and not backend.is_sticky]
+        eligible_names = [
+            b.name for b in new_backends if (b.mode, b.is_sticky, b.balance) == ("http", False, "round_robin")
+        ]
         spares = [name for name in config.SPARE_BACKENDS if name not in self._backend_names.values()]
         self._backend_names |= zip(eligible_names, spares, strict=False)
         return all(backend.name in self._backend_names for backend in new_backends)
@@ -133,7 +146,6 @@ class Haproxy:
             log.warning("failed to apply a change through the runtime API: %s", error)
             return False
         self.running_table = table
-        self._write_config_files(table)
         return True
 
     def serves(self, route: Route) -> bool:
@@ -226,9 +238,9 @@ class Haproxy:
         settings = self.settings
         write_certificates(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
-        write_private(settings.map_file, config.render_map(table))
+        write_private(settings.map_file, render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
-        write_private(settings.config_file, config.render(table, settings, self._sockets.descriptors()))
+        write_private(settings.config_file, render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:
         old_process = self._process if self.is_alive else None

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from discovery.wire.errors import Internal, Unavailable
 from router.haproxy import config
+from router.haproxy.maps import route_value
 from router.table import RuleChange, ServerChange
 
 COMMAND_TIMEOUT_S = 3.0
@@ -64,7 +65,7 @@ class RuntimeApi:
         key = change.rule.key
         if not _SAFE_MAP_KEY.fullmatch(key):  # For example, `;` would start a new command.
             raise Internal(f"the rule {key!r} has characters that are unsafe in a runtime API command")
-        backend = "" if change.verb == "del" else f" {backend_names[change.rule.backend]}"
+        backend = "" if change.verb == "del" else f" {route_value(change.rule, backend_names[change.rule.backend])}"
         await self.expect(f"{change.verb} map {self._settings.map_file} {key}{backend}", "")
 
     async def delete_drained_servers(self) -> None:

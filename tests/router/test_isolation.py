@@ -196,9 +196,9 @@ async def send_stalled_request(settings: HaproxySettings, haproxy: Haproxy) -> a
 
 async def active_request_count(haproxy: Haproxy, service: str) -> int:
     lines = (await haproxy._api.command("show stat")).splitlines()
-    return next(
-        int(line.split(",")[4]) for line in lines if line.startswith(f"http-{service}-") and ",BACKEND," in line
-    )
+    names = {name for name, backend in haproxy.running_backends().items() if backend.service == service}
+    rows = [line.split(",") for line in lines if ",BACKEND," in line]
+    return sum(int(row[4]) for row in rows if row[0] in names)
 
 
 H2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))

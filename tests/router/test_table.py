@@ -7,7 +7,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.types import Instance
-from router.table import BackendServer, HttpRule, RoutingTable, backend_name, build_table, rule_changes, server_changes
+from router.rules import HttpRule
+from router.table import BackendServer, RoutingTable, backend_name, build_table, rule_changes, server_changes
 from router.types import Route
 
 
@@ -37,7 +38,7 @@ def test_unreachable_hosts_get_requests_only_as_a_last_resort() -> None:
 
 def test_older_of_two_conflicting_routes_wins() -> None:
     table = build_table([route("2", service="new", created_at=2), route("1", service="old", created_at=1)], {})
-    assert table.http[0].backend == backend_name("old", "http", False)
+    assert table.http[0].backend == backend_name(route("1", service="old"))
 
 
 def test_domains_are_case_insensitive() -> None:
@@ -50,13 +51,13 @@ def test_instance_change_keeps_the_static_config() -> None:
     assert before != after
 
 
-def test_new_service_keeps_the_static_config_but_a_wildcard_does_not() -> None:
+def test_new_service_and_wildcard_keep_the_static_config() -> None:
     before = build_table([route("1")], {})
     assert (
         before.static_config
         == build_table([route("1"), route("2", domain="b.test", service="other")], {}).static_config
     )
-    assert before.static_config != build_table([route("1"), route("2", domain="*.b.test")], {}).static_config
+    assert before.static_config == build_table([route("1"), route("2", domain="*.b.test")], {}).static_config
 
 
 @given(
@@ -88,8 +89,8 @@ def test_service_without_routes_loses_its_servers() -> None:
     assert [change.verb for change in server_changes(before, build_table([], {}))] == ["remove"]
 
 
-def test_similar_service_names_get_different_backends() -> None:
-    assert backend_name("a.b", "http", False) != backend_name("a_b", "http", False)
+def test_routes_to_one_service_get_different_backends() -> None:
+    assert backend_name(route("1")) != backend_name(route("2"))
 
 
 ports = st.sets(st.integers(55000, 55020))

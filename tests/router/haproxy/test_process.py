@@ -164,6 +164,7 @@ async def test_new_services_need_no_reload_while_spare_backends_remain(
     async with backend("one") as one, backend("two") as two:
         await haproxy.apply(build_table([route("s", "s.test", is_sticky=True)], {}))
         pid = haproxy.pid
+        assert [backend.route_id for backend in haproxy.running_backends().values()] == ["s.test/"]
         routes = [route("s", "s.test", is_sticky=True)]
         for number in range(len(SPARE_BACKENDS)):
             routes.append(route(f"new{number}", f"n{number}.test"))
