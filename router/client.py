@@ -55,6 +55,8 @@ CERTIFICATE_PEM_MAX_BYTES = 15_000
 """The limit for a chain and its key together. A runtime API command must fit into HAProxy's buffer of 16 KiB."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
+CERTIFICATE_PROBLEM_PREFIX = "certificate/"
+"""Followed by a host name, this takes the place of a route ID for a problem with that name's certificate."""
 PORTS_REQUEST_KEY = "/router/ports_request"
 """A random ID. When it changes, every router reports the ports of its backends."""
 PORTS_REPLIES_PREFIX = "/router/ports_replies/"
@@ -304,9 +306,7 @@ class Routes:
 
     async def statuses(self, owner: str = "") -> builtins.list[RouteStatus]:
         """Return the routes, each with any problem that a router has reported for it."""
-        problems: dict[str, str] = {}
-        for item in (await self._store.range(PROBLEMS_PREFIX)).items:
-            problems |= msgspec.json.decode(item.value, type=dict[str, str])
+        problems = await read_problems(self._store)
         return [
             RouteStatus(**msgspec.structs.asdict(route), problem=problems.get(route.id, ""))
             for route in await self.list(owner)
@@ -525,6 +525,14 @@ def basic_auth_digest(route_id: str, username: str, password: str) -> str:
     """
     credentials = base64.b64encode(f"{username}:{password}".encode())
     return hashlib.sha256(route_id.encode() + credentials).hexdigest()
+
+
+async def read_problems(store: Store) -> dict[str, str]:
+    """Return the problems that the routers report under `PROBLEMS_PREFIX`, merged. Raises `Unavailable`."""
+    problems: dict[str, str] = {}
+    for item in (await store.range(PROBLEMS_PREFIX)).items:
+        problems |= msgspec.json.decode(item.value, type=dict[str, str])
+    return problems
 
 
 async def read_settings(store: Store) -> EdgeSettings:

@@ -121,7 +121,7 @@ class RouterDaemon:
             ca_pem=self._ca_pem,
             settings=self._records.settings,
             policies=self._records.policies,
-            certificates=self._records.certificates,
+            certificates=self._haproxy.certificates.selection.records,
         )
 
     def _fallback_instances(self, registered_services: set[str]) -> list[Instance]:
@@ -155,6 +155,9 @@ class RouterDaemon:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch_routes())
             group.create_task(self._records.run())
+            group.create_task(self._haproxy.certificates.watch(self._store))
+            group.create_task(self._haproxy.certificates.run(self._table_changed.set))
+            await self._haproxy.certificates.is_current.wait()
             await self._records.wait_current()
             await self._has_routes.wait()
             await self._has_instances.wait()
@@ -186,7 +189,9 @@ class RouterDaemon:
             if event.is_current:
                 self._has_routes.set()
             else:
+                old_route = self._routes.get(event.key)
                 self._update_route(event.key, event.value)
+                self._haproxy.certificates.selection.replace_route(old_route, self._routes.get(event.key))
             self._table_changed.set()
 
     def _update_route(self, key: str, value: bytes | None) -> None:
@@ -218,7 +223,7 @@ class RouterDaemon:
             for r in self._routes.values()
             if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
         }
-        return self._certificate_problems | deferred_routes | port_problems
+        return self._haproxy.certificates.problems() | self._certificate_problems | deferred_routes | port_problems
 
     async def _publish_problems(self) -> None:
         """Publish `problems` for `flynn route`, under a lease that expires when this router stops."""

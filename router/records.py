@@ -1,4 +1,4 @@
-"""Mirror the edge's records from the store: settings, app policies and certificates."""
+"""Mirror the edge's records from the store: settings and app policies."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from collections.abc import Callable
 import msgspec
 
 from discovery.client import Store
-from router.client import CERTIFICATES_PREFIX, POLICIES_PREFIX, SETTINGS_KEY, RecordT
-from router.types import AppPolicy, CertificateRecord, EdgeSettings
+from router.client import POLICIES_PREFIX, SETTINGS_KEY, RecordT
+from router.types import AppPolicy, EdgeSettings
 
 log = logging.getLogger(__name__)
 
@@ -22,11 +22,9 @@ class EdgeRecords:
         self._store = store
         self._on_change = on_change
         self._settings_by_suffix: dict[str, EdgeSettings] = {}
-        self._is_current = {key: asyncio.Event() for key in (SETTINGS_KEY, POLICIES_PREFIX, CERTIFICATES_PREFIX)}
+        self._is_current = {key: asyncio.Event() for key in (SETTINGS_KEY, POLICIES_PREFIX)}
         self.policies: dict[str, AppPolicy] = {}
         """The policies by app ID."""
-        self.certificates: dict[str, CertificateRecord] = {}
-        """The certificates by the host name in their key."""
 
     @property
     def settings(self) -> EdgeSettings:
@@ -38,7 +36,6 @@ class EdgeRecords:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._watch(SETTINGS_KEY, EdgeSettings, self._settings_by_suffix))
             group.create_task(self._watch(POLICIES_PREFIX, AppPolicy, self.policies))
-            group.create_task(self._watch(CERTIFICATES_PREFIX, CertificateRecord, self.certificates))
 
     async def wait_current(self) -> None:
         """Wait until every record has been read once."""

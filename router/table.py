@@ -52,21 +52,12 @@ class TcpRule:
     proxy_token: str = ""
 
 
-@dataclass(frozen=True, order=True)
-class Certificate:
-    """A domain's certificate and private key."""
-
-    domain: str
-    pem: str
-
-
 @dataclass(frozen=True)
 class RoutingTable:
     """The input from which HAProxy's configuration is rendered."""
 
     http: tuple[HttpRule, ...] = ()
     tcp: tuple[TcpRule, ...] = ()
-    certificates: tuple[Certificate, ...] = ()
     backends: tuple[Backend, ...] = ()
     ca_pem: str = ""
     """The cluster's CA bundle. Without it, servers with a `tls_name` are omitted."""
@@ -79,7 +70,7 @@ class RoutingTable:
     @property
     def static_config(self) -> object:
         """The parts that only a reload can change. A new backend may also require one."""
-        return self.tcp, self.certificates, self.ca_pem
+        return self.tcp, self.ca_pem
 
 
 def backend_name(route: Route) -> str:
@@ -121,7 +112,6 @@ def build_table(
     return RoutingTable(
         _http_rules(routes, policies),
         _tcp_rules(routes),
-        _route_certificates(routes),
         tuple(sorted(backends, key=lambda backend: backend.name)),
         ca_pem=ca_pem,
         settings=settings or EdgeSettings(),
@@ -162,14 +152,6 @@ def _tcp_rules(routes: Iterable[Route]) -> tuple[TcpRule, ...]:
         if route.kind == "tcp":
             rules.setdefault(route.port, TcpRule(route.port, backend_name(route), route.proxy_token))
     return tuple(sorted(rules.values()))
-
-
-def _route_certificates(routes: Iterable[Route]) -> tuple[Certificate, ...]:
-    certificates: dict[str, Certificate] = {}
-    for route in routes:
-        if route.kind == "http" and route.certificate and route.private_key:
-            certificates.setdefault(route.domain.lower(), Certificate(route.domain.lower(), route.pem))
-    return tuple(sorted(certificates.values()))
 
 
 def without_reload(running: RoutingTable, desired: RoutingTable, backend_names: Container[str]) -> RoutingTable:

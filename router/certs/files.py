@@ -1,4 +1,4 @@
-"""Write certificates for HAProxy: one PEM file each in a 0700 directory, and a crt-list that names them.
+"""Write certificates for HAProxy's start: one PEM file each in a 0700 directory, and a crt-list that names them.
 
 The first entry is served to clients with a missing or unknown SNI. It is a self-signed certificate, created once per
 router start. Private keys are written with mode 0600 and are never logged.
@@ -6,35 +6,40 @@ router start. Private keys are written with mode 0600 and are never logged.
 
 from __future__ import annotations
 
-import hashlib
 import subprocess
 import sys
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from discovery.wire.files import write_private
-from router.table import Certificate
 
 
-def write_certificates(directory: Path, crt_list: Path, certificates: Iterable[Certificate]) -> None:
-    """Write missing certificate files and the crt-list, and remove files that are no longer used."""
-    certs_dir = directory / "certs"
-    certs_dir.mkdir(mode=0o700, exist_ok=True)
-    default_file = certs_dir / "default.pem"
+@dataclass(frozen=True)
+class CrtListEntry:
+    """One line of a crt-list. The file at `path` never changes. `filters` are the SNI filters, separated by spaces."""
+
+    path: str
+    filters: str
+    pem: str = field(repr=False)
+
+
+def write_certificates(directory: Path, crt_list: Path, entries: Iterable[CrtListEntry]) -> None:
+    """Write the crt-list and any missing files, and remove the files in `directory` that are no longer used."""
+    directory.mkdir(mode=0o700, exist_ok=True)
+    default_file = directory / "default.pem"
     if not default_file.exists():
         write_self_signed(default_file)
     lines = [str(default_file)]
-    used_files = {default_file}
-    for certificate in certificates:
-        fingerprint = hashlib.sha256((certificate.domain + certificate.pem).encode()).hexdigest()[:24]
-        path = certs_dir / f"{fingerprint}.pem"
-        if not path.exists():
-            write_private(path, certificate.pem)
-        used_files.add(path)
-        lines.append(f"{path} {certificate.domain}")
+    unused_paths = {str(path) for path in directory.iterdir() if path != default_file}
+    for entry in entries:
+        if entry.path not in unused_paths:
+            write_private(Path(entry.path), entry.pem)
+        unused_paths.discard(entry.path)
+        lines.append(f"{entry.path} {entry.filters}")
     write_private(crt_list, "\n".join(lines) + "\n")
-    for stale_file in set(certs_dir.glob("*.pem")) - used_files:
-        stale_file.unlink()
+    for path in unused_paths:
+        Path(path).unlink()
 
 
 def write_self_signed(path: Path) -> None:

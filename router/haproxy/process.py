@@ -23,7 +23,7 @@ from pathlib import Path
 from discovery.wire.clock import monotonic_s
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
-from router.certs.files import write_certificates
+from router.certs.loader import CertificateLoader
 from router.haproxy import config
 from router.haproxy.maps import render_map
 from router.haproxy.ports import ListeningSockets
@@ -35,6 +35,7 @@ from router.types import Route
 log = logging.getLogger(__name__)
 
 START_TIMEOUT_S = 10.0
+START_TIMEOUT_PER_CERTIFICATE_S = 0.005
 OLD_PROCESSES_MAX = 8
 """Reloads are deferred while this many old processes are still draining.
 
@@ -54,6 +55,7 @@ class Haproxy:
         self._backend_names: dict[str, str] = {}
         """HAProxy's name for each available backend. Backends that were added at run time have a spare's name."""
         self._api = RuntimeApi(settings)
+        self.certificates = CertificateLoader(settings.directory / "certs", settings.crt_list, self._api.command)
         self._sockets = ListeningSockets(settings.bind_address)
         self.port_errors: dict[int, str] = {}
         self.is_reload_deferred = False
@@ -236,7 +238,6 @@ class Haproxy:
 
     def _write_config_files(self, table: RoutingTable) -> None:
         settings = self.settings
-        write_certificates(settings.directory, settings.crt_list, table.certificates)
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
@@ -246,14 +247,18 @@ class Haproxy:
         old_process = self._process if self.is_alive else None
         if old_process is None:
             self.settings.socket.unlink(missing_ok=True)
-        self._process = await start_process(self.settings, self._sockets.descriptors().values())
+        async with self.certificates.starting() as certificate_count:
+            timeout_s = START_TIMEOUT_S + certificate_count * START_TIMEOUT_PER_CERTIFICATE_S
+            self._process = await start_process(self.settings, self._sockets.descriptors().values(), timeout_s)
         if old_process is not None:
             self._old_processes.append(old_process)
             self._soft_stop(old_process)
             await self._wait_listeners_closed(old_process)
 
 
-async def start_process(settings: config.HaproxySettings, descriptors: Iterable[int]) -> Process:
+async def start_process(
+    settings: config.HaproxySettings, descriptors: Iterable[int], timeout_s: float = START_TIMEOUT_S
+) -> Process:
     """Start HAProxy with these listening sockets, and wait until it serves its admin socket.
 
     Raises:
@@ -273,15 +278,15 @@ async def start_process(settings: config.HaproxySettings, descriptors: Iterable[
             pass_fds=tuple(descriptors),
         )
     try:
-        await _wait_serving(process, RuntimeApi(settings), stderr_file)
+        await _wait_serving(process, RuntimeApi(settings), stderr_file, timeout_s)
     except BaseException:
         await kill_process(process)
         raise
     return process
 
 
-async def _wait_serving(process: Process, api: RuntimeApi, stderr_file: Path) -> None:
-    deadline_s = monotonic_s() + START_TIMEOUT_S
+async def _wait_serving(process: Process, api: RuntimeApi, stderr_file: Path, timeout_s: float) -> None:
+    deadline_s = monotonic_s() + timeout_s
     while monotonic_s() < deadline_s:
         if process.returncode is not None:
             text = stderr_file.read_text(errors="replace").strip() or f"exit status {process.returncode}"
@@ -289,7 +294,7 @@ async def _wait_serving(process: Process, api: RuntimeApi, stderr_file: Path) ->
         if await api.pid() == process.pid:
             return
         await asyncio.sleep(0.02)
-    raise Unavailable(f"HAProxy did not respond within {START_TIMEOUT_S:g} s")
+    raise Unavailable(f"HAProxy did not respond within {timeout_s:g} s")
 
 
 async def kill_process(process: Process) -> None:

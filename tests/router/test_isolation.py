@@ -18,7 +18,7 @@ from discovery.wire.errors import ServiceError
 from router.haproxy import process as haproxy_module
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
-from router.table import Certificate, build_table
+from router.table import build_table
 from router.types import Route
 from tests.router.helpers import backend, get, needs_haproxy, route
 from tests.support.ports import free_port
@@ -143,9 +143,7 @@ async def test_rejected_configuration_does_not_block_other_changes(haproxy: Hapr
     async with backend("one") as one, backend("two") as two:
         await haproxy.apply(build_table([route("web", "a.test")], {"web": [one]}))
         async with background_traffic(settings):
-            invalid_table = replace(
-                build_table([route("web", "a.test")], {"web": [two]}), certificates=(Certificate("b.test", "x"),)
-            )
+            invalid_table = build_table([route("web", "a.test")], {"web": [two]}, ca_pem="not a certificate")
             for _ in range(3):
                 with pytest.raises(ServiceError):
                     await haproxy.apply(invalid_table)

@@ -18,7 +18,6 @@ from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from router.certs.files import write_self_signed
 from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
@@ -234,34 +233,14 @@ async def test_haproxy_starts_with_high_descriptor_numbers(settings: HaproxySett
             await haproxy.stop()
 
 
-async def test_sni_selects_the_routes_certificate(haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path) -> None:
-    pem_file = tmp_path / "route.pem"
-    write_self_signed(pem_file)
-    pem = pem_file.read_text()
-    certificate, key = pem.split("-----BEGIN PRIVATE KEY-----")
-    async with backend("web") as instance:
-        tls_route = route("web", "a.test", certificate=certificate, private_key="-----BEGIN PRIVATE KEY-----" + key)
-        await haproxy.apply(build_table([tls_route], {"web": [instance]}))
-
-        def served_certificate(name: str) -> str:
-            context = ssl.create_default_context()
-            context.check_hostname = False
-            context.verify_mode = ssl.CERT_NONE
-            with socket.create_connection(("127.0.0.1", settings.https_port), 5) as tcp_socket:
-                with context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
-                    return ssl.DER_cert_to_PEM_cert(tls_socket.getpeercert(binary_form=True) or b"")
-
-        assert await asyncio.to_thread(served_certificate, "a.test") == certificate
-        assert await asyncio.to_thread(served_certificate, "other.test") != certificate
-    assert all(path.stat().st_mode & 0o077 == 0 for path in (tmp_path / "certs").iterdir())
-
-
 async def test_tls_follows_mozilla_intermediate_profile(
     haproxy: Haproxy, settings: HaproxySettings, tmp_path: Path
 ) -> None:
     """Checks guideline version 6.0 with an RSA key, which would also allow old ciphers without forward secrecy."""
     certificate, key = create_certificate_and_key(tmp_path, "-newkey", "rsa:2048", "-nodes")
-    await haproxy.apply(build_table([route("web", "a.test", certificate=certificate, private_key=key)], {}))
+    tls_route = route("web", "a.test", certificate=certificate, private_key=key)
+    haproxy.certificates.selection.replace_route(None, tls_route)
+    await haproxy.apply(build_table([tls_route], {}))
 
     def accepts_ciphers(*ciphers: str) -> bool:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

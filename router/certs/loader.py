@@ -1,0 +1,240 @@
+"""Keep HAProxy's certificates up to date through its runtime API, without a reload.
+
+Each name has one crt-list entry, whose SNI filter is that name alone. The other names in a certificate are therefore
+never served. An entry never changes. To replace it, the loader adds the new entry and then deletes the old one, so
+every handshake finds one of the two. This also changes filters, which `commit ssl cert` cannot do.
+
+HAProxy prefers an ECDSA wildcard to an RSA certificate for the exact name. A wildcard's entry therefore has a negative
+filter for each such name.
+
+One bad certificate in the crt-list makes HAProxy reject its whole configuration. A reload therefore gets only the
+entries that the running process has accepted. The first start gets all of them. If it fails, the next one gets none,
+and the runtime API then accepts or rejects them one by one.
+
+Source: HAProxy 2.6 management manual, section 9.3, and configuration manual, section 5.1 (`crt-list`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+from discovery.client import Store
+from discovery.wire.errors import Internal, Unavailable
+from router.certs.files import CrtListEntry, write_certificates
+from router.certs.selection import CertificateSelection, is_ecdsa
+from router.client import (
+    CERTIFICATE_PEM_MAX_BYTES,
+    CERTIFICATE_PROBLEM_PREFIX,
+    CERTIFICATES_PREFIX,
+    covering_names,
+    decode_certificate,
+    is_host_name,
+)
+from router.errors import InvalidCertificate
+from router.types import CertificateRecord
+
+log = logging.getLogger(__name__)
+
+RETRY_DELAY_S = 0.5
+FILTERS_MAX_BYTES = CERTIFICATE_PEM_MAX_BYTES
+"""The filters are the payload of a command too, so they must fit into the same buffer."""
+
+
+class CertificateLoader:
+    """The certificates of one HAProxy. `command` sends a runtime API command and returns the response."""
+
+    def __init__(self, directory: Path, crt_list: Path, command: Callable[[str], Awaitable[str]]) -> None:
+        self._directory = directory
+        self._crt_list = crt_list
+        self._command = command
+        self.selection = CertificateSelection(self._enqueue)
+        self.is_current = asyncio.Event()
+        """Set once all records have been read."""
+        self.entries: dict[str, CrtListEntry] = {}
+        """The entries that HAProxy has, by name."""
+        self._lock = asyncio.Lock()  # HAProxy allows one certificate transaction at a time.
+        self._queue: OrderedDict[str, None] = OrderedDict()
+        self._has_work = asyncio.Event()
+        self._has_started = asyncio.Event()
+        self._is_first_start = True
+        self._is_table_stale = False
+        self._file_numbers = itertools.count()
+        self._obsolete_paths: list[str] = []
+        self._rsa_names: dict[str, dict[str, None]] = {}
+        """By wildcard, the names under it that have an RSA certificate, oldest first."""
+        self._malformed_names: set[str] = set()
+        self._rejections: dict[str, dict[str, str]] = {}
+        """By name, the reason for each PEM bundle that HAProxy has rejected."""
+
+    def problems(self) -> dict[str, str]:
+        """Return why certificates are not served, by route ID and by `CERTIFICATE_PROBLEM_PREFIX` and name."""
+        by_name = dict.fromkeys(self._malformed_names, "its certificate record is malformed")
+        for wildcard in self._rsa_names.keys() & self.entries.keys():
+            for name in list(self._rsa_names[wildcard])[self.entries[wildcard].filters.count("!") :]:
+                by_name[name] = f"{wildcard} hides its certificate: too many RSA certificates; use an ECDSA key"
+        for name, reasons in self._rejections.items():
+            by_name[name] = f"its certificate was rejected: {next(iter(reasons.values()))}"
+        problems = {route.id: problem for name, problem in by_name.items() for route in self.selection.routes(name)}
+        return problems | {CERTIFICATE_PROBLEM_PREFIX + name: problem for name, problem in by_name.items()}
+
+    async def watch(self, store: Store) -> None:
+        """Follow the certificate records until cancelled."""
+        async for event in store.watch(CERTIFICATES_PREFIX):
+            name = event.key.removeprefix(CERTIFICATES_PREFIX)
+            if event.is_current:
+                self.is_current.set()
+            elif is_host_name(name):
+                record = None if event.value is None else decode_certificate(event.key, event.value)
+                self._malformed_names.discard(name)
+                if record is None and event.value is not None:
+                    log.error("ignoring the malformed certificate record for %s", name)
+                    self._malformed_names.add(name)
+                self._is_table_stale |= _is_public(record) != _is_public(self.selection.records.get(name))
+                self.selection.set_record(name, record)
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Apply changes until cancelled.
+
+        `on_change` is called when the problems have changed, or a name has gained or lost a public certificate. The
+        certificate is loaded by then, so a redirect to HTTPS never precedes it.
+        """
+        await self._has_started.wait()
+        problems: dict[str, str] = {}
+        while await self._has_work.wait():
+            while self._queue:
+                name, _ = self._queue.popitem(last=False)
+                try:
+                    async with self._lock:
+                        await self._synchronize(name)
+                except Unavailable as error:
+                    log.warning("failed to update the certificate for %s: %s", name, error.message)
+                    self._enqueue(name)
+                    await asyncio.sleep(RETRY_DELAY_S)
+            self._has_work.clear()
+            old_problems, problems = problems, self.problems()
+            if self._is_table_stale or problems != old_problems:
+                self._is_table_stale = False
+                on_change()
+
+    @contextlib.asynccontextmanager
+    async def starting(self) -> AsyncIterator[int]:
+        """Write the files for a new HAProxy process, which the block starts. Yields the number of certificates."""
+        async with self._lock:
+            entries = self._initial_entries() if self._is_first_start else self.entries
+            write_certificates(self._directory, self._crt_list, entries.values())
+            try:
+                yield len(entries)
+            except Internal:
+                self._is_first_start = False
+                raise
+            self.entries, self._is_first_start = entries, False
+            self._obsolete_paths.clear()
+            self._has_started.set()
+
+    def _enqueue(self, name: str) -> None:
+        self._queue[name] = None
+        self._has_work.set()
+
+    def _initial_entries(self) -> dict[str, CrtListEntry]:
+        pems = {name: pem for name in self._queue if (pem := self._select(name))}
+        for name, pem in pems.items():
+            self._note_key_type(name, pem)
+        return {name: self._new_entry(name, pem) for name, pem in pems.items()}
+
+    def _select(self, name: str) -> str | None:
+        """Return the best certificate for a name that has not been rejected. Forget the rejections of former ones."""
+        candidates = self.selection.candidates(name)
+        rejections = {pem: reason for pem, reason in self._rejections.pop(name, {}).items() if pem in candidates}
+        if "" in candidates:
+            rejections[""] = "it contains no PEM data"
+        if rejections:
+            self._rejections[name] = rejections
+        return next((pem for pem in candidates if pem not in rejections), None)
+
+    def _note_key_type(self, name: str, pem: str | None) -> None:
+        for wildcard in covering_names(name)[1:]:
+            names = self._rsa_names.setdefault(wildcard, {})
+            if pem and not is_ecdsa(pem):
+                names[name] = None
+            else:
+                names.pop(name, None)
+            if not names:
+                del self._rsa_names[wildcard]
+
+    def _new_entry(self, name: str, pem: str) -> CrtListEntry:
+        filters = name
+        for rsa_name in self._rsa_names.get(name, ()):
+            if len(filters) + len(rsa_name) > FILTERS_MAX_BYTES:
+                break
+            filters += f" !{rsa_name}"
+        return CrtListEntry(f"{self._directory}/{next(self._file_numbers)}.pem", filters, pem)
+
+    async def _synchronize(self, name: str) -> None:
+        """Make HAProxy serve the selected certificate for a name. It is safe to repeat after `Unavailable`."""
+        await self._delete_obsolete()
+        while pem := self._select(name):
+            try:
+                await self._ensure_entry(name, pem)
+                break
+            except InvalidCertificate as error:
+                log.error("the certificate for %s was rejected: %s", name, error.message)
+                self._rejections.setdefault(name, {})[pem] = error.message
+                await self._delete_obsolete()
+        if not pem and name in self.entries:
+            self._obsolete_paths.append(self.entries.pop(name).path)
+        self._note_key_type(name, pem)
+        for wildcard in self.entries.keys() & covering_names(name)[1:]:
+            try:
+                await self._ensure_entry(wildcard, self.entries[wildcard].pem)
+            except InvalidCertificate as error:
+                log.error("failed to update the filters of %s: %s", wildcard, error.message)
+        await self._delete_obsolete()
+
+    async def _ensure_entry(self, name: str, pem: str) -> None:
+        """Add an entry unless HAProxy has it, and mark its predecessor as obsolete. Raises `InvalidCertificate`."""
+        old, new = self.entries.get(name), self._new_entry(name, pem)
+        if old and (old.filters, old.pem) == (new.filters, new.pem):
+            return
+        if len(pem) > CERTIFICATE_PEM_MAX_BYTES:
+            raise InvalidCertificate(f"the chain and its key have more than {CERTIFICATE_PEM_MAX_BYTES} bytes")
+        self._obsolete_paths.append(new.path)  # If a step fails, this removes whatever the others have created.
+        if "New empty certificate store" not in (response := await self._command(f"new ssl cert {new.path}")):
+            raise Unavailable(f"HAProxy cannot add a certificate: {response.strip()[:200]}")
+        for command, expected in (
+            (f"set ssl cert {new.path} <<\n{pem}", "Transaction created"),
+            (f"commit ssl cert {new.path}", "Success!"),
+            (f"add ssl crt-list {self._crt_list} <<\n{new.path} {new.filters}\n", "Success!"),
+        ):
+            if not (response := await self._command(command)):
+                raise Unavailable("HAProxy closed its admin connection")
+            if expected not in response:
+                raise InvalidCertificate(response.strip().partition("\n")[0].replace(new.path, name)[:200])
+        self._obsolete_paths.pop()
+        self.entries[name] = new
+        if old:
+            self._obsolete_paths.append(old.path)
+
+    async def _delete_obsolete(self) -> None:
+        """Delete the obsolete entries, newest first: a wildcard's old filters must go before the name's old entry."""
+        while self._obsolete_paths:
+            path = self._obsolete_paths[-1]
+            # An entry that was added only in part makes some of these commands fail, so only the last one is checked.
+            await self._command(f"abort ssl cert {path}")
+            await self._command(f"del ssl crt-list {self._crt_list} {path}")
+            response = await self._command(f"del ssl cert {path}")
+            if not response or "locked" in response:
+                raise Unavailable("HAProxy is busy with another certificate, or has exited")
+            if "deleted" not in response and "doesn't exist" not in response:
+                log.error("failed to delete a certificate: %s", response.strip()[:200])
+            self._obsolete_paths.pop()
+            Path(path).unlink(missing_ok=True)
+
+
+def _is_public(record: CertificateRecord | None) -> bool:
+    return record is not None and record.source != "cluster_ca"

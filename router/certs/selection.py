@@ -1,0 +1,76 @@
+"""Choose the certificate for each host name. No operation depends on the number of other names."""
+
+from __future__ import annotations
+
+import binascii
+import re
+from collections.abc import Callable
+
+from router.types import CertificateRecord, Route
+
+_PEM_BLOCK_PATTERN = re.compile(
+    r"-----BEGIN ((?:[A-Z]+ )?(?:CERTIFICATE|PRIVATE KEY))-----([A-Za-z0-9+/=\s]+)-----END \1-----", re.ASCII
+)
+_EC_PUBLIC_KEY_OID = bytes.fromhex("06072a8648ce3d0201")
+"""id-ecPublicKey (RFC 5480) in DER."""
+
+
+def pem_blocks(text: str) -> str:
+    """Return only the certificates and private keys in a text. The result is safe as a runtime API payload."""
+    return "".join(
+        "\n".join((f"-----BEGIN {label}-----", *body.split(), f"-----END {label}-----\n"))
+        for label, body in _PEM_BLOCK_PATTERN.findall(text)
+    )
+
+
+def is_ecdsa(pem: str) -> bool:
+    """Return whether the first certificate in a PEM text has an elliptic curve key."""
+    body = next((body for label, body in _PEM_BLOCK_PATTERN.findall(pem) if label.endswith("CERTIFICATE")), "")
+    try:
+        return _EC_PUBLIC_KEY_OID in binascii.a2b_base64(body)
+    except binascii.Error:
+        return False
+
+
+class CertificateSelection:
+    """The certificate records and routes, indexed by host name. `on_change` is called with each affected name."""
+
+    def __init__(self, on_change: Callable[[str], None]) -> None:
+        self._on_change = on_change
+        self._routes_by_domain: dict[str, dict[str, Route]] = {}
+        self.records: dict[str, CertificateRecord] = {}
+
+    def set_record(self, name: str, record: CertificateRecord | None) -> None:
+        """Add, replace or remove the record for a name."""
+        if record is None:
+            self.records.pop(name, None)
+        else:
+            self.records[name] = record
+        self._on_change(name)
+
+    def replace_route(self, old: Route | None, new: Route | None) -> None:
+        """Add, replace or remove a validated route."""
+        if old is not None and old.id in (routes := self._routes_by_domain.get(old.domain, {})):
+            del routes[old.id]
+            if not routes:
+                del self._routes_by_domain[old.domain]
+            self._on_change(old.domain)
+        if new is not None and new.domain:
+            self._routes_by_domain.setdefault(new.domain, {})[new.id] = new
+            self._on_change(new.domain)
+
+    def routes(self, name: str) -> list[Route]:
+        """Return the routes whose domain is exactly `name`, oldest first."""
+        return sorted(self._routes_by_domain.get(name, {}).values(), key=lambda route: (route.created_at, route.id))
+
+    def candidates(self, name: str) -> list[str]:
+        """Return the PEM bundles that may be served for exactly this name, in order of precedence.
+
+        A route's own certificate comes first. An app's record is served only while that app routes the name.
+        """
+        routes = self.routes(name)
+        pems = [route.pem for route in routes if route.certificate]
+        record = self.records.get(name)
+        if record and (not record.owner or any(route.owner == record.owner for route in routes)):
+            pems.append(record.pem)
+        return [pem_blocks(pem) for pem in pems]

@@ -1,0 +1,240 @@
+"""Loading certificates into a real HAProxy, from a real store."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import ssl
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from discovery.client import Services, Store
+from discovery.wire.tls.certificates import create_self_signed
+from router.certs import loader
+from router.client import CERTIFICATE_PEM_MAX_BYTES, CERTIFICATES_PREFIX, Certificates, Routes, read_problems
+from router.daemon import RouterDaemon
+from router.haproxy import runtime_api
+from router.haproxy.config import HaproxySettings
+from router.types import CertificateRecord
+from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, needs_haproxy, route, running_discovery
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
+
+pytestmark = needs_haproxy
+
+
+def new_record(name: str, *alt_names: str, owner: str = "") -> CertificateRecord:
+    pair = create_self_signed(name, [name, *alt_names])
+    return CertificateRecord(
+        name=name,
+        source="custom",
+        certificate=pair.certificate_pem.decode(),
+        private_key=pair.key_pem.decode(),
+        issuer="",
+        issued_at=0,
+        expires_at=0,
+        owner=owner,
+    )
+
+
+def rsa_record(name: str, directory: Path) -> CertificateRecord:
+    certificate, key = create_certificate_and_key(directory, *RSA_KEY_OPTIONS, "-nodes")
+    return msgspec.structs.replace(new_record(name), certificate=certificate, private_key=key)
+
+
+@dataclass
+class CertificateRig:
+    """A store, and a router that a test can start."""
+
+    settings: HaproxySettings
+    store: Store
+    router: RouterDaemon
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(self.router.run())
+            await async_wait_until("HAProxy has started", lambda: self.pid, 60)
+            yield
+            task.cancel()
+
+    @property
+    def pid(self) -> int:
+        return self.router._haproxy.pid
+
+    async def put(self, *records: CertificateRecord) -> None:
+        for record in records:
+            await Certificates(self.store).put(record)
+
+    async def served(self, name: str) -> str:
+        def handshake() -> str:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            with socket.create_connection(("127.0.0.1", self.settings.https_port), 30) as tcp_socket:
+                with context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
+                    return ssl.DER_cert_to_PEM_cert(tls_socket.getpeercert(binary_form=True) or b"")
+
+        return await asyncio.to_thread(handshake)
+
+    async def wait_served(self, name: str, record: CertificateRecord | None) -> None:
+        """Wait until a name gets the record's certificate, or the default one."""
+        expected = record.certificate if record else await self.served("unknown.invalid")
+
+        async def is_served() -> bool:
+            return expected.startswith(await self.served(name))
+
+        await async_wait_until(f"{name} has its certificate", is_served, 60)
+
+    async def wait_problems(self, *keys: str) -> dict[str, str]:
+        async def has_keys() -> bool:
+            return (await read_problems(self.store)).keys() == set(keys)
+
+        await async_wait_until(f"the problems are {keys}", has_keys, 60)
+        return await read_problems(self.store)
+
+    async def wait_file_count(self, count: int) -> None:
+        async def has_count() -> bool:
+            return (await self.router._haproxy._api.command("show ssl cert")).count(".pem") == count
+
+        await async_wait_until(f"HAProxy has {count} certificates", has_count, 60)
+
+    async def crash_haproxy(self) -> None:
+        os.kill(pid := self.pid, signal.SIGKILL)
+        await async_wait_until("HAProxy has restarted", lambda: self.pid != pid, 60)
+
+
+@pytest.fixture
+async def rig() -> AsyncIterator[CertificateRig]:
+    with tempfile.TemporaryDirectory(prefix="router-") as name:
+        settings = HaproxySettings(
+            directory=Path(name), http_port=free_port(), https_port=free_port(), bind_address="127.0.0.1"
+        )
+        address = f"unix://{name}/d.sock"
+        async with running_discovery(Path(name)), Store(address) as store, Services(address) as services:
+            yield CertificateRig(settings, store, RouterDaemon(settings, store, services))
+
+
+async def test_certificates_are_added_renewed_and_removed_without_a_reload(rig: CertificateRig) -> None:
+    await rig.put(first := new_record("a.test", "other.test"))
+    async with rig.running():
+        pid = rig.pid
+        assert await rig.served("a.test") == first.certificate
+        assert await rig.served("other.test") != first.certificate
+
+        renewals = [new_record("a.test") for _ in range(20)]
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            group.create_task(rig.put(*renewals))
+            while (served := await rig.served("a.test")) != renewals[-1].certificate:
+                assert served in [record.certificate for record in (first, *renewals)]
+
+        await rig.put(large := new_record("b.test", *(f"{'x' * 50}{number}.test" for number in range(174))))
+        assert CERTIFICATE_PEM_MAX_BYTES - 300 < len(large.pem) <= CERTIFICATE_PEM_MAX_BYTES
+        await rig.wait_served("b.test", large)
+        await Certificates(rig.store).remove(renewals[-1])
+        await rig.wait_served("a.test", None)
+        await rig.wait_file_count(2)
+        assert rig.pid == pid
+
+        await rig.crash_haproxy()
+        assert await rig.served("b.test") == large.certificate
+        assert await rig.served("a.test") == await rig.served("unknown.invalid")
+        assert [path.stat().st_mode & 0o777 for path in (rig.settings.directory / "certs").iterdir()] == [0o600] * 2
+
+
+async def test_ecdsa_wildcard_does_not_hide_an_rsa_certificate(
+    rig: CertificateRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    at_start, later = rsa_record("start.a.test", tmp_path), rsa_record("later.a.test", tmp_path)
+    await rig.put(wildcard := new_record("*.a.test"), at_start, new_record("later.a.test"))
+    async with rig.running():
+        assert await rig.served("start.a.test") == at_start.certificate
+        await rig.put(later, wildcard := new_record("*.a.test"))
+        await rig.wait_served("other.a.test", wildcard)
+        await rig.wait_served("later.a.test", later)
+        await Certificates(rig.store).remove(later)
+        await rig.wait_served("later.a.test", wildcard)
+        assert await rig.served("start.a.test") == at_start.certificate
+        await rig.wait_file_count(3)
+
+        monkeypatch.setattr(loader, "FILTERS_MAX_BYTES", 30)
+        await rig.put(later)
+        assert "too many RSA" in (await rig.wait_problems("certificate/later.a.test"))["certificate/later.a.test"]
+        assert await rig.served("start.a.test") == at_start.certificate
+
+
+@pytest.mark.parametrize("is_stored_before_start", [True, False])
+async def test_bad_records_are_reported_and_affect_no_other(rig: CertificateRig, is_stored_before_start: bool) -> None:
+    good, replace = new_record("good.test"), msgspec.structs.replace
+    injection = replace(new_record("injection.test"), private_key="\n\ndisable frontend http\n")
+    bad_records = [
+        replace(new_record("mismatch.test"), private_key=good.private_key),
+        replace(new_record("empty.test"), certificate="x", private_key="y"),
+        replace(good, name="corrupt.test", certificate=good.certificate.replace("MII", "AAA")),
+        replace(good, name="huge.test", certificate=good.certificate.replace("MII", "A" * 100_000)),
+        injection,
+    ]
+
+    async def store_records() -> None:
+        await rig.store.put(CERTIFICATES_PREFIX + "json.test", b"{")
+        await rig.put(*bad_records, replace(good, name="a b\n.test"), good)
+
+    await Routes(rig.store).add(route("web", "mismatch.test"))
+    if is_stored_before_start:
+        await store_records()
+    async with rig.running():
+        if not is_stored_before_start:
+            await store_records()
+        await rig.wait_served("good.test", good)
+        keys = ["certificate/json.test", "mismatch.test/", *(f"certificate/{record.name}" for record in bad_records)]
+        problems = await rig.wait_problems(*keys)
+        assert not any(line in str(problems) for line in good.private_key.splitlines())
+        await rig.wait_file_count(2)
+        await rig.crash_haproxy()
+        assert await rig.served("good.test") == good.certificate
+
+        await rig.put(*(new_record(name) for name in ("json.test", *(record.name for record in bad_records))))
+        await rig.wait_problems()
+
+
+async def test_inline_certificate_comes_first_and_a_record_needs_its_owners_route(rig: CertificateRig) -> None:
+    routes, inline, custom = Routes(rig.store), new_record("a.test"), new_record("a.test", owner="first")
+    async with rig.running():
+        await rig.put(custom)
+        added = await routes.add(route("web", "a.test", owner="first"))
+        await rig.wait_served("a.test", custom)
+        pid = rig.pid
+        messy_certificate = f"subject=a.test\n\n{inline.certificate}\n\n".replace("\n", "\r\n")
+        await routes.update(added.id, certificate=messy_certificate, private_key=inline.private_key)
+        await rig.wait_served("a.test", inline)
+        await routes.update(added.id, certificate="", private_key="")
+        await rig.wait_served("a.test", custom)
+        assert rig.pid == pid
+
+        await routes.remove(added.id)
+        await routes.add(route("web", "a.test", owner="second"))
+        await rig.put(marker := new_record("marker.test"))
+        await rig.wait_served("marker.test", marker)
+        await rig.wait_served("a.test", None)
+
+
+async def test_change_is_completed_after_haproxy_was_unresponsive(
+    rig: CertificateRig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await rig.put(new_record("a.test"))
+    async with rig.running():
+        with monkeypatch.context() as patch:
+            patch.setattr(runtime_api, "COMMAND_TIMEOUT_S", 0.2)
+            os.kill(rig.pid, signal.SIGSTOP)
+            await rig.put(renewed := new_record("a.test"))
+            await async_wait_until("a command has timed out", lambda: "failed to update the cert" in caplog.text)
+        os.kill(rig.pid, signal.SIGCONT)
+        await rig.wait_served("a.test", renewed)
+        await rig.wait_file_count(2)
