@@ -315,8 +315,10 @@ def _check_port(port: Port, *, has_host_network: bool) -> None:
         raise _invalid_field(
             "ports.service", port.service, "1 to 63 characters of a-z 0-9 -, with no dash at either end"
         )
-    if port.service and port.protocol == "udp" and port.check.kind not in ("none", "command"):
-        raise _invalid_field("ports.check.kind", port.check.kind, "command or none for a UDP port")
+    if port.service and port.protocol == "udp" and port.check.kind not in ("udp", "none", "command"):
+        raise _invalid_field("ports.check.kind", port.check.kind, "udp, command or none for a UDP port")
+    if port.protocol == "tcp" and port.check.kind == "udp":
+        raise _invalid_field("ports.check.kind", port.check.kind, "another kind for a TCP port")
     if bool(port.check.command) != (port.check.kind == "command"):
         raise _invalid_field("ports.check.command", port.check.command, "a command if and only if the kind is command")
     _check_strings("ports.check.command", port.check.command)

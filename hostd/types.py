@@ -28,6 +28,8 @@ ROSTER_KEY = "/discoverd/nodes"
 """The key of the `ClusterRecord`. `NODES_PREFIX` starts with it, so one read returns a consistent `Roster`."""
 ROUTED_PORTS_PREFIX = "/discoverd/routed_ports/"
 """Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
+ROUTED_UDP_PORTS_PREFIX = ROUTED_PORTS_PREFIX + "udp/"
+"""Like `ROUTED_PORTS_PREFIX`, for UDP routes. A router without such ports has no key."""
 UPDATES_PREFIX = "/update/"
 """The store prefix of the state of `hostd update`."""
 UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
@@ -102,6 +104,7 @@ class HealthCheck(StrictStruct, frozen=True, kw_only=True):
     The kinds are:
 
     - `tcp`: healthy if a connection succeeds.
+    - `udp`: healthy if a UDP socket is bound to the port. No datagram is sent.
     - `http`: healthy if a request for `path` returns a status below 400, or exactly `status` if that is set. `host` is
       the Host header and defaults to the job's address.
     - `https`: like `http`, over TLS. The check sends no secret, so it does not verify the certificate.
@@ -115,7 +118,7 @@ class HealthCheck(StrictStruct, frozen=True, kw_only=True):
     unless that is 0.
     """
 
-    kind: Literal["tcp", "http", "https", "http-any", "command", "none"] = "tcp"
+    kind: Literal["tcp", "udp", "http", "https", "http-any", "command", "none"] = "tcp"
     path: str = "/"
     command: tuple[str, ...] = ()
     interval_s: float = 2.0

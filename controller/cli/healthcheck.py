@@ -67,7 +67,7 @@ def set_check(
     status: str | None,
     start_timeout_s: int | None,
 ) -> None:
-    """Change the health check of a process type.
+    """Change the health check of a process type's first port.
 
     By default, a web process is healthy once it sends any HTTP response. With --path, it is healthy while that path
     returns a status below 400. Omitted options keep their values. This creates and deploys a release.
@@ -80,8 +80,11 @@ def set_check(
         app = session.request("GET", session.app_path(), App)
         ports = (Port(service=service_name(app.name, process_type)),)
     if not ports:
-        raise Invalid(f"process type {process_type!r} has no port to check", hint="only web processes have a port")
-    ports = tuple(replace(port, check=replace(port.check, **changes)) for port in ports)
+        raise Invalid(f"process type {process_type!r} has no port to check", hint="`flynn port add` declares one")
+    if ports[0].protocol == "udp" and "kind" in changes:
+        hint = "only --start-timeout applies to it"
+        raise Invalid(f"the first port of {process_type!r} is a UDP port, which cannot have an HTTP check", hint=hint)
+    ports = (replace(ports[0], check=replace(ports[0].check, **changes)), *ports[1:])
     update_process_type(session, current, process_type, replace(process, ports=ports))
 
 

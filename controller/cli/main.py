@@ -34,6 +34,7 @@ COMMANDS = {
     "mysql": "controller.cli.resources.engines:mysql",
     "route": "controller.cli.edge.route:group",
     "maintenance": "controller.cli.edge.maintenance:group",
+    "port": "controller.cli.edge.port:group",
     "release": "controller.cli.release:group",
     "repository": "controller.cli.repository:group",
     "review": "controller.cli.review:group",
@@ -45,6 +46,7 @@ COMMAND_ALIASES = {
     "resources": "resource",
     "postgres": "pg",
     "routes": "route",
+    "ports": "port",
     "releases": "release",
     "deployments": "deployment",
 }

@@ -4,7 +4,7 @@ A router knows a backend only as `HOST_IP:PORT`, and it keeps its table while it
 is that every port in any router's table belongs to the same app on every host:
 
 - A process type gets blocks of `APP_PORTS` before its first job starts, and hostd picks its ports only from them. A
-  fixed TCP port is reserved for the app that first uses it.
+  fixed port is reserved for the app that first uses it, for both TCP and UDP.
 - Reservations are in the store, so they survive a reboot, a rebuilt node and a reused IP address.
 - A reservation ends only after its app is deleted and the router of every node has confirmed that its table no longer
   has the port. A node that is down delays this until it returns or is removed.
@@ -70,7 +70,7 @@ class PortReservations:
             if not self._cache:
                 await self._load()
             for port in spec.ports:
-                if port.number and port.protocol == "tcp":
+                if port.number:
                     await self._reserve_fixed(app_id, port.number)
             # Reserve ports for one extra job, because a host may not yet have freed those of a job that just ended.
             while len(blocks := self._blocks(app_id, type)) * PORTS_PER_BLOCK < automatic_port_count * (
@@ -123,7 +123,7 @@ class PortReservations:
         if self._cache[number].app_id != app_id:
             raise Conflict(
                 f"port {number} is reserved for another app",
-                hint="use another port, or port 0 with a TCP route; a deleted app's ports are free after two minutes",
+                hint="use another port, or port 0 with a route; a deleted app's ports are free after two minutes",
             )
 
     async def _reserve_block(self, app_id: str, type: str) -> None:

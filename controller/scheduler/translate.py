@@ -75,22 +75,20 @@ def target_host_of(instance: Instance) -> TargetHost:
 def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Collection[str] = ()) -> tuple[Port, ...]:
     """Return the ports of a process type. A web type that declares none gets one default port.
 
-    By default, a web job is up once it responds to an HTTP request. This does not apply if the release configures
-    another check, or if the service is in `tcp_services`, because the target of a TCP route may use any protocol.
+    By default, a web job's first port is up once it responds to an HTTP request. This does not apply if the release
+    configures another check, or if the service is in `tcp_services`, because a TCP route may carry any protocol.
     """
     if not is_web(type):
         return process.ports
-    return tuple(
-        msgspec.structs.replace(port, check=msgspec.structs.replace(port.check, kind="http-any"))
-        if _is_default_check(port.check) and port.protocol == "tcp" and port.service not in tcp_services
-        else port
-        for port in process.ports or (Port(service=service_name(app_name, type)),)
-    )
+    first, *others = process.ports or (Port(service=service_name(app_name, type)),)
+    if _is_default_check(first.check) and first.protocol == "tcp" and first.service not in tcp_services:
+        first = msgspec.structs.replace(first, check=msgspec.structs.replace(first.check, kind="http-any"))
+    return (first, *others)
 
 
 def _with_target(ports: tuple[Port, ...], port_variable: str) -> tuple[Port, ...]:
-    """Forward the first port to the number in the app's own `PORT` variable, if that is a valid port."""
-    if not ports or ports[0].number or not is_port(port_variable):
+    """Forward the first port to the number in the app's own `PORT` variable, unless the port has its own number."""
+    if not ports or ports[0].number or ports[0].target or not is_port(port_variable):
         return ports
     return (msgspec.structs.replace(ports[0], target=int(port_variable)), *ports[1:])
 

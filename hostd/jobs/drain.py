@@ -1,4 +1,4 @@
-"""Inspect a job's TCP sockets, and wait for its connections to close before it is stopped.
+"""Inspect a job's sockets, and wait for its connections to close before it is stopped.
 
 A job is deregistered before it is drained, so no new connections are expected. Sockets are read from the job's own
 `/proc/<pid>/net/tcp{,6}`, because connections forwarded by NAT do not appear in the host's table.
@@ -18,7 +18,7 @@ from discovery.wire import clock
 MIN_DRAIN_S = 0.3
 """Time for discovery watchers to receive the deregistration. Until then the router may still open connections."""
 _POLL_INTERVAL_S = 0.05
-_TCP_ESTABLISHED, _TCP_LISTEN = "01", "0A"
+_TCP_ESTABLISHED, _TCP_LISTEN, _UDP_UNCONNECTED = "01", "0A", "07"
 
 
 def count_connections(pid: int, ports: Collection[int]) -> int:
@@ -39,20 +39,27 @@ def is_listening(pids: Iterable[int], port: int) -> bool:
     return False
 
 
-def listen_addresses(pid: int) -> list[str]:
-    """Return the TCP listening addresses in the network namespace of `pid`, each as `ADDRESS:PORT`."""
+def is_udp_port_bound(pid: int, port: int) -> bool:
+    """Return whether a UDP socket in the network namespace of `pid` is bound to `port`, other than on loopback."""
+    addresses = (address.rpartition(":") for address in listen_addresses(pid, "udp"))
+    return any(int(number) == port and not ip_address(host.strip("[]")).is_loopback for host, _, number in addresses)
+
+
+def listen_addresses(pid: int, protocol: str = "tcp") -> list[str]:
+    """Return the listening addresses in the network namespace of `pid`, each as `ADDRESS:PORT`."""
     addresses = set()
-    for state, hex_ip, port, _ in _sockets(pid):
-        if state == _TCP_LISTEN:  # The address consists of 32-bit words in host byte order.
+    for state, hex_ip, port, _ in _sockets(pid, protocol):
+        if state == (_TCP_LISTEN if protocol == "tcp" else _UDP_UNCONNECTED):
+            # The address consists of 32-bit words in host byte order.
             packed_ip = b"".join(struct.pack("=I", int(hex_ip[i : i + 8], 16)) for i in range(0, len(hex_ip), 8))
             address = str(ip_address(packed_ip))
             addresses.add(f"{f'[{address}]' if ':' in address else address}:{port}")
     return sorted(addresses)
 
 
-def _sockets(pid: int) -> Iterator[tuple[str, str, int, str]]:
-    """Yield (state, local address, port, inode) for each TCP socket in the network namespace of `pid`."""
-    for table in ("tcp", "tcp6"):
+def _sockets(pid: int, protocol: str = "tcp") -> Iterator[tuple[str, str, int, str]]:
+    """Yield (state, local address, port, inode) for each socket in the network namespace of `pid`."""
+    for table in (protocol, f"{protocol}6"):
         with contextlib.suppress(OSError):
             for line in Path(f"/proc/{pid}/net/{table}").read_text().splitlines()[1:]:
                 fields = line.split()

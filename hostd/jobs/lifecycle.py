@@ -356,12 +356,15 @@ class JobRun:
             registry=self._context.registry,
             on_change=lambda is_up, reason: self._health_changes.put_nowait((index, is_up, reason)),
             is_up=job.is_up,
-            is_listening=lambda: (
-                not port.is_shared or drain.is_listening(self._context.cgroups.pids(self.spec.id), port.number)
-            ),
+            is_listening=lambda: self._is_listening(index, port),
             on_timeout=self._on_health_timeout,
             exec_probe=ExecProbe(self._execs, self.spec.id),
         )
+
+    def _is_listening(self, index: int, port: Port) -> bool:
+        if port.check.kind == "udp":
+            return drain.is_udp_port_bound(self._job.pid, self._target_port(index))
+        return not port.is_shared or drain.is_listening(self._context.cgroups.pids(self.spec.id), port.number)
 
     async def _record_health_changes(self) -> None:
         while (item := await self._health_changes.get()) is not None:
@@ -369,7 +372,7 @@ class JobRun:
             if self._is_port_up[index] and not is_up:
                 self._log(f"port {self._target_port(index)} is down: {reason}")
             elif not is_up:
-                self._log(f"port {self._target_port(index)}: {reason}{self._listening_hint()}")
+                self._log(f"port {self._target_port(index)}: {reason}{self._listening_hint(index)}")
             self._is_port_up[index] = is_up
             all_ports_up = all(self._is_port_up.values())
             if self._job.status == "running" and (self._job.is_up != all_ports_up or not is_up):
@@ -378,11 +381,11 @@ class JobRun:
     def _target_port(self, index: int) -> int:
         return self.spec.ports[index].target or self._job.ports[index]
 
-    def _listening_hint(self) -> str:
+    def _listening_hint(self, index: int) -> str:
         """Return a message suffix that lists the job's listening addresses, to help diagnose a failing port."""
         if self.spec.has_host_network:
             return ""
-        addresses = drain.listen_addresses(self._job.pid)
+        addresses = drain.listen_addresses(self._job.pid, self.spec.ports[index].protocol)
         return (
             f"; the job listens on {', '.join(addresses[:5])}"
             if addresses
@@ -406,10 +409,10 @@ class JobRun:
             for index, port in self._service_ports()
             # A shared port receives connections for as long as the job listens, so the job must drain it itself.
             # A job that was adopted while it was stopping has no recorded health, and may still have connections.
-            if port.protocol == "tcp" and not port.is_shared and self._is_port_up.get(index, self._is_adopted)
+            if not port.is_shared and self._is_port_up.get(index, self._is_adopted)
         ]
-        port_numbers = [self._target_port(index) for index in up_indexes]
-        if was_running and port_numbers:
+        port_numbers = [self._target_port(index) for index in up_indexes if self.spec.ports[index].protocol == "tcp"]
+        if was_running and up_indexes:  # A UDP port has no connections, but the routers need time to stop using it.
             open_count = await drain.drain(job.pid, port_numbers, self._drain_timeout_s)
             if open_count:
                 self._log(f"{open_count} connections were still open after {self._drain_timeout_s:g} s")

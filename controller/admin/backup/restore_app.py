@@ -295,7 +295,7 @@ class AppRestore:
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
         for port in (port for process in self._saved_app.processes for port in process.ports):
             reservation = await self._records.get(f"{ports.RESERVATIONS_PREFIX}{port.number}", ports.PortReservation)
-            if reservation and port.protocol == "tcp" and reservation[0].app_id != self._app.id:
+            if reservation and reservation[0].app_id != self._app.id:
                 owner_name = names.get(reservation[0].app_id)
                 raise Conflict(
                     f"{self._app.name} needs port {port.number}, which is now reserved for "

@@ -36,7 +36,8 @@ from hostd.config import HostdConfig
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import HOST_SERVICE, ROUTED_PORTS_PREFIX, Node, NodeStatus
+from hostd.types import HOST_SERVICE, ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, Node, NodeStatus
+from netns.nat import Transport
 
 log = logging.getLogger(__name__)
 
@@ -145,15 +146,18 @@ class ClusterView:
             group.create_task(close_distrusted_forever(self._tls_context))
             await self.membership.run()
 
-    async def follow_route_ports(self, set_ports: Callable[[list[int]], Awaitable[None]]) -> None:
-        """Call `set_ports` whenever the TCP ports of this node's router change, until cancelled."""
-        key = ROUTED_PORTS_PREFIX + self._config.host_ip
-        async for event in self._store.watch(key):
-            if event.key == key:
+    async def follow_route_ports(self, set_ports: Callable[[list[int], Transport], Awaitable[None]]) -> None:
+        """Call `set_ports` whenever the TCP or UDP ports of this node's router change, until cancelled."""
+        protocols_by_key: dict[str, Transport] = {
+            ROUTED_PORTS_PREFIX + self._config.host_ip: "tcp",
+            ROUTED_UDP_PORTS_PREFIX + self._config.host_ip: "udp",
+        }
+        async for event in self._store.watch(ROUTED_PORTS_PREFIX):
+            if protocol := protocols_by_key.get(event.key):
                 try:
-                    await set_ports(msgspec.json.decode(event.value or b"[]", type=list[int]))
+                    await set_ports(msgspec.json.decode(event.value or b"[]", type=list[int]), protocol)
                 except (OSError, ValueError) as error:
-                    log.warning("cannot give jobs access to the router's TCP ports: %s", error)
+                    log.warning("cannot give jobs access to the router's %s ports: %s", protocol.upper(), error)
 
     async def _maintain_mesh(self) -> None:
         """Keep the mesh's peers current, and recreate the device if wireguard-go has died."""

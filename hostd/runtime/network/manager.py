@@ -32,7 +32,7 @@ from netns.addresses import AddressPool
 from netns.errors import KernelError, PoolExhausted
 from netns.firewalls import Firewalls
 from netns.links import Links, device_mtu, mac_address, open_links
-from netns.nat import JOB_SOURCE_PORTS, AddressPolicy, Nat, NatConfig, PortMapping
+from netns.nat import JOB_SOURCE_PORTS, AddressPolicy, Nat, NatConfig, PortMapping, Transport
 from netns.nat_backends import open_nat
 from netns.redirect import Redirects, redirect
 
@@ -42,8 +42,8 @@ _REPAIR_INTERVAL_S = {"nft": 10.0, "legacy": 60.0}  # a repair pass takes 10 ms 
 _SWEEP_INTERVAL_S = 60.0  # listing the links of 500 jobs takes 20 ms, and orphaned links only waste memory
 _VETH_DELETION_TIMEOUT_S = 2.0
 _DEFAULT_MTU_BYTES = 1500
-_ROUTES_JOB_ID = "tcp.routes"
-"""The pseudo job ID that owns the ports of TCP routes. Real job IDs contain no dot."""
+_ROUTES_JOB_IDS = {"tcp": "tcp.routes", "udp": "udp.routes"}
+"""The pseudo job IDs that own the ports of routes. Real job IDs contain no dot."""
 _PENDING_DELETIONS_MAX = 64
 """The maximum number of namespaces queued for deletion. Beyond that, `undo` deletes the namespace itself."""
 
@@ -241,7 +241,7 @@ class NetworkStep:
 
     async def _unpublish_orphans(self) -> None:
         _, nat = self._connections
-        for job_id in {m.job_id for m in await nat.mappings()} - {*self._jobs, _ROUTES_JOB_ID}:
+        for job_id in {m.job_id for m in await nat.mappings()} - {*self._jobs, *_ROUTES_JOB_IDS.values()}:
             await nat.unpublish(job_id)
 
     def _adopt(self, job_id: str, state: NetworkState) -> None:
@@ -447,17 +447,18 @@ class NetworkStep:
         self._members = frozenset(addresses) | {self._host_ip}
         await self._with_repair(lambda: nat.set_members(self._members))
 
-    async def set_route_ports(self, numbers: Iterable[int]) -> None:
-        """Publish the ports of TCP routes, so that jobs can reach them. The router's job spec does not list them."""
+    async def set_route_ports(self, numbers: Iterable[int], protocol: Transport = "tcp") -> None:
+        """Publish the ports of routes, so that jobs can reach them. The router's job spec does not list them."""
         _, nat = self._connections
-        self._route_mappings = [
-            PortMapping(job_id=_ROUTES_JOB_ID, port=number, address=None, is_public=True) for number in numbers
+        job_id = _ROUTES_JOB_IDS[protocol]
+        self._route_mappings = [m for m in self._route_mappings if m.job_id != job_id] + [
+            PortMapping(job_id=job_id, port=number, protocol=protocol, is_public=True) for number in numbers
         ]
 
         async def change() -> None:
-            if any(m.job_id == _ROUTES_JOB_ID and m not in self._route_mappings for m in await nat.mappings()):
-                await nat.unpublish(_ROUTES_JOB_ID)
-            await self._publish(m for m in self._desired_mappings() if m.job_id == _ROUTES_JOB_ID)
+            if any(m.job_id == job_id and m not in self._route_mappings for m in await nat.mappings()):
+                await nat.unpublish(job_id)
+            await self._publish(m for m in self._desired_mappings() if m.job_id == job_id)
 
         await self._with_repair(change)
 

@@ -48,17 +48,18 @@ class PortAllocator:
             )
 
     def bind(self, job_id: str, ports: tuple[Port, ...]) -> None:
-        """Bind a job's explicit TCP ports, so that host processes cannot listen on them.
+        """Bind a job's explicit ports, so that host processes cannot listen on them.
 
-        Traffic to these ports is forwarded to the job. A TCP route on the same port must therefore fail with an error,
-        or its clients would reach another app's job.
+        Traffic to these ports is forwarded to the job. A route on the same port must therefore fail with an error, or
+        its clients would reach another app's job.
         """
-        for number in (port.number for port in ports if port.number and port.protocol == "tcp"):
-            sock = socket.socket()
+        for port in (port for port in ports if port.number):
+            sock = socket.socket(type=socket.SOCK_STREAM if port.protocol == "tcp" else socket.SOCK_DGRAM)
             self._bound_sockets.setdefault(job_id, []).append(sock)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)  # ignore the router's connections in TIME_WAIT
+            if port.protocol == "tcp":  # ignore the router's connections in TIME_WAIT
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             with suppress(OSError):  # other users' TIME_WAIT connections block this for a minute
-                sock.bind(("0.0.0.0", number))  # noqa: S104 — never listens
+                sock.bind(("0.0.0.0", port.number))  # noqa: S104 — never listens
 
     def adopt(self, job_id: str, ports: tuple[Port, ...], numbers: tuple[int, ...]) -> None:
         """Reserve the ports of a job that was already running when hostd started."""

@@ -180,3 +180,18 @@ def test_job_is_up_only_when_healthy(status: str, is_up: bool, state: str) -> No
     spec = build_job_spec(ProcessType(args=("a",)))
     job = Job(spec=spec, host_id="one", status=status, is_up=is_up)  # type: ignore[arg-type]
     assert state_of(job) == app_job_of(job).state == state
+
+
+def test_declared_ports_keep_their_own_check_and_number() -> None:
+    mail_port = Port(service="example--mail", target=2525)
+    web = ProcessType(args=("web",), ports=(Port(service="example-web"), mail_port))
+    processes = {"web": web, "mail": ProcessType(args=("mail",), ports=(mail_port,))}
+    release = Release(
+        id="r", app_id=APP.id, number=1, created_at=0, artifact_ids=(), env={"PORT": "3000"}, processes=processes
+    )
+    host = TargetHost(host_id="a", host_ip="192.0.2.1")
+    web_spec, mail_spec = (
+        job_spec(app=APP, release=release, type=type, artifacts=(), host=host, id="job") for type in processes
+    )
+    assert [(port.target, port.check.kind) for port in web_spec.ports] == [(3000, "http-any"), (2525, "tcp")]
+    assert mail_spec.ports == (mail_port,)

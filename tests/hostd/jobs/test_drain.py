@@ -40,6 +40,15 @@ def test_only_the_socket_owner_counts_as_listening() -> None:
     assert not drain.is_listening([os.getpid()], port)
 
 
+@pytest.mark.parametrize(("host", "is_reachable"), [("0.0.0.0", True), ("::", True), ("127.0.0.1", False)])
+def test_udp_port_counts_as_bound_unless_it_is_on_loopback(host: str, is_reachable: bool) -> None:
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as server:
+        server.bind((host, 0))
+        port = server.getsockname()[1]
+        assert drain.is_udp_port_bound(os.getpid(), port) == is_reachable
+    assert not drain.is_udp_port_bound(os.getpid(), port)
+
+
 def test_listen_addresses_use_standard_notation() -> None:
     with open_listener() as server, socket.create_server(("::1", 0), family=socket.AF_INET6) as other_server:
         addresses = drain.listen_addresses(os.getpid())

@@ -128,6 +128,25 @@ async def test_route_ports_are_independent_of_the_router_job_ports(step: Network
     assert await open_ports() == {3001}
 
 
+async def test_udp_route_ports_are_independent_of_tcp_route_ports(step: NetworkStep) -> None:
+    async def open_ports() -> set[tuple[str, int]]:
+        return {(mapping.protocol, mapping.port) for mapping in await step._connections[1].mappings()}
+
+    await step.set_route_ports([3000], "tcp")
+    await step.set_route_ports([3000, 3001], "udp")
+    await step.reconcile({})
+    assert await open_ports() == {("tcp", 3000), ("udp", 3000), ("udp", 3001)}
+    await step.set_route_ports([], "udp")
+    assert await open_ports() == {("tcp", 3000)}
+
+
+async def test_route_cannot_bind_the_fixed_udp_port_of_a_job(step: NetworkStep) -> None:
+    await step.apply("dns", (Port(number=5353, protocol="udp"),), False)
+    with socket.socket(type=socket.SOCK_DGRAM) as route_socket, pytest.raises(OSError, match="in use"):
+        route_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        route_socket.bind(("", 5353))
+
+
 async def test_members_reach_non_public_ports(
     step: NetworkStep, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
