@@ -41,6 +41,7 @@ from router.internal import InternalRouter
 from router.records import EdgeRecords
 from router.table import RoutingTable, build_table
 from router.types import Route
+from router.udp import UdpRouter
 
 log = logging.getLogger(__name__)
 
@@ -88,6 +89,7 @@ class RouterDaemon:
         self._certificate_problems: dict[str, str] = {}
         self._published_problems: dict[str, str] = {}
         self._problems_changed = asyncio.Event()
+        self._udp = UdpRouter(settings, self._problems_changed.set)
         self._instances: dict[tuple[str, str], Instance] = {}
         self._expired = ExpiredInstances()
         self._internal = InternalRouter(settings, internal_address, store, self._instances.values(), host_ip)
@@ -162,6 +164,7 @@ class RouterDaemon:
             await self._has_routes.wait()
             await self._has_instances.wait()
             group.create_task(self._reconcile())
+            group.create_task(self._udp.run())
             group.create_task(self._delete_drained_servers())
             group.create_task(self._probe_hosts())
             group.create_task(self._publish_problems())
@@ -169,6 +172,7 @@ class RouterDaemon:
                 group.create_task(self._watch_ca(self._ca_file))
             if self._host_ip:
                 group.create_task(self._publish_ports())
+                group.create_task(self._udp.publish_ports(self._store, self._host_ip))
                 group.create_task(self._report_backend_ports())
 
     async def _watch_ca(self, path: Path) -> None:
@@ -216,19 +220,23 @@ class RouterDaemon:
         """Return the problem of each route that cannot be served as configured, by route ID."""
         errors = self._haproxy.port_errors
         port_problems = {
-            r.id: f"not served: port {r.port}: {errors[r.port]}" for r in self._routes.values() if r.port in errors
+            r.id: f"not served: port {r.port}: {errors[r.port]}"
+            for r in self._routes.values()
+            if r.kind == "tcp" and r.port in errors
         }
         deferred_routes = {
             r.id: RELOAD_DEFERRED_MESSAGE
             for r in self._routes.values()
-            if self._haproxy.is_reload_deferred and not self._haproxy.serves(r)
+            if self._haproxy.is_reload_deferred and r.kind != "udp" and not self._haproxy.serves(r)
         }
-        return self._haproxy.certificates.problems() | self._certificate_problems | deferred_routes | port_problems
+        certificate_problems = self._haproxy.certificates.problems() | self._certificate_problems
+        return certificate_problems | deferred_routes | port_problems | self._udp.problems()
 
     async def _publish_problems(self) -> None:
         """Publish `problems` for `flynn route`, under a lease that expires when this router stops."""
         key = PROBLEMS_PREFIX + uuid4().hex
         while True:
+            self._problems_changed.clear()
             problems = self.problems()
             try:
                 if problems:
@@ -239,7 +247,6 @@ class RouterDaemon:
                 self._published_problems = problems
             except ServiceError as error:
                 log.warning("failed to publish route status: %s", error)
-            self._problems_changed.clear()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(PUBLISH_INTERVAL_S):
                     await self._problems_changed.wait()
@@ -264,6 +271,7 @@ class RouterDaemon:
                 ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
                 ports |= {instance.port for instance in self._known_instances()}
                 ports |= {target.port for target in self._internal.targets.values() if target}
+                ports |= self._udp.backend_ports()
                 reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
                 try:
                     await self._store.put(PORTS_REPLIES_PREFIX + self._host_ip, reply)
@@ -316,7 +324,9 @@ class RouterDaemon:
             retry_delay_s: float | None = RETRY_DELAY_S
             try:
                 old_pid = self._haproxy.pid
-                await self._haproxy.apply(self.desired_table())
+                table = self.desired_table()
+                self._udp.update(table.udp)
+                await self._haproxy.apply(table)
                 self._ports = self._haproxy.tcp_ports()
                 self._ports_changed.set()
                 if self._haproxy.pid != old_pid:

@@ -10,11 +10,12 @@ import hashlib
 import re
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from typing import Literal
 
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
 from router.rules import HttpRule, policy_flags
-from router.types import AppPolicy, Balance, CertificateRecord, EdgeSettings, Route
+from router.types import AppPolicy, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
 
 
 @dataclass(frozen=True, order=True)
@@ -24,7 +25,7 @@ class BackendServer:
     name: str
     host: str
     port: int
-    has_proxy_header: bool = False
+    proxy_header: ProxyProtocol | Literal["signed"] = "off"
     tls_name: str = ""
     """If set, connect with TLS and require a certificate for this name from the cluster CA."""
 
@@ -45,11 +46,25 @@ class Backend:
 
 @dataclass(frozen=True, order=True)
 class TcpRule:
-    """Sends the connections on a port to a backend."""
+    """Sends the connections on a port to a backend. With a `domain`, it applies only to TLS clients with that SNI."""
 
     port: int
     backend: str
     proxy_token: str = ""
+    domain: str = ""
+    terminates_tls: bool = False
+    allowed_networks: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class UdpRule:
+    """Sends the datagrams on a port to servers, each of which is an IP address and a port."""
+
+    route_id: str
+    port: int
+    servers: tuple[tuple[str, int], ...]
+    balance: Balance = "round_robin"
+    allowed_networks: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -66,6 +81,8 @@ class RoutingTable:
     """The policies by app ID."""
     certificate_records: Mapping[str, CertificateRecord] = field(default_factory=dict)
     """The certificate records by host name."""
+    udp: tuple[UdpRule, ...] = ()
+    """The UDP routes, oldest first. HAProxy does not serve them."""
 
     @property
     def static_config(self) -> object:
@@ -84,10 +101,12 @@ def backend_name(route: Route) -> str:
     return f"{route.kind}-{safe_name}-{hashlib.sha256(identity.encode()).hexdigest()[:16]}"
 
 
-def server_for(instance: Instance, has_proxy_header: bool = False, tls_name: str = "") -> BackendServer:
+def server_for(instance: Instance, route: Route, tls_name: str = "") -> BackendServer:
     """Return the server for an instance. Its name derives from its address, so the name is stable."""
     name = f"s-{instance.host.replace(':', '_')}-{instance.port}"
-    return BackendServer(name, instance.host, instance.port, has_proxy_header, tls_name)
+    return BackendServer(
+        name, instance.host, instance.port, "signed" if route.proxy_token else route.proxy_protocol, tls_name
+    )
 
 
 def build_table(
@@ -108,7 +127,9 @@ def build_table(
     routes = sorted(routes, key=lambda r: (r.created_at, r.id))
     policies = dict(policies or {})
     usable_instances = {service: _usable_instances(instances[service], unreachable_hosts) for service in instances}
-    backends = [_backend(route, usable_instances.get(route.service, ()), ca_pem) for route in routes]
+    backends = [
+        _backend(route, usable_instances.get(route.service, ()), ca_pem) for route in routes if route.kind != "udp"
+    ]
     return RoutingTable(
         _http_rules(routes, policies),
         _tcp_rules(routes),
@@ -117,19 +138,22 @@ def build_table(
         settings=settings or EdgeSettings(),
         policies=policies,
         certificate_records=dict(certificates or {}),
+        udp=tuple(_udp_rule(r, instances.get(r.service, ()), unreachable_hosts) for r in routes if r.kind == "udp"),
     )
 
 
-def _usable_instances(instances: Iterable[Instance], unreachable_hosts: Container[str]) -> list[Instance]:
-    tcp_instances = [instance for instance in instances if instance.protocol == "tcp"]
-    return [instance for instance in tcp_instances if instance.host not in unreachable_hosts] or tcp_instances
+def _usable_instances(
+    instances: Iterable[Instance], unreachable_hosts: Container[str], protocol: str = "tcp"
+) -> list[Instance]:
+    candidates = [instance for instance in instances if instance.protocol == protocol]
+    return [instance for instance in candidates if instance.host not in unreachable_hosts] or candidates
 
 
 def _backend(route: Route, instances: Iterable[Instance], ca_pem: str) -> Backend:
     tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
     if tls_name and not ca_pem:
         instances = ()
-    servers = tuple(sorted({server_for(instance, bool(route.proxy_token), tls_name) for instance in instances}))
+    servers = tuple(sorted({server_for(instance, route, tls_name) for instance in instances}))
     is_sticky = route.kind == "http" and route.is_sticky
     return Backend(
         backend_name(route), route.service, route.kind, is_sticky, servers, route.id, route.owner, route.balance
@@ -147,11 +171,31 @@ def _http_rules(routes: Iterable[Route], policies: Mapping[str, AppPolicy]) -> t
 
 
 def _tcp_rules(routes: Iterable[Route]) -> tuple[TcpRule, ...]:
-    rules: dict[int, TcpRule] = {}
+    rules_by_port: dict[int, dict[str, TcpRule]] = {}
     for route in routes:
         if route.kind == "tcp":
-            rules.setdefault(route.port, TcpRule(route.port, backend_name(route), route.proxy_token))
-    return tuple(sorted(rules.values()))
+            rules = rules_by_port.setdefault(route.port, {})
+            if not rules or (route.domain and "" not in rules):  # Only routes with a domain can share a port.
+                terminates_tls = route.tls_mode == "terminate"
+                rule = TcpRule(
+                    route.port,
+                    backend_name(route),
+                    route.proxy_token,
+                    route.domain,
+                    terminates_tls,
+                    route.allowed_networks,
+                )
+                rules.setdefault(route.domain, rule)
+    return tuple(sorted(rule for rules in rules_by_port.values() for rule in rules.values()))
+
+
+def _udp_rule(route: Route, instances: Iterable[Instance], unreachable_hosts: Container[str]) -> UdpRule:
+    servers = {
+        (instance.host, instance.port)
+        for instance in _usable_instances(instances, unreachable_hosts, "udp")
+        if re.fullmatch(r"[0-9a-f.:]+", instance.host)
+    }
+    return UdpRule(route.id, route.port, tuple(sorted(servers)), route.balance, route.allowed_networks)
 
 
 def without_reload(running: RoutingTable, desired: RoutingTable, backend_names: Container[str]) -> RoutingTable:

@@ -8,6 +8,7 @@ Source: HAProxy configuration manual, sections 4 and 5; management manual, secti
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -43,6 +44,13 @@ CIPHERSUITES = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1
 CURVES = "X25519:prime256v1:secp384r1"
 
 ALGORITHMS = {"round_robin": "roundrobin", "least_connections": "leastconn", "random": "random"}
+
+PROXY_HEADER_OPTIONS = {
+    "off": "",
+    "v1": " send-proxy",
+    "v2": " send-proxy-v2",
+    "signed": " send-proxy-v2 proxy-v2-options unique-id",
+}
 
 SPARE_BACKENDS = tuple(f"http-spare-{number}" for number in range(32))
 """Empty backends for routes that are added at run time. Only a reload can create backends."""
@@ -80,6 +88,15 @@ class HaproxySettings:
     @property
     def map_file(self) -> Path:
         return self.directory / "routes.map"
+
+    @property
+    def postgres_script(self) -> Path:
+        return self.directory / "postgres.lua"
+
+    @property
+    def tls_terminator_name(self) -> str:
+        """The name of an abstract Unix socket. An unprivileged HAProxy could not reach a socket in `directory`."""
+        return "router-tls-" + hashlib.sha256(bytes(self.directory)).hexdigest()[:32]
 
     @property
     def crt_list(self) -> Path:
@@ -180,7 +197,7 @@ def connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> li
 
 def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     """Return a server's options, for the configuration file or the runtime API."""
-    proxy = " send-proxy-v2 proxy-v2-options unique-id" if server.has_proxy_header else ""
+    proxy = PROXY_HEADER_OPTIONS[server.proxy_header]
     tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
     return SERVER_OPTIONS + proxy + tls
 

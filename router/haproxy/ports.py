@@ -10,6 +10,10 @@ import os
 import socket
 from collections.abc import Collection
 
+TLS_TERMINATOR_PORT = 0
+"""Stands for the Unix socket on which HAProxy terminates TLS for TCP routes."""
+_SUN_PATH_BYTES = 108
+
 
 class ListeningSockets:
     """Sockets by port, all bound to one address (empty for every IPv4 address of the host)."""
@@ -36,6 +40,18 @@ class ListeningSockets:
             sock.close()
             raise
         self._sockets[port] = sock
+
+    def open_tls_terminator(self, name: str) -> None:
+        """Bind an abstract Unix socket as `TLS_TERMINATOR_PORT`, unless it is already bound. Raises `OSError`."""
+        if TLS_TERMINATOR_PORT in self._sockets:
+            return
+        sock = socket.socket(socket.AF_UNIX)
+        try:
+            sock.bind(f"\0{name}".ljust(_SUN_PATH_BYTES, "\0"))  # HAProxy's `abns@` pads the name.
+        except OSError:
+            sock.close()
+            raise
+        self._sockets[TLS_TERMINATOR_PORT] = sock
 
     def descriptors(self) -> dict[int, int]:
         """Return the file descriptors by port."""

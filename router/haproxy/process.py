@@ -26,9 +26,10 @@ from discovery.wire.files import write_private
 from router.certs.loader import CertificateLoader
 from router.haproxy import config
 from router.haproxy.maps import render_map
-from router.haproxy.ports import ListeningSockets
+from router.haproxy.ports import TLS_TERMINATOR_PORT, ListeningSockets
 from router.haproxy.render import render
 from router.haproxy.runtime_api import RuntimeApi
+from router.haproxy.tcp import POSTGRES_SCRIPT
 from router.table import Backend, RoutingTable, rule_changes, server_changes, without_reload
 from router.types import Route
 
@@ -152,15 +153,19 @@ class Haproxy:
 
     def serves(self, route: Route) -> bool:
         """Return whether a route is being served, possibly with an outdated certificate."""
-        ports, keys = ({rule.port for rule in self.running_table.tcp}, {rule.key for rule in self.running_table.http})
-        return route.port in ports if route.kind == "tcp" else route.domain + route.path in keys
+        if route.kind == "tcp":
+            return any((rule.port, rule.domain) == (route.port, route.domain) for rule in self.running_table.tcp)
+        return any(rule.key == route.domain + route.path for rule in self.running_table.http)
 
     def _served_ports(self) -> set[int]:
-        return {self.settings.http_port, self.settings.https_port, *(rule.port for rule in self.running_table.tcp)}
+        return self._own_ports() | {rule.port for rule in self.running_table.tcp}
+
+    def _own_ports(self) -> set[int]:
+        return {self.settings.http_port, self.settings.https_port, TLS_TERMINATOR_PORT}
 
     def tcp_ports(self) -> list[int]:
         """Return the ports that the router holds for TCP routes."""
-        return sorted(self._sockets.descriptors().keys() - {self.settings.http_port, self.settings.https_port})
+        return sorted(self._sockets.descriptors().keys() - self._own_ports())
 
     def _bind_ports(self, table: RoutingTable) -> RoutingTable:
         """Bind the table's ports. Return it without the TCP routes whose port is in use, and set `port_errors`."""
@@ -178,6 +183,8 @@ class Haproxy:
         }
         for rule in table.tcp:
             try:
+                if rule.terminates_tls:
+                    self._sockets.open_tls_terminator(settings.tls_terminator_name)
                 self._sockets.open(rule.port, owner_uid)
             except OSError as error:
                 self.port_errors[rule.port] = error.strerror or str(error)
@@ -241,6 +248,7 @@ class Haproxy:
         write_private(settings.ca_file, table.ca_pem)
         write_private(settings.map_file, render_map(table))
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
+        write_private(settings.postgres_script, POSTGRES_SCRIPT)
         write_private(settings.config_file, render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:

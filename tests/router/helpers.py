@@ -7,17 +7,22 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Literal
 
 import pytest
 from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 
-from discovery.client import Store
+from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
+from router.client import Routes
+from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.types import Route, RouteKind
 from tests.support.ports import free_port
@@ -90,6 +95,43 @@ async def running_discovery(directory: Path) -> AsyncIterator[asyncio.subprocess
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGTERM)
         await process.wait()
+
+
+@dataclass(frozen=True)
+class RouterHarness:
+    """A running router, and clients of its discovery daemon."""
+
+    router: RouterDaemon
+    store: Store
+    services: Services
+
+    async def add(self, route: Route, *ports: int) -> None:
+        """Add a route, with instances on these loopback ports."""
+        await self.register(route, *ports)
+        await Routes(self.store).add(route)
+
+    async def register(self, route: Route, *ports: int) -> None:
+        """Register instances of a route's service on these loopback ports."""
+        protocol: Literal["tcp", "udp"] = "udp" if route.kind == "udp" else "tcp"
+        for port in ports:
+            instance = Instance(id=str(port), service=route.service, host="127.0.0.1", port=port, protocol=protocol)
+            await self.services.register(instance)
+
+
+@asynccontextmanager
+async def router_harness(*, user: str = "") -> AsyncIterator[RouterHarness]:
+    """Run discovery, and a router that listens on all addresses as in production."""
+    with tempfile.TemporaryDirectory(prefix="router-") as name:
+        address = f"unix://{name}/d.sock"
+        settings = HaproxySettings(directory=Path(name), http_port=free_port(), https_port=free_port(), user=user)
+        async with running_discovery(Path(name)), Store(address) as store, Services(address) as services:
+            router = RouterDaemon(settings, store, services, "127.0.0.1")
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(router.run())
+                try:
+                    yield RouterHarness(router, store, services)
+                finally:
+                    task.cancel()
 
 
 async def wait_for_status(settings: HaproxySettings, host: str, status: int) -> None:

@@ -142,9 +142,10 @@ async def test_udp_route_ports_are_independent_of_tcp_route_ports(step: NetworkS
 
 async def test_route_cannot_bind_the_fixed_udp_port_of_a_job(step: NetworkStep) -> None:
     await step.apply("dns", (Port(number=5353, protocol="udp"),), False)
-    with socket.socket(type=socket.SOCK_DGRAM) as route_socket, pytest.raises(OSError, match="in use"):
+    with socket.socket(type=socket.SOCK_DGRAM) as route_socket:
         route_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        route_socket.bind(("", 5353))
+        with pytest.raises(OSError, match="in use"):
+            route_socket.bind(("", 5353))
 
 
 async def test_members_reach_non_public_ports(

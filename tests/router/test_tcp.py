@@ -1,0 +1,221 @@
+"""Tests for the options of TCP routes, with a real discovery daemon, HAProxy and PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+import socket
+import ssl
+import struct
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Iterator
+from functools import partial
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from router.client import Routes
+from router.table import build_table
+from router.types import Route
+from tests.router.helpers import (
+    EC_KEY_OPTIONS,
+    RouterHarness,
+    create_certificate_and_key,
+    needs_haproxy,
+    port_route,
+    route,
+    router_harness,
+)
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until, wait_until
+
+pytestmark = needs_haproxy
+TIMEOUT_S = 30
+PROXY_V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
+POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/missing/initdb")).parent
+
+
+@pytest.fixture
+async def harness() -> AsyncIterator[RouterHarness]:
+    async with router_harness(user="haproxy" if os.getuid() == 0 else "") as harness:
+        yield harness
+
+
+def create_certificate(directory: Path, domain: str) -> tuple[str, str]:
+    directory.mkdir()
+    return create_certificate_and_key(directory, *EC_KEY_OPTIONS, "-addext", f"subjectAltName=DNS:{domain}")
+
+
+async def add_certificate(harness: RouterHarness, directory: Path, domain: str) -> Path:
+    """Give the router a self-signed certificate for `domain`, and return its file."""
+    certificate, private_key = create_certificate(directory / domain, domain)
+    await harness.add(route("web", domain, certificate=certificate, private_key=private_key))
+    return directory / domain / "crt"
+
+
+def sni_route(port: int, domain: str, tls_mode: str, **fields: object) -> Route:
+    return port_route("tcp", port, domain.strip("*.").replace(".", "-"), domain=domain, tls_mode=tls_mode, **fields)
+
+
+@contextlib.asynccontextmanager
+async def echo_server(name: bytes, context: ssl.SSLContext | None = None) -> AsyncIterator[int]:
+    """Answer with `name` and everything that was received, up to `END`."""
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, asyncio.IncompleteReadError):
+            writer.write(name + (await reader.readuntil(b"END")).removesuffix(b"END"))
+            await writer.drain()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context) as server:
+        yield server.sockets[0].getsockname()[1]
+
+
+async def exchange(port: int, source: str = "127.0.0.1", *, sni: str = "", ca_file: Path | None = None) -> bytes:
+    """Return the answer of an `echo_server`, or nothing if the connection fails. With `ca_file`, use TLS."""
+
+    def run() -> bytes:
+        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
+            address = ("::1" if ":" in source else "127.0.0.1", port)
+            sock = stack.enter_context(socket.create_connection(address, TIMEOUT_S, (source, 0)))
+            if ca_file:
+                context = ssl.create_default_context(cafile=ca_file)
+                context.check_hostname = bool(sni)
+                sock = stack.enter_context(context.wrap_socket(sock, server_hostname=sni or None))
+            sock.sendall(b"END")
+            return sock.recv(1000)
+        return b""
+
+    return await asyncio.to_thread(run)
+
+
+@pytest.mark.parametrize(("source", "family"), [("127.0.0.3", "TCP4")])
+async def test_proxy_header_has_the_address_of_the_client(
+    harness: RouterHarness, tmp_path: Path, source: str, family: str
+) -> None:
+    v1, v2 = (port_route("tcp", free_port(), proxy_protocol=version) for version in ("v1", "v2"))
+    terminated = sni_route(free_port(), "a.test", "terminate", proxy_protocol="v1")
+    ca_file = await add_certificate(harness, tmp_path, "a.test")
+    destination = "::1" if family == "TCP6" else "127.0.0.1"
+    async with echo_server(b"") as server_port:
+        for each in (v1, v2, terminated):
+            await harness.add(each, server_port)
+        for each, file in ((v1, None), (terminated, ca_file)):
+            header = await async_wait_until(
+                "the route answers",
+                partial(exchange, each.port, source, sni="a.test", ca_file=file),
+            )
+            fields = header.decode().split()
+            assert fields[:4] + fields[5:] == ["PROXY", family, source, destination, str(each.port)]
+        header = await exchange(v2.port, source)
+    address_family = socket.AF_INET6 if family == "TCP6" else socket.AF_INET
+    addresses = socket.inet_pton(address_family, source) + socket.inet_pton(address_family, destination)
+    prefix = PROXY_V2_SIGNATURE + struct.pack("!BBH", 0x21, 0x21 if family == "TCP6" else 0x11, len(addresses) + 4)
+    assert header[:-4] == prefix + addresses
+
+
+async def test_sni_selects_among_terminated_and_passed_through_routes(harness: RouterHarness, tmp_path: Path) -> None:
+    port = free_port()
+    exact_ca, wildcard_ca, unrouted_ca = [
+        await add_certificate(harness, tmp_path, domain) for domain in ("db.a.test", "*.a.test", "other.test")
+    ]
+    create_certificate(tmp_path / "app", "b.test")
+    app_ca, app_context = tmp_path / "app/crt", ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    app_context.load_cert_chain(app_ca, tmp_path / "app/key")
+    async with (
+        echo_server(b"wildcard") as wildcard_port,
+        echo_server(b"exact") as exact_port,
+        echo_server(b"passthrough", app_context) as passthrough_port,
+    ):
+        await harness.add(sni_route(port, "*.a.test", "terminate"), wildcard_port)
+        await harness.add(exact := sni_route(port, "db.a.test", "terminate"), exact_port)
+        await harness.add(sni_route(port, "b.test", "passthrough", owner="other"), passthrough_port)
+        await async_wait_until("the last route answers", lambda: exchange(port, sni="b.test", ca_file=app_ca))
+        assert await exchange(port, sni="B.Test", ca_file=app_ca) == b"passthrough"
+        assert await exchange(port, sni="db.a.test", ca_file=exact_ca) == b"exact"
+        assert await exchange(port, sni="x.a.test", ca_file=wildcard_ca) == b"wildcard"
+        assert await exchange(port, sni="other.test", ca_file=unrouted_ca) == b""
+        assert await exchange(port, ca_file=exact_ca) == b""
+
+        await Routes(harness.store).remove(exact.id)
+
+        async def has_fallen_back() -> bool:
+            return await exchange(port, sni="db.a.test", ca_file=exact_ca) == b"wildcard"
+
+        await async_wait_until("the wildcard takes over", has_fallen_back)
+
+
+async def test_only_allowed_networks_can_connect(harness: RouterHarness, tmp_path: Path) -> None:
+    networks = (*(f"192.0.2.{number}" for number in range(98)), "127.0.0.2/31", "::1")
+    plain, sni_port = port_route("tcp", free_port(), allowed_networks=networks), free_port()
+    private_ca, open_ca = [await add_certificate(harness, tmp_path, domain) for domain in ("db.a.test", "*.a.test")]
+    async with echo_server(b"ok") as server_port:
+        await harness.add(plain, server_port)
+        await harness.add(sni_route(sni_port, "db.a.test", "terminate", allowed_networks=networks), server_port)
+        await harness.add(sni_route(sni_port, "*.a.test", "terminate"), server_port)
+        await async_wait_until("the open route answers", lambda: exchange(sni_port, sni="x.a.test", ca_file=open_ca))
+        for source, expected in (("127.0.0.3", b"ok"), ("127.0.0.4", b"")):
+            assert await exchange(plain.port, source) == expected, source
+            assert await exchange(sni_port, source, sni="db.a.test", ca_file=private_ca) == expected, source
+
+
+async def test_least_connections_avoids_the_busy_instance(harness: RouterHarness) -> None:
+    balanced = port_route("tcp", free_port(), balance="least_connections")
+    async with echo_server(b"a") as first_port, echo_server(b"b") as second_port:
+        await harness.add(balanced, first_port, second_port)
+        await async_wait_until("the route answers", lambda: exchange(balanced.port))
+
+        async def avoids_one_instance() -> bool:
+            return len({await exchange(balanced.port) for _ in range(10)}) == 1
+
+        with socket.create_connection(("127.0.0.1", balanced.port)):
+            await async_wait_until("new connections go to the idle instance", avoids_one_instance)
+
+
+def test_older_route_decides_whether_a_port_uses_sni() -> None:
+    """Routes that a controller of version 0.2.0 adds during an update are not checked against SNI routes."""
+    for plain_created_at, expected in ((0, [""]), (2, ["a.test"])):
+        routes = [port_route("tcp", 1, created_at=plain_created_at), sni_route(1, "a.test", "terminate", created_at=1)]
+        assert [rule.domain for rule in build_table(routes, {}).tcp] == expected
+
+
+@pytest.fixture
+def postgres_port() -> Iterator[int]:
+    """Run PostgreSQL without TLS. The user `app` has the password `secret`."""
+    port, user = free_port(), "nobody" if os.getuid() == 0 else None
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "password").write_text("secret")
+        shutil.chown(directory, user or os.getuid())
+        initdb = [f"{POSTGRES_BIN_DIR}/initdb", "--no-sync", "-Uapp", "-Ascram-sha-256", "--pwfile=password", "data"]
+        subprocess.run(initdb, check=True, capture_output=True, cwd=directory, user=user)
+        postgres = [f"{POSTGRES_BIN_DIR}/postgres", "-Ddata", f"-p{port}", f"-k{directory}", "-h127.0.0.1", "-F"]
+        with subprocess.Popen(postgres, cwd=directory, user=user) as server:
+            try:
+                is_ready = [f"{POSTGRES_BIN_DIR}/pg_isready", "-q", "-h127.0.0.1", f"-p{port}"]
+                wait_until("PostgreSQL is ready", lambda: subprocess.run(is_ready, check=False).returncode == 0)
+                yield port
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+@pytest.mark.skipif(not POSTGRES_BIN_DIR.exists(), reason="needs postgresql (Debian package)")
+async def test_postgres_clients_connect_by_sni(postgres_port: int, harness: RouterHarness, tmp_path: Path) -> None:
+    port, ca_file = free_port(), await add_certificate(harness, tmp_path, "db.test")
+    await harness.add(sni_route(port, "other.test", "terminate"), free_port())
+    await harness.add(sni_route(port, "db.test", "terminate"), postgres_port)
+    options = f"host=db.test hostaddr=127.0.0.1 port={port} user=app password=secret dbname=postgres"
+    options += f" sslmode=verify-full sslrootcert={ca_file} connect_timeout={TIMEOUT_S}"
+
+    def psql() -> bool:
+        command = [f"{POSTGRES_BIN_DIR}/psql", "-At", options, "-c", "SELECT inet_server_port()"]
+        return subprocess.run(command, capture_output=True, check=False).stdout == b"%d\n" % postgres_port
+
+    await async_wait_until("psql connects", lambda: asyncio.to_thread(psql))
+    for negotiation in ("direct", "postgres"):
+        async with await psycopg.AsyncConnection.connect(options, sslnegotiation=negotiation) as connection:
+            assert connection.pgconn.ssl_in_use
+            assert await (await connection.execute("SELECT inet_server_port()")).fetchone() == (postgres_port,)

@@ -1,0 +1,228 @@
+"""Tests for UDP routes, with a real discovery daemon, nginx and DNS server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import pwd
+import shutil
+import signal
+import socket
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from hostd.types import ROUTED_UDP_PORTS_PREFIX
+from router import udp
+from router.client import Routes
+from tests.router.helpers import RouterHarness, needs_haproxy, port_route, router_harness
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
+
+pytestmark = [
+    needs_haproxy,
+    pytest.mark.skipif(not Path(udp.STREAM_MODULE).exists(), reason="needs libnginx-mod-stream (Debian package)"),
+]
+SILENCE_S = 0.5
+ZONE = "@ 60 SOA ns admin 1 60 60 60 60\n@ 60 NS ns\nns 60 A 192.0.2.53\n"
+KNOT_CONFIG = """
+server:
+  rundir: {directory}
+  listen: 127.0.0.1@{port}
+database:
+  storage: {directory}
+zone:
+  - domain: example.test
+    file: {directory}/zone
+"""
+
+
+@pytest.fixture
+async def harness() -> AsyncIterator[RouterHarness]:
+    async with router_harness(user="haproxy" if os.getuid() == 0 else "") as harness:
+        yield harness
+    await async_wait_until("every nginx has exited", lambda: not nginx_pids())
+
+
+@contextlib.asynccontextmanager
+async def udp_server(name: str) -> AsyncIterator[int]:
+    """Answer each datagram with `name` and the sender's port, which identifies the router's session."""
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", 0))
+
+        def answer() -> None:
+            _, sender = sock.recvfrom(100)
+            sock.sendto(f"{name} {sender[1]}".encode(), sender)
+
+        asyncio.get_running_loop().add_reader(sock, answer)
+        try:
+            yield sock.getsockname()[1]
+        finally:
+            asyncio.get_running_loop().remove_reader(sock)
+
+
+def client(port: int, host: str = "127.0.0.1", source: str = "") -> socket.socket:
+    """Return a connected socket, which drops replies that do not come from `host`."""
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM)
+    sock.setblocking(False)
+    sock.bind((source, 0))
+    sock.connect((host, port))
+    return sock
+
+
+async def ask(sock: socket.socket) -> str:
+    """Send a datagram. Return the reply, or an empty string if none arrives."""
+    with contextlib.suppress(TimeoutError, ConnectionRefusedError):
+        sock.send(b"?")
+        return (await asyncio.wait_for(asyncio.get_running_loop().sock_recv(sock, 100), SILENCE_S)).decode()
+    return ""
+
+
+async def wait_for_reply(sock: socket.socket, name: str = "") -> str:
+    async def probe() -> str:
+        return reply if (reply := await ask(sock)).startswith(name) else ""
+
+    return str(await async_wait_until(f"a reply from {name or 'any server'}", probe))
+
+
+def nginx_pids() -> list[int]:
+    """Return the nginx master processes that this process has started."""
+    result = subprocess.run(["pgrep", "-x", "-P", str(os.getpid()), "nginx"], capture_output=True, check=False)
+    return [int(pid) for pid in result.stdout.split()]
+
+
+@pytest.mark.skipif(shutil.which("knotd") is None, reason="needs knot and knot-dnsutils (Debian packages)")
+async def test_dns_client_gets_replies_from_the_address_that_it_asked(harness: RouterHarness, tmp_path: Path) -> None:
+    server_port, port = free_port(), free_port()
+    (tmp_path / "zone").write_text(ZONE)
+    (tmp_path / "knot.conf").write_text(KNOT_CONFIG.format(directory=tmp_path, port=server_port))
+    server = await asyncio.create_subprocess_exec("knotd", "-c", tmp_path / "knot.conf")
+    try:
+        await harness.add(port_route("udp", port), server_port)
+        for address in ("127.0.0.1", "127.0.0.9", "::1"):
+            command = ["kdig", f"@{address}", "-p", str(port), "+short", "+notcp", "+timeout=1", "ns.example.test"]
+
+            async def resolves(command: list[str] = command) -> bool:
+                result = await asyncio.to_thread(subprocess.run, command, capture_output=True, check=False)
+                return result.stdout == b"192.0.2.53\n"
+
+            await async_wait_until(f"{address} answers", resolves)
+    finally:
+        server.kill()
+        await server.wait()
+
+
+async def test_nginx_is_unprivileged_and_exists_only_with_a_route(harness: RouterHarness) -> None:
+    route, key = port_route("udp", free_port()), ROUTED_UDP_PORTS_PREFIX + "127.0.0.1"
+    async with udp_server("a") as server_port:
+        assert not nginx_pids()
+        await harness.add(route, server_port)
+        with client(route.port, "127.0.0.9", source="127.0.0.1") as sock:
+            await wait_for_reply(sock)
+    (pid,) = nginx_pids()
+    uid = pwd.getpwnam("nobody").pw_uid if os.getuid() == 0 else os.getuid()
+    status = Path(f"/proc/{pid}/status").read_text()
+    assert f"Uid:\t{uid}\t{uid}\t{uid}" in status
+    assert "CapPrm:\t0000000000000000" in status
+    assert (
+        await async_wait_until("the port is published", lambda: harness.store.get(key))
+    ).value == b"[%d]" % route.port
+
+    await Routes(harness.store).remove(route.id)
+
+    async def is_removed() -> bool:
+        with socket.socket(type=socket.SOCK_DGRAM) as sock:
+            sock.bind(("", route.port))
+        return not nginx_pids() and await harness.store.get(key) is None
+
+    await async_wait_until("the port is free and unpublished", is_removed)
+
+
+async def test_changes_and_crashes_of_one_route_keep_the_sessions_of_others(harness: RouterHarness) -> None:
+    busy, quiet = port_route("udp", free_port(), "busy"), port_route("udp", free_port(), "quiet")
+    async with udp_server("old") as old_port, udp_server("new") as new_port, udp_server("quiet") as quiet_port:
+        with client(busy.port) as busy_client, client(quiet.port) as quiet_client:
+            await harness.add(quiet, quiet_port)
+            session = await wait_for_reply(quiet_client)
+            quiet_pids = nginx_pids()
+            await harness.add(busy, old_port)
+            await wait_for_reply(busy_client, "old")
+            await harness.register(busy, new_port)
+            await harness.services.deregister("busy", str(old_port))
+            busy_session = await wait_for_reply(busy_client, "new")
+            (pid,) = set(nginx_pids()) - set(quiet_pids)
+            os.kill(pid, signal.SIGKILL)
+
+            async def has_new_session() -> bool:
+                return await ask(busy_client) not in ("", busy_session)
+
+            await async_wait_until("nginx is restarted", has_new_session)
+            await async_wait_until("the route has no problem", lambda: not harness.router.problems())
+            assert await wait_for_reply(quiet_client) == session
+
+
+async def test_port_in_use_is_the_problem_of_its_route_until_it_is_free(harness: RouterHarness) -> None:
+    route = port_route("udp", free_port())
+
+    async def problems() -> list[str]:
+        return [status.problem for status in await Routes(harness.store).statuses() if status.problem]
+
+    async def has_no_problems() -> bool:
+        return not await problems()
+
+    async with udp_server("a") as server_port:
+        with socket.socket(type=socket.SOCK_DGRAM) as other_program:
+            other_program.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            other_program.bind(("127.0.0.1", route.port))
+            await harness.add(port_route("tcp", route.port))
+            await harness.add(route, server_port)
+            expected = f"not served: UDP port {route.port}: Address already in use"
+            assert await async_wait_until("the problem is published", problems) == [expected]
+            assert await harness.store.get(ROUTED_UDP_PORTS_PREFIX + "127.0.0.1") is None
+        with client(route.port) as sock:
+            await wait_for_reply(sock)
+        await async_wait_until("the problem is withdrawn", has_no_problems)
+
+
+@pytest.mark.parametrize("balance", ["round_robin", "least_connections", "random"])
+async def test_allowed_clients_are_balanced_and_others_are_dropped(harness: RouterHarness, balance: str) -> None:
+    route = port_route("udp", free_port(), balance=balance, allowed_networks=("127.0.0.2", "::1"))
+    async with udp_server("a") as first_port, udp_server("b") as second_port:
+        await harness.add(route, first_port, second_port)
+        names: set[str] = set()
+
+        async def have_both_answered() -> bool:
+            with client(route.port, source="127.0.0.2") as sock:
+                names.update((await ask(sock)).split()[:1])
+            return names == {"a", "b"}
+
+        await async_wait_until("both instances have answered", have_both_answered)
+        with client(route.port, "::1") as allowed, client(route.port, source="127.0.0.3") as refused:
+            await wait_for_reply(allowed)
+            assert await ask(refused) == ""
+
+
+async def test_sessions_are_limited_per_client_and_per_route(
+    harness: RouterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(udp, "SESSIONS_MAX", 16)  # Four for the route, and one for each client.
+    route = port_route("udp", free_port())
+    async with udp_server("a") as server_port:
+        await harness.add(route, server_port)
+        with contextlib.ExitStack() as stack:
+            first, same_address, *others, excess = (
+                stack.enter_context(client(route.port, source=f"127.0.0.{number}")) for number in (1, 1, 2, 3, 4, 5)
+            )
+            await wait_for_reply(first)
+            assert await ask(same_address) == ""
+            for sock in others:
+                await wait_for_reply(sock)
+            assert await ask(excess) == ""
+            await wait_for_reply(first)
+
+
+def test_all_routes_together_stay_within_the_session_limit() -> None:
+    assert all(count * udp.sessions_per_route(count) <= udp.SESSIONS_MAX for count in range(udp.ROUTES_MAX + 1))
