@@ -28,6 +28,7 @@ from controller.types import (
     NewReviewApp,
     Release,
     ReviewResource,
+    RouteUrl,
     SshKey,
 )
 from discovery.client import resolve
@@ -127,6 +128,10 @@ class ControllerClient:
 
     async def cluster(self) -> ClusterInfo:
         return await self._request("GET", "/cluster", ClusterInfo)
+
+    async def urls(self, app: str) -> list[RouteUrl]:
+        """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/urls", list[RouteUrl])
 
     async def delete_app(self, app: str, *, with_volumes: bool = False) -> AppDeleted:
         """Stop an app and delete everything that belongs to it.

@@ -10,7 +10,7 @@ Environment variables:
     PUSH_KEY: Comma-separated restricted keys for git-receive.
     CONTROLLER_ID: Name in leader elections. Defaults to the hostname.
     HOSTD_NODES: Directory that contains a socket for each host.
-    CLUSTER_DOMAIN: Domain under which apps get their default routes.
+    CLUSTER_DOMAIN: Domain under which apps get their default routes, until `hostd domain set` changes it.
     GIT_ADDRESS: Address of git-receive, as reported to clients.
     APP_VOLUME_MIB: Size of an app's volume. Defaults to 10240.
     TLS_DIR: Directory with the service certificate. If it is set, the API is served over TLS only.
@@ -33,6 +33,7 @@ from controller.apps.cron import Cron
 from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
+from controller.edge.domains import AliasDomains
 from controller.resources.manager import ResourceManager
 from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
@@ -166,6 +167,7 @@ class ControllerDaemon:
                 group.create_task(scheduler.run(), name="scheduler"),
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(problems.run(), name="app problems"),
+                group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
                 group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),
                 group.create_task(
                     ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"

@@ -441,6 +441,24 @@ class RouteChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     tls_mode: TlsMode | None = None
 
 
+class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
+    """The URL of an HTTP route.
+
+    If the cluster's domain is not in DNS, `url` uses an sslip.io name, and `local_url` is the URL for a browser on a
+    node. `host_names` are the route's domain and all its aliases.
+    """
+
+    route_id: str
+    url: str
+    local_url: str = ""
+    host_names: tuple[str, ...] = ()
+
+    @property
+    def is_wildcard(self) -> bool:
+        """Whether the URL is a pattern, which a browser cannot open."""
+        return "://*." in self.url
+
+
 class Maintenance(StrictStruct, frozen=True, kw_only=True):
     """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
 
@@ -497,10 +515,6 @@ class ClusterInfo(StrictStruct, frozen=True, kw_only=True):
     """The IP address at which clients reach each node."""
     git_host_keys: tuple[str, ...] = ()
     """git-receive's public keys, each as `TYPE BASE64`."""
-
-    def url_of(self, app: App) -> str:
-        """Return the default URL of an app."""
-        return f"http://{app.name}.{self.domain}"
 
 
 class BucketAccess(StrictStruct, frozen=True, kw_only=True):

@@ -94,6 +94,7 @@ _UNSUPPORTED_OPTIONS = {
 _DEFAULT_ROUTE = Route(id="", kind="http", service="")
 _LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
 _DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")
+_SSLIP_SUFFIX_PATTERN = re.compile(r"\.((?:\d{1,3}[.-]){3}\d{1,3}\.sslip\.io)$")
 _TOKEN_PATTERN = re.compile(r"[0-9a-f]*")
 _PATH_PATTERN = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
@@ -245,7 +246,9 @@ def route_name(route: Route) -> str:
     return f"{route.domain}:{route.port}" if route.domain else f"{route.kind.upper()} port {route.port}"
 
 
-def find_conflict(new_route: Route, routes: Sequence[Route], *, is_default: bool) -> Route | None:
+def find_conflict(
+    new_route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
+) -> Route | None:
     """Return an existing route that conflicts with `new_route`, if there is one.
 
     Only routes with a domain can share a port. A domain has one owner, across HTTP and TCP routes.
@@ -254,21 +257,27 @@ def find_conflict(new_route: Route, routes: Sequence[Route], *, is_default: bool
         has_same_port = (other.kind, other.port) == (new_route.kind, new_route.port)
         if route_key(other) == route_key(new_route) or (has_same_port and not (other.domain and new_route.domain)):
             return other
-    overlapping_routes = [
-        r for r in routes if r.domain and (_covers(r.domain, new_route.domain) or _covers(new_route.domain, r.domain))
-    ]
-    if not new_route.domain or any(
-        (r.owner, r.domain) == (new_route.owner, new_route.domain) for r in overlapping_routes
-    ):
+    return find_other_owner(new_route, routes, settings, is_default=is_default) if new_route.domain else None
+
+
+def find_other_owner(
+    route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
+) -> Route | None:
+    """Return a route of another owner that claims the domain of `route`, directly or as an alias."""
+    new_name = canonical_name(route.domain, settings)
+    overlapping_routes = []
+    for other in (other for other in routes if other.domain):
+        name = canonical_name(other.domain, settings)
+        pairs = ((name, new_name), (other.domain, route.domain))
+        if any(_covers(first, second) or _covers(second, first) for first, second in pairs):
+            overlapping_routes.append((other, name == new_name))
+    if any((other.owner, other.domain) == (route.owner, route.domain) for other, _ in overlapping_routes):
         return None
-    return next(
-        (
-            r
-            for r in overlapping_routes
-            if r.owner != new_route.owner and (r.domain == new_route.domain or not is_default)
-        ),
-        None,
-    )
+    has_name = any(other.owner == route.owner and is_same_name for other, is_same_name in overlapping_routes)
+    for other, is_same_name in overlapping_routes:
+        if other.owner != route.owner and (is_same_name or not (is_default or has_name)):
+            return other
+    return None
 
 
 def _covers(domain: str, name: str) -> bool:
@@ -326,8 +335,9 @@ class Routes:
     async def add(self, route: Route, *, is_default: bool = False) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
-        The owner of a domain owns all its paths, and a wildcard claims every name that it matches. An app's default
-        domain (`is_default`) is exempt from other owners' wildcards.
+        The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
+        `NAME.DOMAIN` also owns its aliases. An app's default domain (`is_default`) is exempt from other owners'
+        wildcards.
 
         Raises:
             InvalidRoute: See `validate_route`.
@@ -338,7 +348,7 @@ class Routes:
             last_added = await self._store.get(LAST_ADDED_KEY)
             routes = await self.list()
             new_route = validate_route(_with_port(route, routes))
-            if conflict := find_conflict(new_route, routes, is_default=is_default):
+            if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
                 raise RouteExists(
                     f"{route_name(conflict)} is already routed",
                     hint="remove the existing route first (see `flynn route`), or choose another name",
@@ -411,9 +421,24 @@ def decode_route(value: bytes) -> Route:
 def host_names(route: Route, settings: EdgeSettings) -> tuple[str, ...]:
     """Return a route's domain, followed by its aliases. A route without a domain has no names."""
     label, _, parent = route.domain.partition(".")
-    if not label or label == "*" or parent != settings.domain:
+    if not label or label == "*" or not parent or parent not in (settings.domain, *settings.previous_domains):
         return (route.domain,) if route.domain else ()
-    return (route.domain, *(f"{label}.{alias}" for alias in settings.alias_domains if alias != parent))
+    return tuple(f"{label}.{domain}" for domain in dict.fromkeys((parent, settings.domain, *settings.alias_domains)))
+
+
+def cluster_suffix(name: str, settings: EdgeSettings) -> str:
+    """Return the longest suffix of `name` that is the cluster's domain or an alias domain, or else an empty string.
+
+    Every sslip.io address counts, because a node may get that address later.
+    """
+    suffixes = {settings.domain, "localhost", *settings.previous_domains, *_SSLIP_SUFFIX_PATTERN.findall(name)}
+    return max((suffix for suffix in suffixes if name.endswith(f".{suffix}")), key=len, default="")
+
+
+def canonical_name(name: str, settings: EdgeSettings) -> str:
+    """Return the name under the cluster's domain of which `name` is an alias. Other names are returned unchanged."""
+    suffix = cluster_suffix(name, settings) if settings.domain else ""
+    return name.removesuffix(suffix) + settings.domain if suffix else name
 
 
 def is_host_name(name: str) -> bool:

@@ -109,6 +109,8 @@ class EdgeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The cluster's domain. An app's default route is `APP.DOMAIN`."""
     alias_domains: tuple[str, ...] = ()
     """A route for `NAME.DOMAIN` also serves `NAME.ALIAS`, unless another route has that name."""
+    previous_domains: tuple[str, ...] = ()
+    """Earlier values of `domain`. They are alias domains, and a route under one of them has aliases too."""
     trusted_proxies: tuple[str, ...] = ()
     """Networks in CIDR notation whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are believed."""
     has_http3: bool = False

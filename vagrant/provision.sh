@@ -36,7 +36,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry
 vm_packages=(qemu-system-x86 qemu-utils)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-domain hostd-router flynn)
 
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
@@ -178,6 +178,8 @@ install_version() {
     install_command hostd-restore controller.admin.backup.restore
     install_command hostd-rotate controller.admin.rotate
     install_command hostd-blobstore controller.admin.blobstore
+    install_command hostd-domain controller.admin.domain
+    install_command hostd-router controller.admin.router_settings
     install_command flynn controller.cli.main
     sync -f "$version_dir"
     printf '%s' "$libraries_dir" >"$version_dir/.program"
@@ -339,13 +341,6 @@ report_failure() {
     printf '\nThe full log is in %s. Fix the cause and run make up again.\n' "$up_log"
 }
 
-# Print the cluster's domain. It differs from `domain` if CLUSTER_DOMAIN was set only for the first run.
-cluster_domain() {
-    local query='import json, sys; print(*[c["url"] for c in json.load(sys.stdin) if c["name"] == "default"])' url
-    url=$("$boot_venv/bin/flynn" cluster --json | $python -c "$query") && [ -n "$url" ] || url=$domain
-    echo "${url#https://controller.}"
-}
-
 print_next_steps() {
     cat <<EOF
 
@@ -357,11 +352,12 @@ To deploy an app, run these commands in its directory (or in a copy of $source_d
     git init -b main && git add . && git commit -m Hello
     flynn create example
     git push flynn main
-    curl -H 'Host: example.$(cluster_domain)' http://127.0.0.1/
+    curl http://example.localhost/      # the push prints the URL for other computers
 
 Other commands:
 
     hostd bootstrap    # prints the cluster key and the command that sets up flynn on another computer
+    hostd domain       # shows the apps' domain, and how to use your own
     hostd token        # prints the command that adds a node
     hostd update       # rolls this version out to the other nodes, if there are any
     hostd status

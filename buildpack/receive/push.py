@@ -300,15 +300,25 @@ class HookServer:
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
             await wait_for_resources(self._controller, app, report)
             chain = await self._build_and_deploy(push, app, target, refs, request, report)
-            await report(f"       {(await self._controller.cluster()).url_of(app)}")
+            await self._report_url(app, report)
         else:
             refs["HEAD"] = target.ref
             chain = await self._build_and_deploy(push, push.app, target, refs, request, report)
+            await self._report_url(push.app, report)
         if has_review_apps:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         await self._bundles.record(push.app.id, push.stored_chain, chain)
         with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
             await self._repositories.set_head(push.repository, refs["HEAD"])
+
+    async def _report_url(self, app: App, report: ProgressCallback) -> None:
+        try:
+            urls = [url for url in await self._controller.urls(app.id) if not url.is_wildcard]
+        except ServiceError as error:  # The app is deployed, so the push must still succeed.
+            log.warning("failed to get the URL of %s: %s", app.name, error.message)
+            return
+        for url in urls[:1]:
+            await report(f"       {url.url}" + (f" (on a node: {url.local_url})" if url.local_url else ""))
 
     async def _update_review_apps(
         self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback

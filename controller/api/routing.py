@@ -54,7 +54,6 @@ class ApiBackend:
         self.hosts = hosts
         self.jobs = jobs
         self.routes = routes
-        self.domain = domain
         self.git_address = git_address
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)

@@ -2,24 +2,31 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from controller.errors import AppNotFound
 from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewRoute
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists
-from router.client import Routes
+from router.client import Routes, canonical_name, read_settings
 from router.errors import RouteExists
-from router.types import Route
+from router.types import EdgeSettings, Route
 
 
 class AppProvisioner:
-    """Create apps and routes. An app gets the default route `APP.DOMAIN`, unless `domain` is empty."""
+    """Create apps and routes. An app gets the default route `APP.DOMAIN`, if the cluster has a domain."""
 
-    def __init__(self, store: ControllerStore, routes: Routes, domain: str) -> None:
+    def __init__(self, store: ControllerStore, routes: Routes, initial_domain: str) -> None:
         self._store = store
         self._routes = routes
-        self._domain = domain
+        self._initial_domain = initial_domain
+
+    async def edge_settings(self) -> EdgeSettings:
+        """Return the routers' settings, with the domain even if the leader has not stored it yet."""
+        settings = await read_settings(self._store.raw)
+        return replace(settings, domain=settings.domain or self._initial_domain)
 
     async def create_app(self, new: NewApp) -> App:
         """Create an app with its default route.
@@ -30,7 +37,8 @@ class AppProvisioner:
         """
         app = validation.validate_app(new, clock.now_s())
         # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
-        route = await self._add_default_route(app) if self._domain else None
+        domain = (await self.edge_settings()).domain
+        route = await self._add_default_route(app, domain) if domain else None
         try:
             return await self._store.create_app(app)
         except AlreadyExists:
@@ -50,18 +58,20 @@ class AppProvisioner:
             raise RouteExists(f"{error.message}, to {name}", hint=error.hint, app=name) from error
 
     async def check_domain(self, app: App, domain: str) -> None:
-        """Raise `RouteExists` if the domain is another app's default domain, or a subdomain of it."""
-        subdomain, _, suffix = f".{domain.lower().rstrip('.')}".rpartition(f".{self._domain}")
+        """Raise `RouteExists` if the domain is another app's default domain, an alias of it, or a subdomain."""
+        settings = await self.edge_settings()
+        canonical_domain = canonical_name(domain.lower().rstrip("."), settings)
+        subdomain, _, suffix = f".{canonical_domain}".rpartition(f".{settings.domain}")
         name = subdomain.rpartition(".")[2]
         if not suffix and name not in ("", app.name) and (owner := await self._find_app(name)) and owner.name == name:
             raise RouteExists(
                 f"{domain} belongs to the app {name}", hint="choose a name outside that app's default domain"
             )
 
-    async def _add_default_route(self, app: App) -> Route | None:
+    async def _add_default_route(self, app: App, domain: str) -> Route | None:
         """Add the default route. Return `None` if an app with the same name already has it."""
         try:
-            return await self.add_route(app, NewRoute(domain=f"{app.name}.{self._domain}"), is_default=True)
+            return await self.add_route(app, NewRoute(domain=f"{app.name}.{domain}"), is_default=True)
         except RouteExists as error:
             if error.detail.get("app") == app.name:
                 return None

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import sys
 
 import click
 
 from controller.cli import git, output
+from controller.cli.edge.urls import get_urls, port_url, print_urls
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import DEFAULT_REMOTE, Session
 from controller.errors import AppHasVolumes
@@ -25,8 +27,8 @@ from controller.types import (
     parse_app_name,
 )
 from discovery.wire.cli import CliCommand, CommandFailed
-from discovery.wire.errors import Conflict, Invalid, NotFound
-from router.types import Route, RouteStatus
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
+from router.types import RouteStatus
 
 _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
@@ -46,7 +48,7 @@ _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None:
     """Create an app and add a git remote for it.
 
-    A name has 1 to 40 lowercase letters, digits and dashes. The app's default URL is http://NAME.CLUSTER-DOMAIN.
+    A name has 1 to 40 lowercase letters, digits and dashes. The command prints the app's URL.
     """
     if name:
         parse_app_name(name)
@@ -67,6 +69,8 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
     if should_add_remote:
         git.set_remote(remote, url)
     print(f"Created {app.name}")
+    with contextlib.suppress(ServiceError):  # The app exists, so the command must still succeed.
+        print_urls(session, get_urls(session.for_app(app.name)))
     if remote and not should_add_remote:
         output.print_notice(
             f"This is not a git repository. In the app's repository, run: git remote add {remote} {url}"
@@ -94,14 +98,6 @@ def _appliance_note(app: App) -> str:
     return f"{provider} server, managed by the platform" if provider else ""
 
 
-def route_url(route: Route, git_address: str) -> str:
-    """Return a route's URL. Without a domain, it has the host of `git_address`, because git uses the same router."""
-    if route.kind != "http":
-        return f"{route.kind}://{route.domain or git_address.rpartition(':')[0]}:{route.port}"
-    scheme = "https" if route.certificate else "http"
-    return f"{scheme}://{route.domain}{'' if route.path == '/' else route.path}"
-
-
 @click.command("info", cls=CliCommand, example="flynn -a example info")
 @json_option
 @with_app
@@ -113,9 +109,11 @@ def info(session: Session, is_json: bool) -> None:
     version = f"v{get_release(session, app.release_id).number}" if app.release_id else ""
     counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
     git_url = git.app_url(session.cluster.git_address, app.name)
-    urls = [route_url(route, session.cluster.git_address) for route in routes]
+    web_urls = get_urls(session)
+    port_urls = [port_url(session, route) for route in routes if route.kind != "http"]
     is_in_maintenance = session.request("GET", session.app_path("maintenance"), Maintenance).is_enabled
     if is_json:
+        urls = [url.url for url in web_urls] + port_urls
         summary = {"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts}
         output.print_json(summary | {"is_in_maintenance": is_in_maintenance})
         return
@@ -123,8 +121,9 @@ def info(session: Session, is_json: bool) -> None:
     if is_in_maintenance:
         print("Status:   in maintenance; end it with `flynn maintenance off`")
     print(f"Git URL:  {git_url}")
-    for url in urls:
-        print(f"{'Web' if url.startswith('http') else url[:3].upper()} URL:  {url}")
+    print_urls(session, web_urls)
+    for url in port_urls:
+        print(f"{url[:3].upper()} URL:  {url}")
     print(f"Release:  {version or 'none yet; deploy with `git push flynn main`'}")
     print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
 

@@ -17,6 +17,7 @@ COMMANDS = {
     "create": "controller.cli.app:create",
     "apps": "controller.cli.app:list_apps",
     "info": "controller.cli.app:info",
+    "open": "controller.cli.edge.urls:open_app",
     "delete": "controller.cli.app:delete",
     "scale": "controller.cli.scale:scale",
     "ps": "controller.cli.job:ps",

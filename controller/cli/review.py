@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from controller.cli import completion, output
+from controller.cli.edge.urls import get_urls
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.selection import find_resource
 from controller.cli.session import Session
@@ -14,7 +15,6 @@ from controller.types import (
     REVIEW_TEMPLATE_META_KEY,
     App,
     AppChange,
-    ClusterInfo,
     parse_app_name,
 )
 from discovery.wire.cli import CliGroup
@@ -32,11 +32,10 @@ def list_review_apps(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(apps)
         return
-    cluster = session.request("GET", "/cluster", ClusterInfo)
-    rows = [
-        (app.meta.get(REVIEW_BRANCH_META_KEY, ""), app.name, cluster.url_of(app), output.format_age(app.updated_at))
-        for app in apps
-    ]
+    rows = []
+    for app in apps:
+        url = next((url.url for url in get_urls(session.for_app(app.id))), "")
+        rows.append((app.meta.get(REVIEW_BRANCH_META_KEY, ""), app.name, url, output.format_age(app.updated_at)))
     output.print_table(("BRANCH", "APP", "URL", "UPDATED"), rows)
     if REVIEW_TEMPLATE_META_KEY not in session.request("GET", session.app_path(), App).meta:
         output.print_notice("Review apps are disabled. To enable them, run: flynn review enable")

@@ -38,6 +38,7 @@ from discovery.types import Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from hostd.types import MIB, VolumeMount, VolumeRecord
+from router.client import POLICIES_PREFIX
 
 T = TypeVar("T")
 EVENTS_MAX = 1000
@@ -207,6 +208,7 @@ class ControllerStore:
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
                 Delete(keyspace.deployment_lock(app.id)),
+                Delete(POLICIES_PREFIX + app.id),
                 Put(keyspace.tombstone(app.id), encode(clock.now_s())),
                 event_put("app_deleted", app.id, app.id, {"name": app.name}),
                 *deployment_deletes(deployments),
@@ -226,7 +228,9 @@ class ControllerStore:
 
     async def purge_deleted_app(self, app_id: str) -> None:
         """Remove a deleted app's tombstone and volume records, after its jobs and volumes have been removed."""
-        await self.raw.txn([], [Delete(keyspace.tombstone(app_id)), Delete(keyspace.volumes(app_id), is_prefix=True)])
+        late_policy = Delete(POLICIES_PREFIX + app_id)  # A request that raced with the deletion may have written it.
+        volumes = Delete(keyspace.volumes(app_id), is_prefix=True)
+        await self.raw.txn([], [Delete(keyspace.tombstone(app_id)), volumes, late_policy])
 
     # Artifacts and releases
 

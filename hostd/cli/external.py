@@ -26,6 +26,8 @@ ADMIN_COMMANDS = {
     "restore": "Restore a cluster, or one app, from a backup.",
     "rotate": "Replace the cluster's keys and certificates.",
     "blobstore": "Show or change where slugs and git repositories are stored.",
+    "domain": "Show or change the cluster's domain.",
+    "router": "Show or change the trusted proxies and HTTP/3.",
 }
 """The external commands that are installed with hostd, and their summaries for `hostd --help`."""
 

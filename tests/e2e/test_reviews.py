@@ -30,7 +30,7 @@ def test_branch_has_a_review_app_until_it_is_deleted(sandbox: Sandbox) -> None:
         warning = sandbox.run("flynn", "review", "enable", "--from", "static", cwd=app.directory).text
         assert "can now read all variables of static" in warning
         app.flynn("review enable")
-        assert f"http://{REVIEW_APP}.flynn.test" in sandbox.run(*push_command, cwd=app.directory).text
+        assert f"http://{REVIEW_APP}.localhost" in sandbox.run(*push_command, cwd=app.directory).text
         wait_until("the branch is served", lambda: sandbox.curl(f"{REVIEW_APP}.flynn.test").out == "A better title")
         assert all(app.serves() for _ in range(4))
         assert REVIEW_APP in app.flynn("review")

@@ -10,7 +10,7 @@ import pytest
 from discovery.client import Store
 from router.client import Routes, find_conflict, route_key, validate_route
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists
-from router.types import Route
+from router.types import EdgeSettings, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
     RSA_KEY_OPTIONS,
@@ -93,8 +93,8 @@ def sni_route(domain: str, port: int, owner: str) -> Route:
     ],
 )
 def test_routes_conflict_in_either_order(first: Route, second: Route, is_conflict: bool) -> None:
-    assert (find_conflict(second, [first], is_default=False) is not None) == is_conflict
-    assert (find_conflict(first, [second], is_default=False) is not None) == is_conflict
+    assert (find_conflict(second, [first], EdgeSettings(), is_default=False) is not None) == is_conflict
+    assert (find_conflict(first, [second], EdgeSettings(), is_default=False) is not None) == is_conflict
 
 
 async def test_concurrent_routes_get_distinct_free_ports_for_each_protocol(tmp_path: Path) -> None:

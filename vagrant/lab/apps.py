@@ -26,7 +26,7 @@ def new_app(sandbox: Sandbox, name: str, source: Path, branch: str) -> Path:
     sh("cp", "-r", str(source), str(repository))
     sandbox.run("git", "init", "-q", "-b", branch, cwd=repository)
     commit(sandbox, repository, "Hello")
-    assert sandbox.run("flynn", "create", name, cwd=repository).out == f"Created {name}\n"
+    assert sandbox.run("flynn", "create", name, cwd=repository).out.startswith(f"Created {name}\n")
     return repository
 
 

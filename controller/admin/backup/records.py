@@ -14,6 +14,8 @@ from controller.types import Artifact
 from discovery.wire.errors import NotFound
 from hostd.client import HostClient
 from hostd.types import VolumeRecord
+from router.client import SETTINGS_KEY
+from router.types import EdgeSettings
 
 IMAGE_PREFIX = f"{BOOTSTRAP_PREFIX}artifact-"
 ArchiveEntries = Iterator[tuple[str, Iterator[bytes]]]
@@ -23,6 +25,15 @@ def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
     """Consume the first entry of `archive.read_entries`, which holds the store's keys."""
     _, chunks = next(entries)
     return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
+
+
+def saved_settings(records: Iterable[BackupRecord], default: EdgeSettings) -> EdgeSettings:
+    """Return the routers' settings in a backup. A backup of version 0.2.0 has only a domain, which `default` gets."""
+    values = {record.key: record.value for record in records}
+    default = msgspec.structs.replace(default, domain="", previous_domains=())
+    settings = msgspec.json.decode(values[SETTINGS_KEY], type=EdgeSettings) if SETTINGS_KEY in values else default
+    initial_domain = msgspec.json.decode(values.get(f"{BOOTSTRAP_PREFIX}cluster", b"{}")).get("domain", "")
+    return msgspec.structs.replace(settings, domain=settings.domain or initial_domain, alias_domains=())
 
 
 def platform_image_keys(records: Iterable[BackupRecord]) -> set[str]:

@@ -29,6 +29,7 @@ from controller.admin.backup.records import (
     as_request_body,
     platform_image_keys,
     read_records,
+    saved_settings,
     with_local_image,
 )
 from controller.admin.backup.restore_app import restore_app
@@ -49,7 +50,7 @@ from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
 from hostd.types import HOST_SERVICE, VolumeRecord
-from router.client import Routes
+from router.client import SETTINGS_KEY, Routes, update_settings
 
 IN_PROGRESS_KEY = f"{BOOTSTRAP_PREFIX}restoring"
 """The store key that holds the ID of the backup being restored."""
@@ -115,6 +116,7 @@ class ClusterRestore:
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
+        await update_settings(self._store, lambda current: saved_settings(records, current))
         for record in records:
             if record.key.startswith(BOOTSTRAP_PREFIX) and not record.key.startswith(
                 (IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced_keys)
@@ -137,7 +139,7 @@ class ClusterRestore:
         for record in records:
             if record.key in image_keys:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
-            elif not record.key.startswith(
+            elif record.key != SETTINGS_KEY and not record.key.startswith(
                 (BOOTSTRAP_PREFIX, ROTATION_UNFINISHED_KEY, INVENTORY_PREFIX, keyspace.VOLUMES_PREFIX, *_JOB_PREFIXES)
             ):
                 await self._store.put(record.key, record.value)

@@ -4,8 +4,8 @@
 2. Stage: upload the volumes under new IDs, then the blobs, artifacts and releases. Nothing refers to these yet.
 3. Commit: one transaction switches the app, its volume records and its repository, and removes its formations and
    schedules. Only from then on does the controller delete the replaced volumes.
-4. Finish: stop the old jobs, load the dumps into new databases, set the routes, attach the databases, and write the
-   formation and the schedules.
+4. Finish: stop the old jobs, load the dumps into new databases, set the policy, routes and certificates,
+   attach the databases, and write the formation and the schedules.
 
 A journal in the store makes a restore safe to retry. Before the commit it lists the staged volumes, which the next run
 deletes. A run first rewrites the journal by compare-and-swap, and the commit requires the revision that the run wrote.
@@ -32,11 +32,12 @@ from controller.admin.backup.records import (
     as_request_body,
     platform_image_keys,
     read_records,
+    saved_settings,
     with_local_image,
 )
 from controller.admin.backup.restore_resources import AppResourceRestore, saved_inventory
 from controller.admin.backup.save import BackupRecord, volumes_by_entry
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
+from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
@@ -62,12 +63,11 @@ from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Una
 from hostd.client import NodeRecords
 from hostd.types import HOST_SERVICE, StrictStruct, VolumeRecord, serious_conditions
 from router import client as router
-from router.types import Route
+from router.types import CertificateRecord, EdgeSettings, Route
 
 T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5
-_CLUSTER_KEY = f"{BOOTSTRAP_PREFIX}cluster"
 _RETRY_HINT = "run the same command again"
 
 
@@ -77,10 +77,6 @@ class RestoreJournal(StrictStruct, frozen=True, kw_only=True):
     backup_id: str
     staged_volumes: dict[str, str] = {}
     is_committed: bool = False
-
-
-def _domain(cluster: bytes) -> str:
-    return msgspec.json.decode(cluster, type=dict[str, str])["domain"]
 
 
 class SavedApp:
@@ -103,6 +99,7 @@ class SavedApp:
         self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
         self.volumes = {entry: volume for entry, volume in volumes_by_entry(records).items() if volume.app_id == app.id}
         self.artifact_keys = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
+        self.domain = saved_settings(records, EdgeSettings()).domain
         self.image_keys = platform_image_keys(records)
 
     def _decode_prefix(self, prefix: str, into: type[T]) -> list[T]:
@@ -131,9 +128,7 @@ class SavedApp:
 
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved under `domain`, the domain of the target cluster."""
-        old_domain, new_domain = (
-            f"{self.app.name}.{suffix}" for suffix in (_domain(self.values[_CLUSTER_KEY]), domain)
-        )
+        old_domain, new_domain = (f"{self.app.name}.{suffix}" for suffix in (self.domain, domain))
         routes = [route for route in self._decode_prefix(router.ROUTES_PREFIX, Route) if route.owner == self.app.id]
         moved_routes = (
             replace(route, domain=new_domain, certificate="", private_key="")
@@ -143,19 +138,29 @@ class SavedApp:
         )
         return list({router.route_key(route): route for route in moved_routes}.values())
 
+    def certificates(self, names: Collection[str]) -> list[CertificateRecord]:
+        """Return the certificates that the app added for these host names, and those that ACME issued for them."""
+        covering_names = {covering_name for name in names for covering_name in router.covering_names(name)}
+        return [
+            record
+            for record in self._decode_prefix(router.CERTIFICATES_PREFIX, CertificateRecord)
+            if (record.owner == self.app.id and record.name in covering_names)
+            or (record.source == "acme" and record.name in names)
+        ]
+
 
 class AppRestore:
     """One restore of one app."""
 
-    def __init__(self, clients: RootClients, saved_app: SavedApp, domain: str, *, may_overwrite: bool) -> None:
+    def __init__(self, clients: RootClients, saved_app: SavedApp, edge: EdgeSettings, *, may_overwrite: bool) -> None:
         self._clients = clients
         self._store = clients.store
         self._records = ControllerStore(clients.store)
         self._router = router.Routes(clients.store)
         self._saved_app = saved_app
         self._app = saved_app.app
-        self._domain = domain
-        self._routes = saved_app.routes(domain)
+        self._edge = edge
+        self._routes = saved_app.routes(edge.domain)
         self._may_overwrite = may_overwrite
         self._journal_key = keyspace.restore_journal(saved_app.app.id)
         self._journal = RestoreJournal(backup_id=saved_app.backup_id)
@@ -278,7 +283,7 @@ class AppRestore:
         other_routes = [route for route in existing_routes if route.owner != self._app.id]
         for route in (route for route in self._routes if router.route_key(route) not in own_keys):
             if other := router.find_conflict(
-                router.validate_route(route), other_routes, is_default=self._is_default_route(route)
+                router.validate_route(route), other_routes, self._edge, is_default=self._is_default_route(route)
             ):
                 owner_name = names.get(other.owner, "")
                 raise Conflict(
@@ -288,7 +293,7 @@ class AppRestore:
                     hint=f"flynn -a {owner_name} route remove {other.id}" if owner_name else "try again in two minutes",
                 )
             for name in set(names.values()) - {self._app.name}:
-                if f".{route.domain}".endswith(f".{name}.{self._domain}"):
+                if f".{router.canonical_name(route.domain, self._edge)}".endswith(f".{name}.{self._edge.domain}"):
                     message = f"{self._app.name} needs {route.domain}, which is in the default domain of app {name}"
                     raise Conflict(message, hint="delete that app first, or restore on another cluster")
 
@@ -304,7 +309,7 @@ class AppRestore:
                 )
 
     def _is_default_route(self, route: Route) -> bool:
-        return route.domain == f"{self._app.name}.{self._domain}"
+        return route.domain == f"{self._app.name}.{self._edge.domain}"
 
     def _lacks_blobs(self, kind: str, available_digests: Collection[str]) -> bool:
         return any(
@@ -465,9 +470,13 @@ class AppRestore:
 
     async def _finish(self, variables: dict[str, str]) -> None:
         app, saved_app, now_s = self._app, self._saved_app, clock.now_s()
-        await self._set_routes()
         guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
         guards.append(compare_missing(keyspace.deployment_lock(app.id)))
+        policy_key = router.POLICIES_PREFIX + app.id
+        policy = saved_app.values.get(policy_key)
+        await self._store.txn(guards, [Put(policy_key, policy) if policy else Delete(policy_key)])
+        await self._set_routes()
+        await self._set_certificates()
         history = saved_app.history()
         for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
             for item in (await self._store.range(prefix)).items:
@@ -506,15 +515,28 @@ class AppRestore:
     async def _set_routes(self) -> None:
         desired_routes = {router.route_key(route): route for route in self._routes}
         for route in await self._router.list(self._app.id):
-            if restored_route := desired_routes.pop(router.route_key(route), None):
-                await self._store.txn(
-                    [compare_value(router.route_key(route), encode(route))],
-                    [Put(router.route_key(route), encode(restored_route))],
-                )
+            if restored_route := desired_routes.pop(key := router.route_key(route), None):
+                item = await self._store.get(key)
+                if item and router.decode_route(item.value).owner == self._app.id:
+                    await self._store.replace(key, router.encode_route(restored_route), mod_revision=item.mod_revision)
             else:
                 await self._router.remove(route.id)
         for route in desired_routes.values():
             await self._router.add(route, is_default=self._is_default_route(route))
+
+    async def _set_certificates(self) -> None:
+        """Store the saved certificates, unless they have expired or the cluster has a more recent one."""
+        certificates = router.Certificates(self._store)
+        names = {name for route in self._routes for name in router.host_names(route, self._edge)}
+        for record in self._saved_app.certificates(names):
+            current = await certificates.get(record.name)
+            is_replaceable = (
+                not current
+                or current.source == "cluster_ca"
+                or (current.owner in ("", self._app.id) and current.expires_at < record.expires_at)
+            )
+            if is_replaceable and record.expires_at > clock.now_s():
+                await certificates.put(record)
 
     async def _describe_missing(self, available_digests: Collection[str]) -> list[str]:
         app, saved_app = self._app, self._saved_app
@@ -554,11 +576,10 @@ async def restore_app(
     """
     index = await asyncio.to_thread(archive.verify, path, identity)
     async with rootcommand.connect(run_dir) as clients:
-        if (cluster := await clients.store.get(_CLUSTER_KEY)) is None:
-            raise Unavailable("this cluster has not been bootstrapped", hint="run `hostd bootstrap`")
+        edge = await current_settings(clients.store)
         with archive.read_entries(path, identity) as entries:
             saved_app = SavedApp(name, read_records(entries), index)
-            app_restore = AppRestore(clients, saved_app, _domain(cluster.value), may_overwrite=may_overwrite)
+            app_restore = AppRestore(clients, saved_app, edge, may_overwrite=may_overwrite)
             try:
                 missing_data = await app_restore.run(
                     entries, await clients.blobstore(), lambda: archive.read_entries(path, identity)

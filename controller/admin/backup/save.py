@@ -52,7 +52,7 @@ from hostd.types import (
     StrictStruct,
     VolumeRecord,
 )
-from router.client import INTERNAL_PREFIX
+from router.client import INTERNAL_PREFIX, PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY
 
 _EXCLUDED_PREFIXES = (
     NODES_PREFIX.removesuffix("nodes/"),
@@ -68,6 +68,8 @@ _EXCLUDED_PREFIXES = (
     APPLIANCE_DATA_PREFIX,
     IMAGES_PREFIX,
     INTERNAL_PREFIX,
+    PORTS_REQUEST_KEY,
+    PORTS_REPLIES_PREFIX,
     REDUNDANT_VOLUMES_KEY,
     PROBLEMS_PREFIX + "resources",
     VOLUME_BACKUPS_PREFIX,  # refers to repositories and nodes

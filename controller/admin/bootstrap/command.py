@@ -34,10 +34,13 @@ from controller.admin.bootstrap.steps import (
 from controller.cli import config
 from controller.cli.cluster import GIT_PORT, VERIFY_TIMEOUT_S, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh_cluster_profile
+from controller.edge.domains import sslip_domain
 from controller.errors import DomainMismatch
+from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError
+from router.client import is_host_name, read_settings
 
 DEFAULT_DOMAIN = "cluster.test"
 MANIFEST_PATH = Path(__file__).parent / "manifest.json"
@@ -74,15 +77,18 @@ def router_ports(manifest: BootstrapManifest) -> list[int]:
     )
 
 
-async def ensure_domain(bootstrapper: Bootstrapper, domain: str, default: str = DEFAULT_DOMAIN) -> str:
-    """Store the domain on the first run, and return it. Raises `DomainMismatch` if a later run passes another one."""
-    stored_domain = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
-    if domain and domain != stored_domain:
+async def ensure_domain(bootstrapper: Bootstrapper, store: Store, domain: str, default: str = DEFAULT_DOMAIN) -> None:
+    """Store the initial domain on the first run. The controller keeps its name under it after `hostd domain set`.
+
+    Raises `DomainMismatch` if a later run passes a domain that the cluster neither has nor had.
+    """
+    initial_domain = (await bootstrapper.get_or_create("cluster", lambda: {"domain": domain or default}))["domain"]
+    settings = await read_settings(store)
+    if domain and domain not in (initial_domain, settings.domain, *settings.previous_domains):
         raise DomainMismatch(
-            f"this cluster's domain is {stored_domain}, not {domain}",
-            hint="the domain cannot be changed; `hostd purge` deletes the cluster so that you can start over",
+            f"this cluster's domain is {settings.domain or initial_domain}, not {domain}",
+            hint=f"change it with `hostd domain set {domain}`",
         )
-    return stored_domain
 
 
 async def cluster_outputs(bootstrapper: Bootstrapper) -> dict[str, str]:
@@ -151,7 +157,7 @@ async def bootstrap(
     """
     async with rootcommand.connect(run_dir, store_timeout_s=HOST_TIMEOUT_S) as clients:
         bootstrapper = await Bootstrapper.open(clients)
-        await ensure_domain(bootstrapper, domain, default_domain)
+        await ensure_domain(bootstrapper, clients.store, domain, default_domain)
         bootstrapper.outputs["cluster"] = await cluster_outputs(bootstrapper)
         if should_run_steps:
             await run_steps(bootstrapper, manifest, printer)
@@ -172,11 +178,12 @@ def load_manifest(path: Path) -> BootstrapManifest:
 
 def parse_domain(text: str) -> str:
     """Return the domain in lowercase and without a trailing dot. Raises `Invalid`."""
-    labels = text.lower().rstrip(".").split(".")
-    allowed_characters = set("abcdefghijklmnopqrstuvwxyz0123456789-")
-    if len(text) > 200 or not all(0 < len(label) < 64 and set(label) <= allowed_characters for label in labels):
-        raise Invalid(f"invalid domain {text[:80]!r}", hint="use a DNS name such as example.test")
-    return ".".join(labels)
+    domain = text.lower().rstrip(".")
+    if len(domain) > 200 or "*" in domain or not is_host_name(domain):
+        raise Invalid(f"invalid domain {text[:80]!r}", hint="use a DNS name such as apps.example.com")
+    if domain.rpartition(".")[2].isdecimal():
+        raise Invalid(f"{domain} is not a DNS name", hint=f"for an IP address, use {sslip_domain(domain)}")
+    return domain
 
 
 @click.command(
@@ -193,7 +200,7 @@ def parse_domain(text: str) -> str:
     envvar="CLUSTER_DOMAIN",
     show_envvar=True,
     metavar="DOMAIN",
-    help="Serve apps at APP.DOMAIN. It cannot be changed after the first run.",
+    help="Serve apps at APP.DOMAIN. After the first run, use `hostd domain set`.",
 )
 @click.option(
     "--default-domain",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.edge.domains import external_address
 from controller.types import (
     ClusterInfo,
 )
@@ -24,10 +25,10 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
     host_key = await backend.store.get(_GIT_HOST_KEY, dict[str, str])
     return ClusterInfo(
         version=VERSION,
-        domain=backend.domain,
+        domain=(await backend.provisioner.edge_settings()).domain,
         git_address=backend.git_address,
         host_count=len(backend.hosts.by_id) + len(backend.hosts.down_nodes()),
         member_count=len(nodes),
-        addresses=tuple(node.endpoint.rpartition(":")[0] or node.address for node in nodes),
+        addresses=tuple(external_address(node) for node in nodes),
         git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
     )

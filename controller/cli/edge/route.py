@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from controller.cli import output
-from controller.cli.app import route_url
 from controller.cli.edge import route_options
+from controller.cli.edge.urls import get_urls, port_url
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import NewRoute, RouteChange
@@ -71,8 +71,11 @@ def show(session: Session, name: str, is_json: bool) -> None:
     if is_json:
         output.print_json(route)
         return
+    url = next((url for url in get_urls(session) if url.route_id == route.id), None)
     fields = {
         "Route": _label(route),
+        "URL": url.url if url else port_url(session, route),
+        "Aliases": "\n".join(url.host_names[1:]) if url else "",
         "ID": route.id,
         "Problem": route.problem,
         "Service": route.service,
@@ -118,9 +121,9 @@ def add_http(session: Session, location: str, **options: Any) -> None:
     "--domain",
     default="",
     metavar="DOMAIN",
-    help="Serve only TLS clients that ask for this name (SNI), so that routes can share the port. Needs --tls.",
+    help="With --tls: the name that clients ask for (SNI). Routes with different names can share a port.",
 )
-@route_options.add(route_options.COMMON, route_options.TCP, route_options.CERTIFICATE)
+@route_options.add(route_options.COMMON, route_options.TCP)
 @with_app
 def add_tcp(session: Session, port: int, domain: str, **options: Any) -> None:
     """Route a TCP port to the app.
@@ -145,7 +148,9 @@ def _add_route(session: Session, options: dict[str, Any], **location: Any) -> No
         raise Invalid("--cert and --key must be used together", hint="pass the certificate and its key as PEM files")
     fields = route_options.request_fields(options)
     route = session.request("POST", session.app_path("routes"), Route, NewRoute(**location, **fields))
-    name = route_url(route, session.cluster.git_address) if route.kind == "http" else f"{route.kind} port {route.port}"
+    name = f"{route.kind} port {route.port}" + (f" for {route.domain}" if route.domain else "")
+    if route.kind == "http":
+        name = f"{'https' if route.certificate else 'http'}://{_label(route).removeprefix('http:')}"
     print(f"Route {name} added ({route.id})")
     _print_generated_password(options, fields)
 

@@ -17,6 +17,7 @@ import pytest
 from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, parse_domain, router_ports
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, WaitStep, parse_manifest, substitute
+from controller.admin.domain import current_settings, set_domain
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
@@ -257,7 +258,7 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
     assert set(running_jobs(bootstrap_host)) == {"controller", "blobstore", "router", "gitreceive"}
 
 
-async def test_domain_is_stored_and_cannot_change(
+async def test_bootstrap_does_not_change_the_domain(
     discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     short_manifest = BootstrapManifest(steps=manifest.steps[:1])
@@ -265,6 +266,11 @@ async def test_domain_is_stored_and_cannot_change(
     await run_bootstrap(discovery, short_manifest, "")
     with pytest.raises(DomainMismatch):
         await run_bootstrap(discovery, short_manifest, "two.test")
+    async with Store(discovery.address) as store:
+        await set_domain(store, "two.test")
+        for domain in ("", "one.test", "two.test"):
+            await run_bootstrap(discovery, short_manifest, domain)
+        assert (await current_settings(store)).domain == "two.test"
 
 
 def test_router_ports_are_read_from_the_manifest() -> None:

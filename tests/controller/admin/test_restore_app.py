@@ -15,11 +15,15 @@ from controller.blobstore.client import BlobClient
 from controller.scheduler import gc, ports, volume_manager
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
-from controller.types import Deployment, NewApp, NewDeployment, ProcessType
+from controller.types import Deployment, NewApp, NewDeployment, NewRoute, ProcessType, RouteChange
 from discovery.client import Services, Store
+from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
 from hostd.types import Node, Port, VolumeMount
+from router import client as router
+from router.types import AppPolicy, EdgeSettings
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, DiscoveryDaemon, new_release
 from tests.controller.fake_host import FakeHost
@@ -45,7 +49,7 @@ class AppBackup:
         return SavedApp("shop", self.records, index)
 
     def new_restore(self, *, may_overwrite: bool = True) -> AppRestore:
-        return AppRestore(self.clients, self.saved_app(), self.domain, may_overwrite=may_overwrite)
+        return AppRestore(self.clients, self.saved_app(), EdgeSettings(domain=self.domain), may_overwrite=may_overwrite)
 
     def read_entries(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         return ((entry, iter([b"x"])) for entry in self.entries)
@@ -177,3 +181,25 @@ async def test_backup_during_a_deployment_restores_the_counts_from_before_it(bac
     )
     backup.records.append(BackupRecord(keyspace.deployment(deployment.id), encode(deployment)))
     assert backup.saved_app().formation().processes == {"db": 3}
+
+
+async def test_route_options_policy_and_certificates_are_restored(
+    backup: AppBackup, client: FullControllerClient, raw_store: Store
+) -> None:
+    app_id, certificates = (await client.app("shop")).id, router.Certificates(raw_store)
+    route = await client.add_route("shop", NewRoute(domain="shop.example", basic_auth={"ann": "x" * 16}))
+    await router.update_policy(raw_store, app_id, lambda _: AppPolicy(is_in_maintenance=True))
+    for name, owner in (("shop.example", app_id), ("other.example", "other")):
+        pair = create_self_signed(name, [name])
+        pem = pair.certificate_pem.decode(), pair.key_pem.decode()
+        await certificates.put(router.certificate_record(name, "custom", *pem, now_s=None, owner=owner))
+    saved_routes, saved_certificate = await router.Routes(raw_store).list(), await certificates.get("shop.example")
+    backup.records = portable_records((await raw_store.range("")).items)
+
+    await client.change_route("shop", route.id, RouteChange(basic_auth={"ann": None}))
+    await router.update_policy(raw_store, app_id, lambda _: AppPolicy())
+    await raw_store.txn([], [Delete(router.CERTIFICATES_PREFIX, is_prefix=True)])
+    await backup.restore()
+    assert await router.Routes(raw_store).list() == saved_routes
+    assert (await router.read_policy(raw_store, app_id)).is_in_maintenance
+    assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]

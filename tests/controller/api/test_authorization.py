@@ -44,6 +44,7 @@ PUBLIC_ENDPOINTS = {"GET /ping", "GET /openapi.json"}
 PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
     "GET /apps/{app}",
+    "GET /apps/{app}/urls",
     "GET /artifacts",
     "GET /keys/{fingerprint}",
 }

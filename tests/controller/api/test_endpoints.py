@@ -411,7 +411,7 @@ async def test_route_certificate_is_replaced_in_place(client: FullControllerClie
         "",
     )
     tcp_route = await client.add_route("example", NewRoute(kind="tcp"))
-    with pytest.raises(InvalidRoute, match="no certificate"):
+    with pytest.raises(InvalidRoute, match="cannot have its own certificate"):
         await client.change_route("example", tcp_route.id, RouteChange(certificate=other_certificate))
 
 

@@ -430,6 +430,10 @@ class FakeControllerApi:
             raise RouteNotFound("no such route")
         self.routes.remove(matches[0])
 
+    async def list_urls(self, request: server.RequestContext) -> list[types.RouteUrl]:
+        routes = [route for route in await self.list_routes(request) if route.kind == "http"]
+        return [types.RouteUrl(route_id=route.id, url=f"http://{route.domain}") for route in routes]
+
     async def get_maintenance(self, request: server.RequestContext) -> types.Maintenance:
         return types.Maintenance(is_enabled=False)
 
@@ -505,6 +509,7 @@ class FakeControllerApi:
             ("GET", "/apps/{app}/jobs/{job}/attach", self.attach_job, None),
             ("GET", "/apps/{app}/log", self.log, None),
             ("GET", "/apps/{app}/routes", self.list_routes, None),
+            ("GET", "/apps/{app}/urls", self.list_urls, None),
             ("GET", "/apps/{app}/maintenance", self.get_maintenance, None),
             ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
             ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),

@@ -16,14 +16,14 @@ GIT_URL = "ssh://git@git.example.test:2222/example.git"
 def test_create_adds_the_app_and_the_remote(
     flynn: FlynnRunner, controller: FakeControllerApi, repository: Path
 ) -> None:
-    assert flynn.ok("create", "example") == "Created example\n"
+    assert flynn.ok("create", "example") == "Created example\nWeb URL:  http://example.example.test\n"
     assert git.remotes() == {"flynn": GIT_URL}
     assert [app.name for app in controller.apps.values()] == ["example"]
 
 
 def test_create_outside_a_repository_prints_the_url(flynn: FlynnRunner) -> None:
     result = flynn("create", "example")
-    assert (result.code, result.out) == (0, "Created example\n")
+    assert (result.code, result.out) == (0, "Created example\nWeb URL:  http://example.example.test\n")
     assert GIT_URL in result.err
 
 

@@ -62,7 +62,7 @@ async def test_app_can_be_created_scaled_and_deleted(
     assert await (await asyncio.create_subprocess_exec(*keygen)).wait() == 0
     assert re.fullmatch(r"Key SHA256:[A-Za-z0-9+/]{43} added\n", (await flynn("key-add")).out)
     assert (await flynn("key-add", code=73)).err.startswith("flynn: ")
-    assert (await flynn("create", "example")).out == "Created example\n"
+    assert (await flynn("create", "example")).out == "Created example\nWeb URL:  http://example.localhost\n"
     assert "git push flynn main" in (await flynn("scale", "web=1", code=75)).err
 
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:

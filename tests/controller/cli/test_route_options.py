@@ -7,6 +7,7 @@ import io
 import json
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -17,13 +18,14 @@ from router.client import POLICIES_PREFIX, Routes, basic_auth_digest, read_polic
 from router.types import Route
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.conftest import KEY, DiscoveryDaemon, running_controller
+from tests.controller.fake_host import FakeHost
 
 ThreadedFlynn = Callable[..., Awaitable[CommandResult]]
 PASSWORD = "correct horse: battery staple"
 
 
 @pytest.fixture
-async def controller(discovery: DiscoveryDaemon) -> AsyncIterator[ControllerDaemon]:
+async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 
@@ -120,4 +122,19 @@ async def test_maintenance_mode_is_stored_and_shown(flynn: ThreadedFlynn, raw_st
     assert "in maintenance" in (await flynn("info")).out
     await flynn("maintenance off")
     assert "maintenance" not in (await flynn("info")).out
+    await flynn("maintenance on")
+    await flynn("delete -y")
     assert not (await raw_store.range(POLICIES_PREFIX)).items
+
+
+async def test_open_starts_the_browser_with_a_url_that_is_not_a_wildcard(
+    flynn: ThreadedFlynn, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home / "browser").write_text('#!/bin/sh\necho "$1" >>opened\n')
+    (home / "browser").chmod(0o755)
+    monkeypatch.setenv("BROWSER", str(home / "browser"))
+    await flynn("route add http *.a.test")
+    assert (await flynn("open /admin")).out == "http://example.localhost/admin\n"
+    await flynn("route remove example.cluster.test")
+    assert "no HTTP route" in (await flynn("open", code=66)).err
+    assert (home / "opened").read_text() == "http://example.localhost/admin\n"

@@ -13,7 +13,9 @@ from controller.admin.backup.restore import restore_command
 from controller.admin.backup.save import backup_command
 from controller.admin.blobstore import blobstore_command
 from controller.admin.bootstrap.command import bootstrap_command
+from controller.admin.domain import domain_command
 from controller.admin.rotate import rotate_command
+from controller.admin.router_settings import router_command
 from discovery.wire.cli import markdown_reference
 from hostd.cli.main import cli
 from hostd.cli.node import run_daemon
@@ -33,7 +35,15 @@ def command_tree() -> click.Group:
     root, daemon = copy.copy(cli), copy.copy(run_daemon)
     daemon.params = []
     root.commands = dict(cli.commands)
-    for command in (bootstrap_command, backup_command, restore_command, rotate_command, blobstore_command):
+    for command in (
+        bootstrap_command,
+        backup_command,
+        restore_command,
+        rotate_command,
+        blobstore_command,
+        domain_command,
+        router_command,
+    ):
         subcommand = copy.copy(command)
         subcommand.name = str(command.name).removeprefix("hostd ")
         root.add_command(subcommand)

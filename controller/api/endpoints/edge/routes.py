@@ -8,17 +8,22 @@ from msgspec.structs import asdict, replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.edge import domains
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put
 from controller.types import (
     App,
     NewRoute,
     RouteChange,
+    RouteUrl,
 )
+from hostd.client import NodeRecords
 from router.errors import InvalidRoute, RouteNotFound
 from router.types import Route, RouteStatus
 
 RouteT = TypeVar("RouteT", bound=Route)
+
+_URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
 
 endpoints = EndpointGroup()
 
@@ -33,6 +38,16 @@ async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
 async def list_routes(request: ApiRequest[None]) -> list[RouteStatus]:
     """List an app's routes."""
     return [_redact(route) for route in await request.backend.routes.statuses(request.app.id)]
+
+
+@endpoints.add("GET", "/apps/{app}/urls", Permission.APP_READ, query=_URLS_QUERY)
+async def list_urls(request: ApiRequest[None]) -> list[RouteUrl]:
+    """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
+    backend, store = request.backend, request.backend.store.raw
+    nodes = await NodeRecords(store).list()
+    settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
+    address = domains.choose_address(nodes, backend.hosts.by_id.keys(), request.http.query.get("address", ""))
+    return await domains.route_urls(store, await backend.routes.list(request.app.id), settings, address)
 
 
 @endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)
@@ -54,8 +69,6 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     backend, change = request.backend, request.body
     route = await _find_route(backend, request.app, request.http.path["route"])
     fields = {name: value for name, value in asdict(change).items() if value is not None}
-    if route.kind != "http" and change.certificate and (change.tls_mode or route.tls_mode) != "terminate":
-        raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="add `--tls terminate`")
     if change.basic_auth is not None:
         fields["basic_auth"] = validation.merge_logins(route.id, route.basic_auth, change.basic_auth)
     if change.service is not None:

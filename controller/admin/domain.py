@@ -1,0 +1,234 @@
+"""`hostd domain`: show or change the domain under which apps have their default routes.
+
+One transaction switches the domain and records the old one. From then on, a route under either domain serves both
+names (`router.client.host_names`). The default routes are moved afterwards, so an interruption breaks no name.
+
+The controller's route is never moved. Clients connect to it by its initial name and verify its pinned certificate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+import click
+import msgspec
+from msgspec.structs import replace
+
+from controller.admin import rootcommand
+from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
+from controller.admin.bootstrap.command import parse_domain
+from controller.admin.rootcommand import print_line
+from controller.cli import output
+from controller.edge.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
+from controller.state.store import ControllerStore
+from controller.state.validation import is_system
+from controller.types import App
+from discovery.client import Store, compare_revision
+from discovery.types import Compare, Delete, Put, WriteOperation
+from discovery.wire import clock
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Conflict, NotFound, Unavailable
+from hostd.client import NodeRecords
+from router import client as router
+from router.errors import InvalidCertificate
+from router.types import EdgeSettings, Route
+
+MOVED_ROUTES_MAX = 50
+"""The most routes of one app that fit into one transaction."""
+
+
+async def current_settings(store: Store) -> EdgeSettings:
+    """Return the routers' settings with the cluster's domain. Raises `Unavailable` if it is not bootstrapped."""
+    settings = await router.read_settings(store)
+    if settings.domain:
+        return settings
+    if (cluster := await store.get(f"{BOOTSTRAP_PREFIX}cluster")) is None:
+        raise Unavailable("this cluster has not been bootstrapped", hint="run `hostd bootstrap`")
+    return replace(settings, domain=msgspec.json.decode(cluster.value, type=dict[str, str])["domain"])
+
+
+async def set_domain(store: Store, domain: str) -> None:
+    """Make `domain` the cluster's domain, and move the default routes. Safe to repeat.
+
+    Raises:
+        Conflict: Two apps would claim the same name. Nothing has changed.
+    """
+    while True:
+        guards = [await _unchanged(store, key) for key in (router.LAST_ADDED_KEY, router.SETTINGS_KEY)]
+        old = await current_settings(store)
+        if old.domain == domain:
+            break
+        previous_domains = tuple(name for name in (*old.previous_domains, old.domain) if name != domain)
+        new = replace(old, domain=domain, previous_domains=previous_domains)
+        await _check_names(store, new)
+        new = with_aliases(new, await NodeRecords(store).list())
+        writes = [Put(router.SETTINGS_KEY, msgspec.json.encode(new)), Put(router.LAST_ADDED_KEY, b"")]
+        if (await store.txn(guards, writes)).succeeded:
+            break
+    await _move_default_routes(store)
+
+
+async def forget_domain(store: Store, domain: str) -> None:
+    """Stop serving the aliases under an earlier domain. Raises `NotFound` if the cluster did not have it."""
+    if domain not in (await current_settings(store)).previous_domains:
+        raise NotFound(f"{domain} is not an earlier domain of this cluster", hint="`hostd domain` lists them")
+    await _move_default_routes(store)
+    nodes = await NodeRecords(store).list()
+
+    def change(settings: EdgeSettings) -> EdgeSettings:
+        previous_domains = tuple(name for name in settings.previous_domains if name != domain)
+        return with_aliases(replace(settings, previous_domains=previous_domains), nodes)
+
+    await router.update_settings(store, change)
+
+
+async def _unchanged(store: Store, key: str) -> Compare:
+    item = await store.get(key)
+    return compare_revision(key, item.mod_revision if item else 0)
+
+
+async def _check_names(store: Store, settings: EdgeSettings) -> None:
+    """Raise `Conflict` if a route under the new domain has a name that another app would get."""
+    routes = await router.Routes(store).list()
+    app_names = {app.id: app.name for app in await ControllerStore(store).apps()}
+    for route in (route for route in routes if router.cluster_suffix(route.domain, settings) == settings.domain):
+        # A wildcard for a parent of the domain is no conflict, as default routes are exempt from it.
+        other_routes = [r for r in routes if r.owner != route.owner and router.cluster_suffix(r.domain, settings)]
+        if other := router.find_other_owner(route, other_routes, settings, is_default=not route.domain.startswith("*")):
+            name, other_name = (app_names.get(owner, "(deleted)") for owner in (route.owner, other.owner))
+            raise Conflict(
+                f"app {other_name} would get {router.canonical_name(other.domain, settings)}, "
+                f"but app {name} has the route {router.route_name(route)}",
+                hint=f"choose another domain, or run `flynn -a {name} route remove {route.id}`",
+            )
+
+
+async def _move_default_routes(store: Store) -> None:
+    """Move each app's routes for `APP.EARLIER_DOMAIN` together, because some paths may protect others."""
+    apps = [app for app in await ControllerStore(store).apps() if not is_system(app)]
+    while apps:
+        last_added = await _unchanged(store, router.LAST_ADDED_KEY)
+        settings, items = await current_settings(store), (await store.range(f"{router.ROUTES_PREFIX}http/")).items
+        revisions = {item.key: item.mod_revision for item in items}
+        routes_by_owner = defaultdict(list)
+        for route in await router.Routes(store).list():
+            routes_by_owner[route.owner].append(route)
+        while apps:
+            routes, new_domain = _routes_to_move(apps[-1], routes_by_owner[apps[-1].id], settings)
+            keys = [router.route_key(route) for route in routes]
+            writes: list[WriteOperation] = [Delete(key) for key in keys]
+            for route in routes:
+                await _keep_certificate(store, route)
+                moved_route = replace(route, domain=new_domain, certificate="", private_key="")
+                writes.append(Put(router.route_key(moved_route), router.encode_route(moved_route)))
+            guards = [last_added, *(compare_revision(key, revisions.get(key, 0)) for key in keys)]
+            if writes and not (await store.txn(guards, writes)).succeeded:
+                break  # A route was added or changed, so read them again.
+            apps.pop()
+
+
+def _routes_to_move(app: App, routes: Sequence[Route], settings: EdgeSettings) -> tuple[list[Route], str]:
+    """Return the app's default routes and their new domain. An app that already has a route for it keeps both."""
+    new_domain, http_routes = f"{app.name}.{settings.domain}", [route for route in routes if route.kind == "http"]
+    if all(route.domain != new_domain for route in http_routes):
+        for domain in reversed(settings.previous_domains):
+            old_routes = [route for route in http_routes if route.domain == f"{app.name}.{domain}"]
+            # A route that redirects to the new name would then redirect to itself.
+            if 0 < len(old_routes) <= MOVED_ROUTES_MAX and all(r.redirect_host != new_domain for r in old_routes):
+                return old_routes, new_domain
+    return [], new_domain
+
+
+async def _keep_certificate(store: Store, route: Route) -> None:
+    """Store a route's own certificate as the record of its old name, which clients of that name still need."""
+    if route.certificate:
+        try:
+            record = router.certificate_record(
+                route.domain, "custom", route.certificate, route.private_key, now_s=clock.now_s(), owner=route.owner
+            )
+        except InvalidCertificate as error:
+            print_line(f"Dropping the certificate of {route.domain}: {error.message}")
+        else:
+            await router.Certificates(store).put(record)
+
+
+async def describe(store: Store) -> str:
+    """Describe the names at which apps answer, and the DNS records that they need."""
+    nodes = [node for node in await NodeRecords(store).list() if not node.is_superseded]
+    settings = with_aliases(await current_settings(store), nodes)
+    lines = [f"The cluster's domain is {settings.domain}. Apps answer at:"]
+    lines += [f"  APP.{domain}" for domain in (settings.domain, *settings.alias_domains)]
+    if settings.domain in PLACEHOLDER_DOMAINS:
+        lines.append("To use a domain of your own, run: hostd domain set apps.example.com")
+    elif not f".{settings.domain}".endswith((".localhost", ".sslip.io")):
+        lines.append("The domain needs these DNS records. For a node behind NAT, use its public address:")
+        lines += [f"  *.{settings.domain}.  A  {external_address(node)}" for node in nodes]
+    return "\n".join(lines)
+
+
+def _run(run_dir: Path, action: Callable[[Store], Awaitable[None]] | None = None, *, is_json: bool = False) -> None:
+    async def run() -> None:
+        async with rootcommand.connect(run_dir) as clients:
+            if action:
+                await action(clients.store)
+            if is_json:
+                settings = await current_settings(clients.store)
+                fields = ("domain", "previous_domains", "alias_domains")
+                output.print_json({name: getattr(settings, name) for name in fields})
+            else:
+                print_line(await describe(clients.store))
+
+    asyncio.run(run())
+
+
+@click.group("hostd domain", cls=CliGroup, invoke_without_command=True, example="hostd domain")
+@rootcommand.run_dir_option
+@click.option("--json", "is_json", is_flag=True, help="Print JSON.")
+@click.pass_context
+def domain_command(ctx: click.Context, run_dir: Path, is_json: bool) -> None:
+    """Show or change the cluster's domain."""
+    ctx.obj = run_dir
+    if ctx.invoked_subcommand is None:
+        _run(run_dir, is_json=is_json)
+
+
+@domain_command.command(
+    "set",
+    example="hostd domain set apps.example.com",
+    epilog="Exits with 75 if another app has a route for an app's new name.",
+)
+@click.argument("domain", help="Apps are served at APP.DOMAIN.")
+@click.pass_obj
+def set_command(run_dir: Path, domain: str) -> None:
+    """Change the domain, and print the DNS records to create.
+
+    The default routes move to the new domain with their options. The old names keep working, as do existing `flynn`
+    configurations and git remotes. No app is restarted. It is safe to interrupt the command and run it again.
+    """
+    new_domain = parse_domain(domain)
+    _run(run_dir, lambda store: set_domain(store, new_domain))
+
+
+@domain_command.command("forget", example="hostd domain forget old.example.com")
+@click.argument("domain", help="An earlier domain of the cluster.")
+@click.pass_obj
+def forget_command(run_dir: Path, domain: str) -> None:
+    """Stop serving apps under an earlier domain.
+
+    Routes that were added for a name under it remain, but lose their aliases.
+    """
+    old_domain = parse_domain(domain)
+    _run(run_dir, lambda store: forget_domain(store, old_domain))
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    return rootcommand.run(domain_command, argv)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,105 @@
+"""`hostd router`: show or change the settings that all routers share."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+from msgspec.structs import replace
+
+from controller.admin import rootcommand
+from controller.cli import output
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid
+from router.client import update_settings
+from router.types import EdgeSettings
+
+CLOUDFLARE_NETWORKS = (
+    *("173.245.48.0/20", "103.21.244.0/22", "103.22.200.0/22", "103.31.4.0/22", "141.101.64.0/18"),
+    *("108.162.192.0/18", "190.93.240.0/20", "188.114.96.0/20", "197.234.240.0/22", "198.41.128.0/17"),
+    *("162.158.0.0/15", "104.16.0.0/13", "104.24.0.0/14", "172.64.0.0/13", "131.0.72.0/22"),
+    *("2400:cb00::/32", "2606:4700::/32", "2803:f800::/32", "2405:b500::/32", "2405:8100::/32"),
+    *("2a06:98c0::/29", "2c0f:f248::/32"),
+)
+"""Source: https://www.cloudflare.com/ips/, as of November 2026."""
+
+
+def parse_proxies(entries: Sequence[str]) -> tuple[str, ...]:
+    """Return canonical CIDR networks for addresses, networks and `cloudflare`, or none for `none`. Raises `Invalid`."""
+    if list(entries) == ["none"]:
+        return ()
+    networks = []
+    for text in (text for entry in entries for text in (CLOUDFLARE_NETWORKS if entry == "cloudflare" else (entry,))):
+        try:
+            network = ipaddress.ip_network(text)
+        except ValueError:
+            network = None
+        if network is None or "%" in text:  # Python accepts arbitrary text as an IPv6 zone.
+            hint = "use addresses, networks without host bits such as 192.0.2.0/24, and `cloudflare`, or only `none`"
+            raise Invalid(f"invalid network {text[:80]!r}", hint=hint)
+        if network.prefixlen == 0:
+            raise Invalid(f"trusting {network} would let every client forge its address", hint="list only your proxies")
+        networks.append(str(network))
+    return tuple(dict.fromkeys(networks))
+
+
+def _apply(run_dir: Path, *, is_json: bool = False, **fields: Any) -> None:
+    """Set the given fields, if any, and print the settings."""
+
+    async def update() -> EdgeSettings:
+        async with rootcommand.connect(run_dir) as clients:
+            return await update_settings(clients.store, lambda settings: replace(settings, **fields))
+
+    settings = asyncio.run(update())
+    proxies = list(settings.trusted_proxies)
+    if is_json:
+        output.print_json({"trusted_proxies": proxies, "has_http3": settings.has_http3})
+        return
+    if set(CLOUDFLARE_NETWORKS) <= set(proxies):
+        proxies = ["cloudflare", *(network for network in proxies if network not in CLOUDFLARE_NETWORKS)]
+    http3 = "on (UDP port 443)" if settings.has_http3 else "off"
+    output.print_fields({"Trusted proxies": "\n".join(proxies) or "none", "HTTP/3": http3})
+
+
+@click.group("hostd router", cls=CliGroup, invoke_without_command=True, example="hostd router")
+@rootcommand.run_dir_option
+@click.option("--json", "is_json", is_flag=True, help="Print JSON.")
+@click.pass_context
+def router_command(ctx: click.Context, run_dir: Path, is_json: bool) -> None:
+    """Show or change the trusted proxies and HTTP/3."""
+    ctx.obj = run_dir
+    if ctx.invoked_subcommand is None:
+        _apply(run_dir, is_json=is_json)
+
+
+@router_command.command("trust", example="hostd router trust cloudflare 10.0.0.0/24")
+@click.argument("proxies", nargs=-1, required=True, help="Addresses, networks and `cloudflare`, or only `none`.")
+@click.pass_obj
+def trust(run_dir: Path, proxies: tuple[str, ...]) -> None:
+    """Set the proxies whose X-Forwarded-For and X-Forwarded-Proto headers are believed.
+
+    The arguments replace the current list. `cloudflare` adds the ranges that are built into this version.
+    """
+    _apply(run_dir, trusted_proxies=parse_proxies(proxies))
+
+
+@router_command.command("http3", example="hostd router http3 on")
+@click.argument("state", type=click.Choice(["on", "off"]), metavar="on|off")
+@click.pass_obj
+def http3(run_dir: Path, state: str) -> None:
+    """Turn HTTP/3 on or off. Clients must be able to reach UDP port 443."""
+    _apply(run_dir, has_http3=state == "on")
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run the command and return its exit status."""
+    return rootcommand.run(router_command, argv)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,60 @@
+"""`flynn open`, and the URLs that other commands print."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterable
+from urllib.parse import urlsplit
+
+import click
+
+from controller.cli import output
+from controller.cli.options import with_app
+from controller.cli.session import Session
+from controller.types import RouteUrl
+from discovery.wire.cli import CliCommand
+from discovery.wire.errors import NotFound
+from router.types import Route
+
+
+def get_urls(session: Session) -> list[RouteUrl]:
+    """Return the URLs of the app's HTTP routes, for the node that this client uses. The best one is first."""
+    address = session.client.connect_to or urlsplit(session.cluster.url).hostname or ""
+    return session.request("GET", session.app_path("urls"), list[RouteUrl], query={"address": address})
+
+
+def print_urls(session: Session, urls: Iterable[RouteUrl]) -> None:
+    """Print one line for each URL. On a node, add the URL that needs no DNS."""
+    for url in urls:
+        local_text = f" (on this node: {url.local_url})" if url.local_url and session.cluster.host_socket else ""
+        print(f"Web URL:  {url.url}{local_text}")
+
+
+def port_url(session: Session, route: Route) -> str:
+    """Return the URL of a TCP or UDP route. Without a domain, it has git's host, because git uses the same router."""
+    return f"{route.kind}://{route.domain or session.cluster.git_address.rpartition(':')[0]}:{route.port}"
+
+
+@click.command("open", cls=CliCommand, example="flynn open /admin")
+@click.argument("path", default="", help="Path to append to the URL.")
+@with_app
+def open_app(session: Session, path: str) -> None:
+    """Open the app in a browser, and print its URL.
+
+    A route with a public certificate is preferred. Without a desktop or the variable BROWSER, the URL is only printed.
+    """
+    import webbrowser
+
+    best = next((url for url in get_urls(session) if not url.is_wildcard), None)
+    if best is None:
+        raise NotFound(f"{session.app} has no HTTP route to open", hint="add one with `flynn route add http DOMAIN`")
+    # Without a desktop, `webbrowser` would start a text browser that takes over the terminal.
+    has_desktop = sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))
+    url = best.local_url if best.local_url and has_desktop and session.cluster.host_socket else best.url
+    if path:
+        url = f"{url.rstrip('/')}/{path.lstrip('/')}"
+    print(url, flush=True)
+    is_web_url = url.startswith(("http://", "https://"))  # The desktop would open any other scheme, too.
+    if is_web_url and (has_desktop or os.environ.get("BROWSER")) and not webbrowser.open(url):
+        output.print_notice("No browser was found. Open the URL yourself.")

@@ -1,0 +1,124 @@
+"""The names at which apps answer without any DNS setup, and the URLs to show for them.
+
+Browsers and curl resolve `APP.localhost` to the loopback address (RFC 6761 section 6.3). The public DNS service
+sslip.io resolves a name that contains an IP address to that address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+from collections.abc import Collection, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from controller.types import RouteUrl
+from discovery.client import Store
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+from hostd.client import NodeRecords
+from hostd.types import NODES_PREFIX, Node
+from router.client import SETTINGS_KEY, Certificates, covering_names, host_names, update_settings
+from router.types import EdgeSettings, Route
+
+log = logging.getLogger(__name__)
+PLACEHOLDER_DOMAINS = frozenset({"flynn.test", "cluster.test"})
+"""The default domains of `make up` and `hostd bootstrap`. They do not resolve, so URLs use an alias instead."""
+RETRY_DELAY_S = 2.0
+_LOOPBACK_ADDRESS = "127.0.0.1"
+
+
+def external_address(node: Node) -> str:
+    """Return the IPv4 address at which clients reach a node. On a mesh, that is the host of its endpoint."""
+    return node.endpoint.rpartition(":")[0] or node.address
+
+
+def sslip_domain(address: str) -> str:
+    """Return the sslip.io domain for an IPv4 address.
+
+    It has dashes, because sslip.io takes the first four numbers: `fix-2.10.0.0.5.sslip.io` resolves to 2.10.0.0.
+    """
+    return f"{address.replace('.', '-')}.sslip.io"
+
+
+def with_aliases(settings: EdgeSettings, nodes: Iterable[Node]) -> EdgeSettings:
+    """Return the settings with the alias domains that the earlier domains and the nodes' addresses call for."""
+    addresses = sorted(external_address(node) for node in nodes if not node.is_superseded)
+    sslip_domains = (domain for address in addresses for domain in (sslip_domain(address), f"{address}.sslip.io"))
+    aliases = dict.fromkeys((*settings.previous_domains, "localhost", *sslip_domains))
+    return replace(settings, alias_domains=tuple(alias for alias in aliases if alias != settings.domain))
+
+
+def choose_address(nodes: Iterable[Node], up_ids: Collection[str], client_choice: str = "") -> str:
+    """Return the node address for URLs: the one that the client uses, or else a working node's, public if possible."""
+    if client_choice == _LOOPBACK_ADDRESS:
+        return client_choice
+
+    def rank(node: Node) -> tuple[bool, ...]:
+        address = external_address(node)
+        return client_choice in (address, node.address), node.id in up_ids, ipaddress.ip_address(address).is_global
+
+    best_node = max((node for node in nodes if not node.is_superseded), key=rank, default=None)
+    return external_address(best_node) if best_node else _LOOPBACK_ADDRESS
+
+
+async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettings, address: str) -> list[RouteUrl]:
+    """Return the URLs of the HTTP routes, for a client that reaches a node at `address`. Raises `Unavailable`.
+
+    Routes that serve the app come before redirects. Among them, HTTPS comes first, and then the oldest.
+    """
+    ranked_urls = []
+    for route in (route for route in routes if route.kind == "http"):
+        names, local_url = host_names(route, settings), ""
+        label, _, parent = route.domain.partition(".")
+        name, path = route.domain, "" if route.path == "/" else route.path
+        if parent in PLACEHOLDER_DOMAINS and len(names) > 1:
+            if settings.domain not in PLACEHOLDER_DOMAINS:
+                name = f"{label}.{settings.domain}"
+            elif address == _LOOPBACK_ADDRESS:
+                name = f"{label}.localhost"
+            else:
+                name, local_url = f"{label}.{sslip_domain(address)}", f"http://{label}.localhost{path}"
+        is_https = bool(route.certificate and name == route.domain) or await _has_public_certificate(store, name)
+        url = f"{'https' if is_https else 'http'}://{name}{path}"
+        rank = (bool(route.redirect_host), bool(path), not is_https)
+        ranked_urls.append((rank, RouteUrl(route_id=route.id, url=url, local_url=local_url, host_names=names)))
+    return [url for _, url in sorted(ranked_urls, key=lambda pair: pair[0])]
+
+
+async def _has_public_certificate(store: Store, name: str) -> bool:
+    records = [await Certificates(store).get(candidate) for candidate in covering_names(name)]
+    return any(record and record.source != "cluster_ca" and record.expires_at > clock.now_s() for record in records)
+
+
+class AliasDomains:
+    """Keep the routers' alias domains in step with the nodes. This also stores the initial domain, if there is none."""
+
+    def __init__(self, store: Store, initial_domain: str) -> None:
+        self._store = store
+        self._initial_domain = initial_domain
+
+    async def run(self) -> None:
+        """Reconcile after every change until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            for prefix in (NODES_PREFIX, SETTINGS_KEY):
+                group.create_task(self._follow(prefix))
+
+    async def _follow(self, prefix: str) -> None:
+        async for _ in self._store.watch(prefix):
+            while not await self._reconcile():
+                await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _reconcile(self) -> bool:
+        def change(settings: EdgeSettings) -> EdgeSettings:
+            domain = settings.domain or self._initial_domain
+            return with_aliases(replace(settings, domain=domain), nodes) if domain else settings
+
+        try:
+            nodes = await NodeRecords(self._store).list()
+            await update_settings(self._store, change)
+        except ServiceError as error:
+            log.warning("failed to update the alias domains: %s", error.message)
+            return False
+        return True

@@ -1,0 +1,146 @@
+"""`hostd domain` and `hostd router`, against a real controller and store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+from msgspec.structs import replace
+
+from controller.admin import domain, router_settings
+from controller.admin.backup.records import saved_settings
+from controller.admin.backup.save import BackupRecord, portable_records
+from controller.state import validation
+from controller.state.store import ControllerStore, encode
+from controller.types import NewApp, NewRoute
+from discovery.client import Store
+from discovery.types import Compare, TransactionResult, WriteOperation
+from discovery.wire.errors import Conflict, Unavailable
+from discovery.wire.tls.certificates import create_self_signed
+from hostd.client import NodeRecords
+from hostd.types import Node
+from router.client import Certificates, Routes, host_names, read_settings
+from router.errors import RouteExists
+from router.types import EdgeSettings
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import DOMAIN, DiscoveryDaemon
+
+NEW_DOMAIN = "apps.example.com"
+
+
+@pytest.fixture
+async def apps(client: FullControllerClient, store: ControllerStore) -> None:
+    """Create the apps `shop` and `blog`, and the controller's own route."""
+    await store.raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
+    for name in ("shop", "blog"):
+        await client.create_app(NewApp(name=name))
+    await client.add_route("shop", NewRoute(domain=f"shop.{DOMAIN}", path="/admin", basic_auth={"ann": "x" * 16}))
+    system_app = await store.create_app(validation.validate_app(NewApp(name="controller"), 1, is_system=True))
+    await Routes(store.raw).add(validation.build_route(NewRoute(domain=f"controller.{DOMAIN}"), system_app, 1))
+
+
+async def served_names(store: Store) -> set[tuple[str, str]]:
+    settings = await domain.current_settings(store)
+    return {(name, route.id) for route in await Routes(store).list() for name in host_names(route, settings)}
+
+
+class FailingStore(Store):
+    """A client whose writes fail after `writes_left` of them."""
+
+    writes_left = 1
+
+    async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
+        if not self.writes_left:
+            raise Unavailable("interrupted")
+        self.writes_left -= 1
+        return await super().txn(compares, then)
+
+
+@pytest.mark.usefixtures("apps")
+async def test_every_name_is_served_after_each_write_of_a_change(
+    discovery: DiscoveryDaemon, raw_store: Store, client: FullControllerClient
+) -> None:
+    old_routes = await Routes(raw_store).list()
+    expected_names = {
+        (route.domain.replace(DOMAIN, suffix), route.id)
+        for route in old_routes
+        for suffix in (DOMAIN, NEW_DOMAIN, "localhost")
+    }
+    for _ in range(2):
+        async with FailingStore(discovery.address) as failing_store:
+            with pytest.raises(Unavailable):
+                await domain.set_domain(failing_store, NEW_DOMAIN)
+        assert await served_names(raw_store) == expected_names
+    await domain.set_domain(raw_store, NEW_DOMAIN)
+    assert await served_names(raw_store) == expected_names
+    moved_routes = [replace(route, domain=route.domain.replace(DOMAIN, NEW_DOMAIN)) for route in old_routes[1:]]
+    assert await Routes(raw_store).list() == [old_routes[0], *moved_routes]
+
+    await client.create_app(NewApp(name="later"))
+    assert [url.url for url in await client.urls("later")] == [f"http://later.{NEW_DOMAIN}"]
+    with pytest.raises(RouteExists):
+        await client.add_route("later", NewRoute(domain=f"shop.{DOMAIN}"))
+    await domain.forget_domain(raw_store, DOMAIN)
+    assert {name for name, _ in await served_names(raw_store) if DOMAIN in name} == {f"controller.{DOMAIN}"}
+
+
+@pytest.mark.usefixtures("apps")
+async def test_name_of_another_app_prevents_a_change(raw_store: Store, client: FullControllerClient) -> None:
+    for name in ("shop", "controller", "*"):
+        route = await client.add_route("blog", NewRoute(domain=f"{name}.{NEW_DOMAIN}"))
+        with pytest.raises(Conflict, match="but app blog has the route"):
+            await domain.set_domain(raw_store, NEW_DOMAIN)
+        assert (await client.cluster()).domain == DOMAIN
+        await client.remove_route("blog", route.id)
+    await client.add_route("blog", NewRoute(domain=f"blog.{NEW_DOMAIN}"))
+    await client.add_route("blog", NewRoute(domain="*.example.com"))
+    own_routes = await client.routes("blog")
+    await domain.set_domain(raw_store, NEW_DOMAIN)
+    assert await client.routes("blog") == own_routes
+
+
+@pytest.mark.usefixtures("apps")
+async def test_old_name_keeps_the_certificate_of_a_moved_route(raw_store: Store, client: FullControllerClient) -> None:
+    pair, (route,) = create_self_signed("blog", [f"blog.{DOMAIN}"]), await client.routes("blog")
+    certificate = pair.certificate_pem.decode()
+    await Routes(raw_store).update(route.id, certificate=certificate, private_key=pair.key_pem.decode())
+    await domain.set_domain(raw_store, NEW_DOMAIN)
+    record = await Certificates(raw_store).get(f"blog.{DOMAIN}")
+    assert record is not None
+    assert (record.certificate, record.owner) == (certificate, route.owner)
+    assert not (await client.routes("blog"))[0].certificate
+
+
+@pytest.mark.usefixtures("apps")
+async def test_commands_change_the_settings_that_a_backup_carries(
+    discovery: DiscoveryDaemon, raw_store: Store, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await NodeRecords(raw_store).add(Node(id="a", address="192.0.2.7"))
+    for command, line, status, text in (
+        (domain, "set 192.0.2.7", 64, "192-0-2-7.sslip.io"),
+        (domain, "set *.example.com", 64, "invalid domain"),
+        (domain, "forget other.test", 66, "not an earlier domain"),
+        (domain, "set Apps.Example.com.", 0, f"*.{NEW_DOMAIN}.  A  192.0.2.7"),
+        (router_settings, "trust 10.0.0.1", 0, "10.0.0.1/32"),
+        (router_settings, "trust none", 0, "none"),
+        (router_settings, "trust cloudflare 10.0.0.0/8", 0, "cloudflare"),
+        (router_settings, "trust ::/0", 64, "every client"),
+        (router_settings, "trust fe80::%x/64", 64, "invalid network"),
+        (router_settings, "http3 on", 0, "UDP port 443"),
+    ):
+        assert await asyncio.to_thread(command.main, ["--run-dir", str(discovery.directory), *line.split()]) == status
+        assert text in "".join(capsys.readouterr())
+    settings = await read_settings(raw_store)
+    assert (settings.trusted_proxies, settings.has_http3) == (
+        (*router_settings.CLOUDFLARE_NETWORKS, "10.0.0.0/8"),
+        True,
+    )
+    records = portable_records((await raw_store.range("")).items)
+    assert saved_settings(records, EdgeSettings()) == replace(settings, alias_domains=())
+
+
+def test_backup_without_settings_replaces_only_the_domain() -> None:
+    records = [BackupRecord("/bootstrap/cluster", encode({"domain": "old.test"}))]
+    current = EdgeSettings(domain="new.test", previous_domains=("older.test",), has_http3=True)
+    assert saved_settings(records, current) == EdgeSettings(domain="old.test", has_http3=True)
