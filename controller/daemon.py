@@ -33,7 +33,9 @@ from controller.apps.cron import Cron
 from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
+from controller.edge.autoscaling.loop import Autoscaler
 from controller.edge.domains import AliasDomains
+from controller.edge.load import LoadTracker
 from controller.resources.manager import ResourceManager
 from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
@@ -161,6 +163,7 @@ class ControllerDaemon:
             scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
             deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
             problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
+            load = LoadTracker(self.store.raw)
             tasks = [
                 # Reload for each term, because a watch from before the election may lag behind the previous leader.
                 group.create_task(self.desired.run(), name="desired state"),
@@ -173,6 +176,8 @@ class ControllerDaemon:
                     ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"
                 ),
                 group.create_task(VolumeBackupManager(self.store, self.desired, self.hosts).run(), name="backups"),
+                group.create_task(load.run(), name="router load"),
+                group.create_task(Autoscaler(self.store, self.desired, self.hosts, load).run(), name="autoscaler"),
             ]
             if self._missing_blobs:
                 tasks.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))

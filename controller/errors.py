@@ -46,6 +46,10 @@ class ScheduleNotFound(NotFound):
     code = "schedule_not_found"
 
 
+class AutoscaleRuleNotFound(NotFound):
+    code = "autoscale_rule_not_found"
+
+
 class ScheduleExists(AlreadyExists):
     code = "schedule_exists"
 

@@ -261,6 +261,55 @@ class Scale(StrictStruct, frozen=True, kw_only=True):
     release_id: str = ""
 
 
+class NewAutoscaleRule(StrictStruct, frozen=True, kw_only=True):
+    """A request to autoscale a process type between two counts.
+
+    `target` is the desired load per job. For `cpu`, it is a percentage of one core, or of the job's CPU quota if that
+    is lower. For `requests`, it is the number of requests in progress. Jobs are stopped only after the load has been
+    low for `down_after_s`.
+    """
+
+    min_count: int
+    max_count: int
+    metric: Literal["cpu", "requests"] = "cpu"
+    target: float = 70.0
+    down_after_s: float = 300.0
+
+
+class AutoscaleRule(NewAutoscaleRule, frozen=True, kw_only=True):
+    """A stored autoscaling rule. It belongs to the app, and applies to whichever release is current."""
+
+    app_id: str
+    type: str
+
+    def format_load(self, load: float) -> str:
+        """Return a load with the unit of this rule's metric."""
+        return f"{load:.0f}% CPU" if self.metric == "cpu" else f"{round(load, 1):g} concurrent requests"
+
+
+class AutoscaleChange(StrictStruct, frozen=True, kw_only=True):
+    """A change that autoscaling made. It is the data of an event of kind `autoscale`."""
+
+    old_count: int
+    new_count: int
+    reason: str
+    changed_at: float
+
+
+class AutoscaleStatus(StrictStruct, frozen=True, kw_only=True):
+    """A rule and its effect. `load_per_job` is `None` if it cannot be measured. `changes` are newest first.
+
+    `pause_reason` explains why the rule is not being applied, and `wait_reason` why jobs cannot be placed.
+    """
+
+    rule: AutoscaleRule
+    count: int
+    load_per_job: float | None = None
+    pause_reason: str = ""
+    wait_reason: str = ""
+    changes: tuple[AutoscaleChange, ...] = ()
+
+
 JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
 

@@ -38,6 +38,7 @@ from hostd.types import (
     NodeReport,
     NodeStatus,
     Roster,
+    Stats,
     Volume,
     VolumeRecord,
     VolumeSource,
@@ -166,6 +167,10 @@ class HostClient:
     async def conditions(self, *, timeout_s: float = 3.0) -> list[Condition]:
         """Return the host's conditions. They are served from memory, so this is cheap enough to poll."""
         return await self._http.request("GET", "/conditions", into=list[Condition], timeout_s=timeout_s)
+
+    async def stats(self, *, timeout_s: float) -> Stats:
+        """Measure the resource usage of the host and of each active job."""
+        return await self._http.request("GET", "/stats", into=Stats, timeout_s=timeout_s)
 
     async def time_s(self, *, timeout_s: float) -> float:
         """Return the host's wall-clock time, in seconds since the epoch."""

@@ -15,6 +15,7 @@ import os
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import NoReturn, TypeVar
 
 import msgspec
@@ -597,6 +598,15 @@ async def read_acme_statuses(store: Store) -> dict[str, AcmeStatus]:
     """Return the status of every name that ACME has worked on, by name. Raises `Unavailable`."""
     items = (await store.range(ACME_STATUS_PREFIX)).items
     return {status.name: status for status in (msgspec.json.decode(item.value, type=AcmeStatus) for item in items)}
+
+
+async def read_load(store: Store) -> list[LoadReport]:
+    """Return the current reports of all routers. Malformed ones are omitted. Raises `Unavailable`."""
+    reports = []
+    for item in (await store.range(LOAD_PREFIX)).items:
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+            reports.append(msgspec.json.decode(item.value, type=LoadReport))
+    return reports
 
 
 async def watch_load(store: Store) -> AsyncIterator[dict[str, LoadReport]]:

@@ -24,7 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.edge import maintenance, routes
+from controller.api.endpoints.edge import autoscaling, maintenance, routes
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -56,6 +56,7 @@ _RESOURCE_ENDPOINTS = (
     *artifacts.endpoints,
     *releases.endpoints,
     *formations.endpoints,
+    *autoscaling.endpoints,
     *deployments.endpoints,
     *jobs.endpoints,
     *schedules.endpoints,

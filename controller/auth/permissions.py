@@ -64,6 +64,7 @@ class Permission(StrEnum):
     DEPLOYMENT_CREATE = auto()
     EVENT_READ = auto()
     """Read events. This applies to the whole cluster if the request names no app."""
+    FORMATION_AUTOSCALE = auto()
     FORMATION_READ = auto()
     FORMATION_SCALE = auto()
     JOB_LIST = auto()

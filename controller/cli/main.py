@@ -20,6 +20,7 @@ COMMANDS = {
     "open": "controller.cli.edge.urls:open_app",
     "delete": "controller.cli.app:delete",
     "scale": "controller.cli.scale:scale",
+    "autoscale": "controller.cli.edge.autoscale:group",
     "ps": "controller.cli.job:ps",
     "kill": "controller.cli.job:kill",
     "run": "controller.cli.job:run",

@@ -17,7 +17,7 @@ from msgspec.json import Decoder
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
-from controller.types import App, Deployment, Formation, Schedule
+from controller.types import App, AutoscaleRule, Deployment, Formation, Schedule
 from discovery.client import Store
 from discovery.types import WatchEvent
 from discovery.wire.errors import ServiceError
@@ -36,6 +36,7 @@ class DesiredState:
         self.formations: dict[str, Formation] = {}
         self.deployments: dict[str, Deployment] = {}
         self.schedules: dict[str, Schedule] = {}
+        self.autoscale_rules: dict[str, AutoscaleRule] = {}
         self.deleted_apps: dict[str, float] = {}
         self.volumes: dict[str, VolumeRecord] = {}
         self.resource_env: dict[str, dict[str, str]] = {}
@@ -49,6 +50,7 @@ class DesiredState:
             keyspace.FORMATIONS_PREFIX: (self.formations, Decoder(Formation).decode),
             keyspace.DEPLOYMENTS_PREFIX: (self.deployments, Decoder(Deployment).decode),
             keyspace.SCHEDULES_PREFIX: (self.schedules, Decoder(Schedule).decode),
+            keyspace.AUTOSCALE_RULES_PREFIX: (self.autoscale_rules, Decoder(AutoscaleRule).decode),
             keyspace.TOMBSTONES_PREFIX: (self.deleted_apps, Decoder(float).decode),
             keyspace.VOLUMES_PREFIX: (self.volumes, Decoder(VolumeRecord).decode),
             keyspace.RESOURCE_ENV_PREFIX: (self.resource_env, Decoder(dict[str, str]).decode),

@@ -16,6 +16,7 @@ DEPLOYMENTS_PREFIX = DESIRED_PREFIX + "deployments/"
 TOMBSTONES_PREFIX = DESIRED_PREFIX + "deleted/"
 VOLUMES_PREFIX = APP_VOLUMES_PREFIX
 SCHEDULES_PREFIX = DESIRED_PREFIX + "schedules/"
+AUTOSCALE_RULES_PREFIX = DESIRED_PREFIX + "autoscaling/"
 RESOURCE_ENV_PREFIX = DESIRED_PREFIX + "resource_env/"
 
 APP_NAMES_PREFIX = ROOT_PREFIX + "app_names/"
@@ -76,6 +77,14 @@ def schedules(app_id: str) -> str:
 
 def schedule(app_id: str, name: str) -> str:
     return schedules(app_id) + name
+
+
+def autoscale_rules(app_id: str) -> str:
+    return f"{AUTOSCALE_RULES_PREFIX}{app_id}/"
+
+
+def autoscale_rule(app_id: str, type: str) -> str:
+    return autoscale_rules(app_id) + type
 
 
 def resource_env(app_id: str) -> str:

@@ -207,6 +207,7 @@ class ControllerStore:
                 Delete(keyspace.release_number(app.id)),
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
+                Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
                 Delete(keyspace.deployment_lock(app.id)),
                 Delete(POLICIES_PREFIX + app.id),
                 Put(keyspace.tombstone(app.id), encode(clock.now_s())),

@@ -55,10 +55,14 @@ from hostd.types import (
     Job,
     JobEvent,
     JobSpec,
+    JobStats,
     LayerRef,
     LogLine,
     NodeReport,
+    NodeStats,
     Port,
+    Stats,
+    Usage,
     Volume,
     VolumeSource,
     parse_volume_name,
@@ -89,6 +93,7 @@ class FakeHost:
         self.pulls: list[VolumeSource] = []
         self.pull_can_finish = asyncio.Event()
         self.pull_can_finish.set()
+        self.cpu_cores_per_job = 0.0
         self.stop_delay_s = 0.0
         self.start_delay_s = 0.0
         self.is_disk_full = False
@@ -230,6 +235,7 @@ class FakeHost:
             ("GET", "/jobs/{id}/log", self.job_log, None),
             ("GET", "/log", self.log, None),
             ("GET", "/events", self.events, None),
+            ("GET", "/stats", self.stats, None),
             ("GET", "/time", self.time, None),
             ("DELETE", "/jobs/{id}", self.delete_job, None),
             ("GET", "/status", self.status, None),
@@ -278,6 +284,12 @@ class FakeHost:
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
         return [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
+
+    async def stats(self, _: RequestContext) -> Stats:
+        usage = Usage(cpu_s=self.cpu_cores_per_job * clock.monotonic_s())
+        jobs = (JobStats(id=job.spec.id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job in self.up_jobs())
+        node = NodeStats(**{field.name: 0 for field in msgspec.structs.fields(NodeStats) if field.required})  # type: ignore[arg-type]
+        return Stats(timestamp=clock.now_s(), node=node, jobs=tuple(jobs))
 
     async def get_job(self, request: RequestContext) -> Job:
         return self._job(request)

@@ -51,6 +51,7 @@ from controller.types import (
     REPOSITORY_KEY_PREFIX,
     App,
     Artifact,
+    AutoscaleRule,
     Deployment,
     Formation,
     Release,
@@ -97,6 +98,7 @@ class SavedApp:
         self.release = next((release for release in self.releases if release.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
         self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
+        self.autoscale_rules = self._decode_prefix(keyspace.autoscale_rules(app.id), AutoscaleRule)
         self.volumes = {entry: volume for entry, volume in volumes_by_entry(records).items() if volume.app_id == app.id}
         self.artifact_keys = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
         self.domain = saved_settings(records, EdgeSettings()).domain
@@ -423,6 +425,7 @@ class AppRestore:
                 Put(keyspace.release_number(app.id), str(number).encode()),
                 Delete(keyspace.formations(app.id), is_prefix=True),
                 Delete(keyspace.schedules(app.id), is_prefix=True),
+                Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
                 Put(self._journal_key, encode(RestoreJournal(backup_id=saved_app.backup_id, is_committed=True))),
                 event_put("app", app.id, app.id, app),
             ]
@@ -487,6 +490,7 @@ class AppRestore:
         writes: list[WriteOperation] = [Delete(self._journal_key)]
         if app.release_id and may_start:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
+        writes += [Put(keyspace.autoscale_rule(app.id, rule.type), encode(rule)) for rule in saved_app.autoscale_rules]
         for schedule in saved_app.schedules if may_start else ():
             restored_schedule = replace(schedule, due_at=next_due_at(schedule, now_s), wait_reason="", runs=())
             writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored_schedule)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.api.endpoints.releases import current_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.edge.autoscaling.records import AutoscaleRules
 from controller.state import validation
 from controller.types import (
     Formation,
@@ -25,6 +26,8 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     """Set the number of jobs of each process type."""
     store, app, scale = request.backend.store, request.app, request.body
     release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
+    if release.id == app.release_id:
+        await AutoscaleRules(store).check_manual_scale(app, scale.processes)
     return await store.set_formation(
         app.id, release.id, lambda counts: validation.validate_scale(scale, release, app, counts)
     )

@@ -15,7 +15,7 @@ from controller.blobstore.client import BlobClient
 from controller.scheduler import gc, ports, volume_manager
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
-from controller.types import Deployment, NewApp, NewDeployment, NewRoute, ProcessType, RouteChange
+from controller.types import AutoscaleRule, Deployment, NewApp, NewDeployment, NewRoute, ProcessType, RouteChange
 from discovery.client import Services, Store
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid
@@ -154,6 +154,19 @@ async def test_deleted_app_is_restored_under_the_domain_of_this_cluster(
     await backup.restore(may_overwrite=False)
     await wait_until_replaced(host, old_volumes)
     assert [route.domain for route in await client.routes("shop")] == ["shop.elsewhere.test"]
+
+
+async def test_autoscaling_rules_are_replaced_by_those_of_the_backup(
+    backup: AppBackup, client: FullControllerClient
+) -> None:
+    app, store = await client.app("shop"), ControllerStore(backup.clients.store)
+    saved_rule, later_rule = (AutoscaleRule(app_id=app.id, type=type, min_count=1, max_count=1) for type in "ab")
+    await store.raw.put(keyspace.autoscale_rule(app.id, "a"), encode(saved_rule))
+    backup.records = portable_records((await store.raw.range("")).items)
+    await store.raw.delete(keyspace.autoscale_rule(app.id, "a"))
+    await store.raw.put(keyspace.autoscale_rule(app.id, "b"), encode(later_rule))
+    await backup.restore()
+    assert await store.list_of(keyspace.AUTOSCALE_RULES_PREFIX, AutoscaleRule) == [saved_rule]
 
 
 async def test_fixed_port_of_another_app_is_refused(

@@ -26,6 +26,7 @@ REQUEST_BODIES = {
     "Maintenance": {"is_enabled": False},
     "MoveVolume": {"host_id": "one"},
     "NewArtifact": {"kind": "image", "layers": []},
+    "NewAutoscaleRule": {"min_count": 1, "max_count": 2},
     "NewDeployment": {"release_id": "v1"},
     "NewJob": {"args": ["sh"]},
     "NewSshKey": {"public_key": ""},

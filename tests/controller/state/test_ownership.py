@@ -106,6 +106,8 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/jobs/{job}"): None,
         ("GET", "/apps/{app}/jobs/{job}/attach"): None,
         ("PUT", "/apps/{app}/review-apps"): NewReviewApp(branch="fix"),
+        ("PUT", "/apps/{app}/autoscaling/{type}"): {"min_count": 1, "max_count": 2},
+        ("DELETE", "/apps/{app}/autoscaling/{type}"): None,
         ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
         ("PUT", "/apps/{app}/maintenance"): {"is_enabled": True},
@@ -116,7 +118,7 @@ async def test_cluster_key_cannot_change_system_apps(
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
     mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
     assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
-    names = dict.fromkeys(("job", "resource", "route", "schedule", "volume"), "x")
+    names = dict.fromkeys(("job", "resource", "route", "schedule", "type", "volume"), "x")
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):

@@ -1,0 +1,152 @@
+"""Validate and store autoscaling rules, and the changes that they cause."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from controller.errors import AutoscaleRuleNotFound
+from controller.scheduler.translate import ports_of
+from controller.state import keyspace, validation
+from controller.state.store import ControllerStore, encode, event_from, event_put
+from controller.types import (
+    PROCESS_COUNT_MAX,
+    App,
+    AutoscaleChange,
+    AutoscaleRule,
+    NewAutoscaleRule,
+    Release,
+    Scale,
+)
+from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
+from discovery.types import Delete, Put
+from discovery.wire import clock
+from discovery.wire.errors import Invalid
+from router.client import Routes
+
+TARGET_RANGES = {"cpu": (1, 6400), "requests": (0.1, 100_000)}
+DOWN_AFTER_MIN_S, DOWN_AFTER_MAX_S = 30, 3600
+CHANGES_LISTED_MAX = 10
+_CHANGE_EVENT = "autoscale"
+
+
+def services_of(app: App, release: Release, type: str) -> set[str]:
+    """Return the services that the jobs of one of the release's process types register."""
+    return {port.service for port in ports_of(app.name, type, release.processes[type]) if port.service}
+
+
+def unscalable_reason(release: Release, type: str) -> str:
+    """Return why a process type of a release cannot run more jobs on demand, or an empty string if it can."""
+    process = release.processes.get(type)
+    if process is None:
+        return f"release v{release.number} has no such process type"
+    if process.is_global or process.is_singleton:
+        return "it runs once " + ("on each node" if process.is_global else "in the cluster")
+    if any(mount.is_exclusive for mount in process.volumes):
+        return "it has a volume that only one job can mount"
+    return ""
+
+
+def validate_rule(new: NewAutoscaleRule, app: App, release: Release, type: str) -> AutoscaleRule:
+    """Validate a rule for a process type of the app's current release. Raises `Invalid` or `NoRelease`."""
+    validation.validate_scale(Scale(processes={type: 1}), release, app, {})
+    if reason := unscalable_reason(release, type):
+        raise Invalid(f"{type} cannot be autoscaled: {reason}", hint="set its number of jobs with `flynn scale`")
+    if not 1 <= new.min_count <= new.max_count <= PROCESS_COUNT_MAX:
+        raise Invalid(
+            f"invalid range {new.min_count}..{new.max_count}",
+            hint=f"use MIN..MAX from 1 to {PROCESS_COUNT_MAX}; to stop an idle app, use `flynn sleep enable`",
+        )
+    low, high = TARGET_RANGES[new.metric]
+    if not low <= new.target <= high:
+        raise Invalid(f"invalid {new.metric} target {new.target:g}", hint=f"use {low} to {high}")
+    if not DOWN_AFTER_MIN_S <= new.down_after_s <= DOWN_AFTER_MAX_S:
+        raise Invalid(
+            f"invalid scale-down delay of {new.down_after_s:g} s",
+            hint=f"use {DOWN_AFTER_MIN_S} to {DOWN_AFTER_MAX_S} seconds",
+        )
+    return AutoscaleRule(**msgspec.structs.asdict(new), app_id=app.id, type=type)
+
+
+class AutoscaleRules:
+    """The autoscaling rules of all apps."""
+
+    def __init__(self, store: ControllerStore) -> None:
+        self._store = store
+
+    async def list_rules(self, app: App) -> list[AutoscaleRule]:
+        return await self._store.list_of(keyspace.autoscale_rules(app.id), AutoscaleRule)
+
+    async def put(self, app: App, release: Release, type: str, new: NewAutoscaleRule) -> AutoscaleRule:
+        """Add or replace the rule of a process type. Raises `Invalid`, `NoRelease` or `AppNotFound`."""
+        rule = validate_rule(new, app, release, type)
+        if rule.metric == "requests":
+            routed_services = {route.service for route in await Routes(self._store.raw).list(app.id)}
+            if not routed_services & services_of(app, release, type):
+                raise Invalid(
+                    f"{type} cannot follow requests, because no route leads to it",
+                    hint="follow its CPU use instead, or add a route with `flynn route add`",
+                )
+        writes = [
+            Put(keyspace.autoscale_rule(app.id, type), encode(rule)),
+            event_put("autoscaling", app.id, type, rule),
+        ]
+        if not (await self._store.raw.txn([compare_exists(keyspace.app(app.id))], writes)).succeeded:
+            await self._store.app_with_revision(app.id)  # Raises AppNotFound.
+        return rule
+
+    async def remove(self, app: App, type: str) -> None:
+        """Remove a rule. The process type keeps its number of jobs. Raises `AutoscaleRuleNotFound`."""
+        key = keyspace.autoscale_rule(app.id, type)
+        event = event_put("autoscaling_deleted", app.id, type)
+        if not (await self._store.raw.txn([compare_exists(key)], [Delete(key), event])).succeeded:
+            raise AutoscaleRuleNotFound(
+                f"process type {type[:40]!r} of {app.name} is not autoscaled", hint="`flynn autoscale` lists the rules"
+            )
+
+    async def check_manual_scale(self, app: App, counts: Mapping[str, int]) -> None:
+        """Raise `Invalid` for a count that autoscaling would undo immediately. A count of 0 pauses autoscaling."""
+        for rule in await self.list_rules(app):
+            if (count := counts.get(rule.type)) and not rule.min_count <= count <= rule.max_count:
+                raise Invalid(
+                    f"{rule.type}={count} is outside its autoscaling range {rule.min_count}..{rule.max_count}",
+                    hint=f"change the range with `flynn autoscale {rule.type} MIN..MAX`, "
+                    f"or run `flynn autoscale off {rule.type}`",
+                )
+
+    async def apply(self, rule: AutoscaleRule, release_id: str, old_count: int, count: int, reason: str) -> bool:
+        """Change the count of the rule's process type, and record the reason as an event.
+
+        Returns `False` and changes nothing if a deployment has begun, or if the rule or the count has changed.
+        """
+        app_id = rule.app_id
+        before, revision = await self._store.formation_with_revision(app_id, release_id)
+        if before.processes.get(rule.type) != old_count:
+            return False
+        after = replace(before, processes={**before.processes, rule.type: count}, updated_at=clock.now_s())
+        change = AutoscaleChange(old_count=old_count, new_count=count, reason=reason, changed_at=after.updated_at)
+        result = await self._store.raw.txn(
+            [
+                compare_missing(keyspace.deployment_lock(app_id)),
+                compare_revision(keyspace.formation(app_id, release_id), revision),
+                compare_value(keyspace.autoscale_rule(app_id, rule.type), encode(rule)),
+            ],
+            [
+                Put(keyspace.formation(app_id, release_id), encode(after)),
+                event_put("scale", app_id, release_id, {"processes": after.processes}),
+                event_put(_CHANGE_EVENT, app_id, rule.type, change),
+            ],
+        )
+        return result.succeeded
+
+    async def changes(self, rule: AutoscaleRule) -> tuple[AutoscaleChange, ...]:
+        """Return a rule's latest changes among the retained events, newest first."""
+        items = (await self._store.raw.range(keyspace.EVENTS_PREFIX)).items
+        events = sorted((event_from(item.value, item.mod_revision) for item in items), key=lambda event: -event.id)
+        return tuple(
+            msgspec.convert(event.data, AutoscaleChange)
+            for event in events
+            if (event.kind, event.app_id, event.object_id) == (_CHANGE_EVENT, rule.app_id, rule.type)
+        )[:CHANGES_LISTED_MAX]

@@ -1,0 +1,190 @@
+"""Autoscaling in a real controller: the API, the leader's task, and how they treat deployments and manual scaling."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from controller.daemon import ControllerDaemon
+from controller.edge.autoscaling import loop, records
+from controller.edge.autoscaling.records import AutoscaleRules
+from controller.errors import AutoscaleRuleNotFound, NoRelease, UnknownProcessType
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.types import App, AutoscaleRule, AutoscaleStatus, NewApp, NewDeployment, ProcessType, Scale
+from discovery.client import Store
+from discovery.wire.errors import Invalid
+from discovery.wire.http.client import HttpClient
+from hostd.types import VolumeMount
+from router.client import LOAD_PREFIX, POLICIES_PREFIX, read_policy
+from router.types import LoadReport, ServiceLoad
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, new_release, running_app
+from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(loop, "SAMPLE_INTERVAL_S", 0.1)
+    monkeypatch.setattr(records, "DOWN_AFTER_MIN_S", 1)
+
+
+@pytest.fixture
+async def http(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
+        yield http
+
+
+@pytest.fixture
+async def app(client: FullControllerClient, host: FakeHost) -> App:
+    return await running_app(client, host, count=1)
+
+
+async def autoscale(http: HttpClient, type: str = "web", **fields: Any) -> AutoscaleRule:
+    body = {"min_count": 1, "max_count": 4, "down_after_s": 1} | fields
+    return await http.request("PUT", f"/apps/example/autoscaling/{type}", into=AutoscaleRule, body=body)
+
+
+async def web_status(http: HttpClient) -> AutoscaleStatus:
+    return (await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus]))[0]
+
+
+async def report_requests(store: Store, app: App, count: int) -> None:
+    services = {"example-web": ServiceLoad(app_id=app.id, concurrent_requests=count)}
+    await store.put(LOAD_PREFIX + "one", msgspec.json.encode(LoadReport(host_ip="127.0.0.1", services=services)))
+
+
+async def wait_for_jobs(host: FakeHost, count: int) -> None:
+    await async_wait_until(f"{count} jobs are up", lambda: len(host.up_jobs()) == count)
+
+
+async def test_count_follows_requests_and_each_change_has_a_reason(
+    http: HttpClient, host: FakeHost, app: App, raw_store: Store
+) -> None:
+    await report_requests(raw_store, app, 30)
+    await autoscale(http, metric="requests", target=10)
+    await wait_for_jobs(host, 3)
+    assert (await read_policy(raw_store, app.id)).reports_load
+    assert (await web_status(http)).load_per_job == 10
+    await report_requests(raw_store, app, 0)
+    await wait_for_jobs(host, 1)
+    changes = (await web_status(http)).changes
+    assert (changes[-1].old_count, changes[-1].new_count, changes[0].new_count) == (1, 3, 1)
+    assert changes[-1].reason == "30 concurrent requests per job; the target is 10 concurrent requests per job"
+
+    await http.request("DELETE", "/apps/example/autoscaling/web")
+
+    async def has_no_policy() -> bool:
+        return await raw_store.get(POLICIES_PREFIX + app.id) is None
+
+    await async_wait_until("the routers stop reporting", has_no_policy)
+    with pytest.raises(AutoscaleRuleNotFound):
+        await http.request("DELETE", "/apps/example/autoscaling/web")
+
+
+async def test_count_follows_cpu_use_relative_to_a_quota_below_one_core(
+    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+) -> None:
+    process = msgspec.convert({"args": ["serve"], "resources": {"cpu_quota_millicores": 100}}, ProcessType)
+    await deploy(client, app, process)
+    host.cpu_cores_per_job = 0.1
+    await autoscale(http)
+    await wait_for_jobs(host, 4)
+    host.cpu_cores_per_job = 0
+    await wait_for_jobs(host, 1)
+
+
+async def deploy(client: FullControllerClient, app: App, process: ProcessType) -> None:
+    release = await new_release(client, app, processes={"web": process})
+    deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    assert [event async for event in client.deployment_events(deployment.id)][-1].status == "complete"
+
+
+async def test_rule_pauses_during_a_deployment_and_applies_to_the_new_release(
+    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+) -> None:
+    release = await new_release(client, app, "never-up")
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await autoscale(http, min_count=3)
+    status = await web_status(http)
+    assert (status.pause_reason, status.count) == ("a deployment is in progress", 1)
+    await async_wait_until("the new job runs", lambda: len(host.running_jobs()) == 2)
+    host.end(host.running_jobs()[1].spec.id)
+    await wait_for_jobs(host, 3)
+
+    await deploy(client, app, ProcessType(args=("serve",)))
+    await autoscale(http, max_count=2, down_after_s=3600)
+    await wait_for_jobs(host, 2)
+    assert {job.spec.labels["release"] for job in host.up_jobs()} == {(await client.app(app.id)).release_id}
+
+    await deploy(client, app, ProcessType(args=("serve",), is_global=True))
+    assert (await web_status(http)).pause_reason == "it runs once on each node"
+
+
+async def test_manual_scale_is_limited_to_the_range_and_zero_pauses(
+    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+) -> None:
+    await autoscale(http, min_count=2, down_after_s=3600)
+    with pytest.raises(Invalid, match=r"web=5 is outside its autoscaling range 2\.\.4"):
+        await client.scale(app.id, Scale(processes={"web": 5}))
+    await client.scale(app.id, Scale(processes={"web": 4}))
+    await wait_for_jobs(host, 4)
+    await client.scale(app.id, Scale(processes={"web": 0}))
+    await wait_for_jobs(host, 0)
+    assert "scaled to 0" in (await web_status(http)).pause_reason
+    await autoscale(http, min_count=2)
+    await wait_for_jobs(host, 2)
+
+
+async def test_decision_is_not_applied_after_a_concurrent_change(
+    http: HttpClient, app: App, store: ControllerStore
+) -> None:
+    rules, rule = AutoscaleRules(store), await autoscale(http, down_after_s=3600)
+    assert not await rules.apply(rule, app.release_id, 2, 3, "the count is outdated")
+    assert not await rules.apply(msgspec.structs.replace(rule, max_count=9), app.release_id, 1, 9, "outdated rule")
+    await store.raw.put(keyspace.deployment_lock(app.id), b"id")
+    assert not await rules.apply(rule, app.release_id, 1, 2, "a deployment has begun")
+    await store.raw.delete(keyspace.deployment_lock(app.id))
+    assert await rules.apply(rule, app.release_id, 1, 2, "nothing has changed")
+    assert [change.reason for change in await rules.changes(rule)] == ["nothing has changed"]
+
+
+async def test_deleting_the_app_removes_its_rules(
+    http: HttpClient, client: FullControllerClient, app: App, raw_store: Store
+) -> None:
+    await autoscale(http, metric="requests", target=5)
+    await client.delete_app(app.id)
+    assert not (await raw_store.range(keyspace.AUTOSCALE_RULES_PREFIX)).items
+
+
+async def test_invalid_rules_are_refused(http: HttpClient, client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    with pytest.raises(NoRelease):
+        await autoscale(http)
+    processes = {
+        "web": ProcessType(args=("serve",)),
+        "worker": ProcessType(args=("serve",)),
+        "clock": ProcessType(args=("serve",), is_singleton=True),
+        "db": ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data", is_exclusive=True),)),
+    }
+    await client.set_release(app.id, (await new_release(client, app, processes=processes)).id)
+    with pytest.raises(UnknownProcessType):
+        await autoscale(http, "wbe")
+    invalid_rules: list[tuple[str, dict[str, Any], str]] = [
+        ("clock", {}, "it runs once in the cluster"),
+        ("db", {}, "only one job can mount"),
+        ("worker", {"metric": "requests"}, "no route leads to it"),
+        ("web", {"min_count": 0}, "invalid range"),
+        ("web", {"min_count": 5}, "invalid range"),
+        ("web", {"max_count": 501}, "invalid range"),
+        ("web", {"target": 0}, "invalid cpu target"),
+        ("web", {"down_after_s": 1e9}, "invalid scale-down delay"),
+    ]
+    for type, fields, message in invalid_rules:
+        with pytest.raises(Invalid, match=message):
+            await autoscale(http, type, **fields)
+    assert await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus]) == []
