@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
+from router.client import host_names, is_host_name
 from router.rules import HttpRule, policy_flags
 from router.types import AppPolicy, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
 
@@ -54,6 +55,7 @@ class TcpRule:
     domain: str = ""
     terminates_tls: bool = False
     allowed_networks: tuple[str, ...] = ()
+    aliases: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -132,7 +134,7 @@ def build_table(
     ]
     return RoutingTable(
         _http_rules(routes, policies),
-        _tcp_rules(routes),
+        _tcp_rules(routes, settings or EdgeSettings()),
         tuple(sorted(backends, key=lambda backend: backend.name)),
         ca_pem=ca_pem,
         settings=settings or EdgeSettings(),
@@ -170,22 +172,24 @@ def _http_rules(routes: Iterable[Route], policies: Mapping[str, AppPolicy]) -> t
     return tuple(sorted(rules.values()))
 
 
-def _tcp_rules(routes: Iterable[Route]) -> tuple[TcpRule, ...]:
+def _tcp_rules(routes: Sequence[Route], settings: EdgeSettings) -> tuple[TcpRule, ...]:
+    domains = {route.domain for route in routes}
     rules_by_port: dict[int, dict[str, TcpRule]] = {}
-    for route in routes:
-        if route.kind == "tcp":
-            rules = rules_by_port.setdefault(route.port, {})
-            if not rules or (route.domain and "" not in rules):  # Only routes with a domain can share a port.
-                terminates_tls = route.tls_mode == "terminate"
-                rule = TcpRule(
-                    route.port,
-                    backend_name(route),
-                    route.proxy_token,
-                    route.domain,
-                    terminates_tls,
-                    route.allowed_networks,
-                )
-                rules.setdefault(route.domain, rule)
+    for route in (route for route in routes if route.kind == "tcp"):
+        rules = rules_by_port.setdefault(route.port, {})
+        if not rules or (route.domain and "" not in rules):  # Only routes with a domain can share a port.
+            rule = TcpRule(
+                port=route.port,
+                backend=backend_name(route),
+                proxy_token=route.proxy_token,
+                domain=route.domain,
+                terminates_tls=route.tls_mode == "terminate",
+                allowed_networks=route.allowed_networks,
+                aliases=tuple(
+                    name for name in host_names(route, settings) if name not in domains and is_host_name(name)
+                ),
+            )
+            rules.setdefault(route.domain, rule)
     return tuple(sorted(rule for rules in rules_by_port.values() for rule in rules.values()))
 
 

@@ -68,11 +68,12 @@ def _sni_rules(rules: Sequence[TcpRule]) -> list[str]:
         "    tcp-request content set-var(txn.sni) req.ssl_sni,lower,rtrim(.)",
     ]
     for rule in sorted(rules, key=lambda rule: (rule.domain.startswith("*."), -len(rule.domain))):
-        pattern = f"end {rule.domain[1:]}" if rule.domain.startswith("*.") else f"str {rule.domain}"
-        lines.append(
-            f"    tcp-request content set-var(txn.backend,ifnotset) str({rule.backend}) "
-            f"if {{ var(txn.sni) -m {pattern} }}"
-        )
+        for name in (rule.domain, *rule.aliases):
+            pattern = f"end {name[1:]}" if name.startswith("*.") else f"str {name}"
+            lines.append(
+                f"    tcp-request content set-var(txn.backend,ifnotset) str({rule.backend}) "
+                f"if {{ var(txn.sni) -m {pattern} }}"
+            )
         if rule.allowed_networks:
             lines += [f"    acl allows-{rule.backend} src {network}" for network in rule.allowed_networks]
             lines.append(

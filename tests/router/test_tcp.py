@@ -16,19 +16,19 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
 
+import msgspec
 import psycopg
 import pytest
 
-from router.client import Routes
+from router.client import CERTIFICATES_PREFIX, Routes, certificate_record, update_settings
 from router.table import build_table
-from router.types import Route
+from router.types import EdgeSettings, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
     RouterHarness,
     create_certificate_and_key,
     needs_haproxy,
     port_route,
-    route,
     router_harness,
 )
 from tests.support.ports import free_port
@@ -54,7 +54,8 @@ def create_certificate(directory: Path, domain: str) -> tuple[str, str]:
 async def add_certificate(harness: RouterHarness, directory: Path, domain: str) -> Path:
     """Give the router a self-signed certificate for `domain`, and return its file."""
     certificate, private_key = create_certificate(directory / domain, domain)
-    await harness.add(route("web", domain, certificate=certificate, private_key=private_key))
+    record = certificate_record(domain, "custom", certificate, private_key, now_s=None)
+    await harness.store.put(CERTIFICATES_PREFIX + domain, msgspec.json.encode(record))
     return directory / domain / "crt"
 
 
@@ -147,6 +148,16 @@ async def test_sni_selects_among_terminated_and_passed_through_routes(harness: R
             return await exchange(port, sni="db.a.test", ca_file=exact_ca) == b"wildcard"
 
         await async_wait_until("the wildcard takes over", has_fallen_back)
+
+
+async def test_sni_route_serves_its_aliases_and_new_certificates(harness: RouterHarness, tmp_path: Path) -> None:
+    port = free_port()
+    await update_settings(harness.store, lambda _: EdgeSettings(domain="flynn.test", alias_domains=("localhost",)))
+    async with echo_server(b"ok") as server_port:
+        await harness.add(sni_route(port, "db.flynn.test", "terminate"), server_port)
+        for name in ("db.flynn.test", "db.localhost"):
+            ca_file = await add_certificate(harness, tmp_path, name)
+            await async_wait_until(f"{name} is served", partial(exchange, port, sni=name, ca_file=ca_file))
 
 
 async def test_only_allowed_networks_can_connect(harness: RouterHarness, tmp_path: Path) -> None:
