@@ -36,7 +36,7 @@ COMMANDS = {
     "mysql": "controller.cli.resources.engines:mysql",
     "route": "controller.cli.edge.route:group",
     "maintenance": "controller.cli.edge.maintenance:group",
-    "port": "controller.cli.edge.port:group",
+    "port": "controller.cli.port:group",
     "release": "controller.cli.release:group",
     "repository": "controller.cli.repository:group",
     "review": "controller.cli.review:group",
