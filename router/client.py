@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import builtins
+import contextlib
 import hashlib
 import ipaddress
 import logging
@@ -17,6 +18,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NoReturn, TypeVar
+from urllib.parse import unquote
 
 import msgspec
 
@@ -70,6 +72,8 @@ INTERNAL_ROUTES_PREFIX = INTERNAL_PREFIX + "routes/"
 AUTOMATIC_PORTS = range(3000, 3501)
 """The ports for TCP and UDP routes that do not specify one."""
 ALLOWED_NETWORKS_MAX = 100
+BASIC_AUTH_USERS_MAX = 100
+HSTS_MAX_AGE_MAX_S = 10 * 366 * 86400
 _RESERVED_PORTS = {
     "tcp": {80: "HTTP routes", 443: "HTTP routes"} | dict.fromkeys(INTERNAL_PORTS, "databases"),
     "udp": {53: "the nodes' DNS server", 443: "HTTP/3", 1113: "the nodes' probes", 51820: "WireGuard"},
@@ -137,10 +141,46 @@ def _validate_networks(networks: Sequence[str]) -> tuple[str, ...]:
 
 
 def _validate_domain(text: str) -> str:
-    domain = text.lower().rstrip(".")
-    if len(domain) > 253 or not _DOMAIN_PATTERN.fullmatch(domain):
+    """Return a host name or wildcard in the normal form of RFC 3986, section 6.2, with IDNA labels in ASCII."""
+    domain = unquote(text[:1000]).lower()
+    if not domain.isascii():
+        import idna
+
+        wildcard = "*." if domain.startswith("*.") else ""
+        with contextlib.suppress(UnicodeError):
+            domain = wildcard + idna.encode(domain.removeprefix(wildcard), uts46=True).decode()
+    if not is_host_name(domain := domain.rstrip(".")):
         raise InvalidRoute(f"invalid domain {text[:80]!r}", hint="use a name such as www.example.com or *.example.com")
     return domain
+
+
+def _validate_host(text: str) -> str:
+    """Like `_validate_domain`, but also accept an IPv6 address in brackets."""
+    if re.fullmatch(r"\[[0-9A-Fa-f:.]+\]", text):
+        with contextlib.suppress(ValueError):
+            return f"[{ipaddress.IPv6Address(text[1:-1])}]"
+    return _validate_domain(text)
+
+
+def _validate_http_options(route: Route) -> Route:
+    """Validate the options of an HTTP route whose domain is normalized."""
+    if not 0 <= route.hsts_max_age_s <= HSTS_MAX_AGE_MAX_S:
+        raise InvalidRoute(f"invalid HSTS lifetime of {route.hsts_max_age_s} s", hint="use at most ten years")
+    if len(route.basic_auth) > BASIC_AUTH_USERS_MAX:
+        raise InvalidRoute(f"too many users ({len(route.basic_auth)})", hint=f"use at most {BASIC_AUTH_USERS_MAX}")
+    for user in route.basic_auth:
+        if not 0 < len(user.username) <= 100 or ":" in user.username or not user.username.isprintable():
+            hint = "use 1 to 100 characters, without a colon or control characters"
+            raise InvalidRoute(f"invalid user name {user.username[:80]!r}", hint=hint)
+        if not re.fullmatch(r"[0-9a-f]{64}", user.digest) or not re.fullmatch(r"[\w./*-]{1,100}", route.id, re.ASCII):
+            raise InvalidRoute(f"the login of {user.username!r} is malformed", hint="set the password again")
+    if not route.redirect_host:
+        return route
+    target = _validate_host(route.redirect_host)
+    if target.startswith("*.") or target == route.domain:
+        hint = "redirect to another host name, without a wildcard"
+        raise InvalidRoute(f"{route.domain} cannot redirect to {target}", hint=hint)
+    return msgspec.structs.replace(route, redirect_host=target)
 
 
 def _validate_port_route(route: Route) -> Route:
@@ -167,7 +207,7 @@ def _validate_port_route(route: Route) -> Route:
 
 
 def _validate_http_route(route: Route) -> Route:
-    domain = _validate_domain(route.domain)
+    domain = _validate_host(route.domain)
     path = "/" + route.path.strip("/") + "/" if route.path.strip("/") else "/"
     if len(path) > 500 or not _PATH_PATTERN.fullmatch(path):
         raise InvalidRoute(
@@ -176,6 +216,8 @@ def _validate_http_route(route: Route) -> Route:
     if bool(route.certificate) != bool(route.private_key):
         raise InvalidRoute("a certificate and its private key must be given together")
     if route.certificate:
+        if not is_host_name(domain):
+            raise InvalidRoute(f"{domain} cannot have a certificate, because clients send no SNI for an address")
         if "CERTIFICATE-----" not in route.pem:
             raise InvalidCertificate(
                 "no PEM certificate was found", hint="use a file that contains `-----BEGIN CERTIFICATE-----`"
@@ -186,7 +228,7 @@ def _validate_http_route(route: Route) -> Route:
                 hint="use the certificate's key file, which contains a line such as `-----BEGIN PRIVATE KEY-----`",
             )
         validate_key_pair(route.pem)
-    return msgspec.structs.replace(route, domain=domain, path=path, port=0)
+    return _validate_http_options(msgspec.structs.replace(route, domain=domain, path=path, port=0))
 
 
 def validate_key_pair(pem: str) -> None:

@@ -35,7 +35,7 @@ from hostd.types import HOST_SERVICE, INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX,
 from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
 from router.expired import ExpiredInstances, has_expired
-from router.haproxy.config import HaproxySettings
+from router.haproxy.config import BUFFER_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.internal import InternalRouter
 from router.records import EdgeRecords
@@ -58,8 +58,10 @@ RELOAD_DEFERRED_MESSAGE = (
     "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
 )
 RESERVED_FDS = 1000
-MEMORY_PER_CONNECTION_BYTES = 64 * 1024
-"""HAProxy's peak memory for an uploading TLS client. Measured: 24 KiB while the client waits for a response."""
+MEMORY_PER_CONNECTION_BYTES = 3 * BUFFER_BYTES + 16 * 1024
+"""HAProxy's peak memory for an uploading TLS client. A client that waits for a response needs no buffer."""
+CONNECTIONS_MEMORY_MAX_BYTES = 1792 * 1024**2
+"""The part of the job's memory limit that connections may use."""
 
 DRAIN_TIMEOUT_S = 25.0
 """The grace period for in-flight requests after the stop signal. The job's stop timeout is slightly longer."""
@@ -372,7 +374,8 @@ def connections_max() -> int:
     """Return the connection limit. Each client needs two descriptors, and together they may use a quarter of memory."""
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min((descriptors_max - RESERVED_FDS) // 2, memory_bytes // 4 // MEMORY_PER_CONNECTION_BYTES)
+    budget_bytes = min(memory_bytes // 4, CONNECTIONS_MEMORY_MAX_BYTES)
+    return min((descriptors_max - RESERVED_FDS) // 2, budget_bytes // MEMORY_PER_CONNECTION_BYTES)
 
 
 async def main() -> None:

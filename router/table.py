@@ -6,17 +6,25 @@ can be changed through its runtime API.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import hashlib
 import re
 from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_network
 from typing import Literal
+
+import msgspec
 
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
 from router.client import host_names, is_host_name
-from router.rules import HttpRule, policy_flags
-from router.types import AppPolicy, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
+from router.rules import HttpRule, http_rules, with_auto_redirects
+from router.types import AppPolicy, BackendProtocol, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
+
+UNAVAILABLE_BACKEND = "http-unavailable"
+"""An empty backend for routes whose own backend is waiting for a reload."""
 
 
 @dataclass(frozen=True, order=True)
@@ -29,6 +37,7 @@ class BackendServer:
     proxy_header: ProxyProtocol | Literal["signed"] = "off"
     tls_name: str = ""
     """If set, connect with TLS and require a certificate for this name from the cluster CA."""
+    protocol: BackendProtocol = "http1"
 
 
 @dataclass(frozen=True)
@@ -43,6 +52,7 @@ class Backend:
     route_id: str = ""
     owner: str = ""
     balance: Balance = "round_robin"
+    protocol: BackendProtocol = "http1"
 
 
 @dataclass(frozen=True, order=True)
@@ -85,11 +95,23 @@ class RoutingTable:
     """The certificate records by host name."""
     udp: tuple[UdpRule, ...] = ()
     """The UDP routes, oldest first. HAProxy does not serve them."""
+    certified_names: frozenset[str] = frozenset()
+    """The names of the records from an ACME CA or from a user."""
+    trusted_proxies: tuple[str, ...] = ()
+    """The valid networks among those in `settings`."""
+    http3_hosts: tuple[str, ...] = ()
+    """The addresses on which to serve HTTP/3. `Haproxy` fills them in."""
+
+    @functools.cached_property
+    def route_ids(self) -> frozenset[str]:
+        """The routes that have a backend, and for TCP also a frontend."""
+        used_names = {rule.backend for rule in self.http} | {rule.backend for rule in self.tcp}
+        return frozenset(backend.route_id for backend in self.backends if backend.name in used_names)
 
     @property
     def static_config(self) -> object:
         """The parts that only a reload can change. A new backend may also require one."""
-        return self.tcp, self.ca_pem
+        return self.tcp, self.ca_pem, self.trusted_proxies, self.http3_hosts
 
 
 def backend_name(route: Route) -> str:
@@ -107,7 +129,12 @@ def server_for(instance: Instance, route: Route, tls_name: str = "") -> BackendS
     """Return the server for an instance. Its name derives from its address, so the name is stable."""
     name = f"s-{instance.host.replace(':', '_')}-{instance.port}"
     return BackendServer(
-        name, instance.host, instance.port, "signed" if route.proxy_token else route.proxy_protocol, tls_name
+        name,
+        instance.host,
+        instance.port,
+        "signed" if route.proxy_token else route.proxy_protocol,
+        tls_name,
+        route.backend_protocol,
     )
 
 
@@ -126,20 +153,25 @@ def build_table(
     Instances on `unreachable_hosts` get no requests, unless their service has no other instance. `policies` are keyed
     by app ID, and `certificates` by host name.
     """
-    routes = sorted(routes, key=lambda r: (r.created_at, r.id))
-    policies = dict(policies or {})
+    routes = tuple(sorted(routes, key=lambda r: (r.created_at, r.id)))
+    settings, policies, certificates = settings or EdgeSettings(), dict(policies or {}), dict(certificates or {})
+    certified_names = frozenset(name for name, record in certificates.items() if record.source != "cluster_ca")
     usable_instances = {service: _usable_instances(instances[service], unreachable_hosts) for service in instances}
     backends = [
-        _backend(route, usable_instances.get(route.service, ()), ca_pem) for route in routes if route.kind != "udp"
+        _backend(route, name, usable_instances.get(route.service, ()), ca_pem)
+        for route, name in zip(routes, _backend_names(routes), strict=True)
+        if route.kind != "udp"
     ]
     return RoutingTable(
-        _http_rules(routes, policies),
-        _tcp_rules(routes, settings or EdgeSettings()),
+        _with_auto_redirects(_http_rules(routes, settings, tuple(policies.items())), certified_names),
+        _tcp_rules(routes, settings),
         tuple(sorted(backends, key=lambda backend: backend.name)),
         ca_pem=ca_pem,
-        settings=settings or EdgeSettings(),
+        settings=settings,
         policies=policies,
-        certificate_records=dict(certificates or {}),
+        certificate_records=certificates,
+        certified_names=certified_names,
+        trusted_proxies=_valid_networks(settings.trusted_proxies),
         udp=tuple(_udp_rule(r, instances.get(r.service, ()), unreachable_hosts) for r in routes if r.kind == "udp"),
     )
 
@@ -151,25 +183,48 @@ def _usable_instances(
     return [instance for instance in candidates if instance.host not in unreachable_hosts] or candidates
 
 
-def _backend(route: Route, instances: Iterable[Instance], ca_pem: str) -> Backend:
+def _backend(route: Route, name: str, instances: Iterable[Instance], ca_pem: str) -> Backend:
     tls_name = server_name(route.service) if route.service in HTTPS_SERVICES else ""
     if tls_name and not ca_pem:
         instances = ()
     servers = tuple(sorted({server_for(instance, route, tls_name) for instance in instances}))
     is_sticky = route.kind == "http" and route.is_sticky
     return Backend(
-        backend_name(route), route.service, route.kind, is_sticky, servers, route.id, route.owner, route.balance
+        name,
+        route.service,
+        route.kind,
+        is_sticky,
+        servers,
+        route.id,
+        route.owner,
+        route.balance,
+        route.backend_protocol,
     )
 
 
-def _http_rules(routes: Iterable[Route], policies: Mapping[str, AppPolicy]) -> tuple[HttpRule, ...]:
-    rules: dict[str, HttpRule] = {}
-    for route in routes:
-        if route.kind == "http":
-            key = route.domain.lower() + route.path
-            flags = policy_flags(policies.get(route.owner, AppPolicy()))
-            rules.setdefault(key, HttpRule(key, backend_name(route), flags))
-    return tuple(sorted(rules.values()))
+# Most changes affect only instances or certificates. These caches spare them the work for each route.
+@functools.lru_cache(maxsize=1)
+def _backend_names(routes: tuple[Route, ...]) -> tuple[str, ...]:
+    return tuple(map(backend_name, routes))
+
+
+@functools.lru_cache(maxsize=1)
+def _http_rules(
+    routes: tuple[Route, ...], settings: EdgeSettings, policies: tuple[tuple[str, AppPolicy], ...]
+) -> tuple[HttpRule, ...]:
+    backends = zip(routes, _backend_names(routes), strict=True)
+    return http_rules([(route, name) for route, name in backends if route.kind == "http"], settings, dict(policies))
+
+
+_with_auto_redirects = functools.lru_cache(maxsize=1)(with_auto_redirects)
+
+
+def _valid_networks(networks: Iterable[str]) -> tuple[str, ...]:
+    valid_networks = []
+    for text in networks:
+        with contextlib.suppress(ValueError):
+            valid_networks.append(str(ip_network(text.partition("%")[0])))
+    return tuple(valid_networks)
 
 
 def _tcp_rules(routes: Sequence[Route], settings: EdgeSettings) -> tuple[TcpRule, ...]:
@@ -203,29 +258,30 @@ def _udp_rule(route: Route, instances: Iterable[Instance], unreachable_hosts: Co
 
 
 def without_reload(running: RoutingTable, desired: RoutingTable, backend_names: Container[str]) -> RoutingTable:
-    """Return the part of `desired` that can be applied without a reload, using only `backend_names`."""
+    """Return the part of `desired` that can be applied without a reload, using only `backend_names`.
+
+    A route whose new backend is missing keeps its old one if it can. Otherwise it gets `UNAVAILABLE_BACKEND`. Its rules
+    must stay, or its requests would reach a broader route, which may be unprotected.
+    """
     backends = {backend.name: replace(backend, servers=()) for backend in running.backends}
-    backends |= {backend.name: backend for backend in desired.backends if backend.name in backend_names}
-    rules = tuple(rule for rule in desired.http if rule.backend in backend_names)
-    return replace(running, http=rules, backends=tuple(backends.values()), policies=desired.policies)
-
-
-@dataclass(frozen=True)
-class RuleChange:
-    """A change to HAProxy's route map: `add` a rule, `set` its backend, or `del` it."""
-
-    verb: str
-    rule: HttpRule
-
-
-def rule_changes(current: RoutingTable, desired: RoutingTable) -> tuple[RuleChange, ...]:
-    """Return the rule changes from `current` to `desired`. The backends must already exist."""
-    before = {rule.key: rule for rule in current.http}
-    after = {rule.key: rule for rule in desired.http}
-    removals = [RuleChange("del", before[key]) for key in sorted(before.keys() - after.keys())]
-    additions = [RuleChange("add", after[key]) for key in sorted(after.keys() - before.keys())]
-    updates = [RuleChange("set", after[k]) for k in sorted(before.keys() & after.keys()) if before[k] != after[k]]
-    return (*additions, *updates, *removals)
+    old_backends = {(b.route_id, b.service, b.protocol): b for b in running.backends if b.mode == "http"}
+    substitutes = {}
+    for backend in desired.backends:
+        if backend.name in backend_names:
+            backends[backend.name] = backend
+        elif old_backend := old_backends.get((backend.route_id, backend.service, backend.protocol)):
+            backends[old_backend.name] = replace(old_backend, servers=backend.servers)
+            substitutes[backend.name] = old_backend.name
+        else:
+            substitutes[backend.name] = UNAVAILABLE_BACKEND
+    return replace(
+        running,
+        http=tuple(msgspec.structs.replace(r, backend=substitutes.get(r.backend, r.backend)) for r in desired.http),
+        backends=tuple(backends.values()),
+        settings=desired.settings,
+        policies=desired.policies,
+        certified_names=desired.certified_names,
+    )
 
 
 @dataclass(frozen=True)
@@ -239,7 +295,9 @@ class ServerChange:
 
 def server_changes(current: RoutingTable, desired: RoutingTable) -> tuple[ServerChange, ...]:
     """Return the server changes from `current` to `desired`. Additions come first, to avoid a gap in service."""
-    before, after = ({(b.name, server) for b in table.backends for server in b.servers} for table in (current, desired))
+    old, new = ({backend.name: backend.servers for backend in table.backends} for table in (current, desired))
+    before = {(name, server) for name, servers in old.items() if servers != new.get(name) for server in servers}
+    after = {(name, server) for name, servers in new.items() if servers != old.get(name) for server in servers}
     return (
         *(ServerChange("add", *pair) for pair in sorted(after - before)),
         *(ServerChange("remove", *pair) for pair in sorted(before - after)),

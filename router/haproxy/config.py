@@ -9,10 +9,10 @@ Source: HAProxy configuration manual, sections 4 and 5; management manual, secti
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from router.haproxy.ports import Descriptors, all_descriptors
 from router.table import Backend, BackendServer
 
 SERVER_OPTIONS = "pool-max-conn -1 pool-purge-delay 500ms"
@@ -52,14 +52,10 @@ PROXY_HEADER_OPTIONS = {
     "signed": " send-proxy-v2 proxy-v2-options unique-id",
 }
 
-SPARE_BACKENDS = tuple(f"http-spare-{number}" for number in range(32))
-"""Empty backends for routes that are added at run time. Only a reload can create backends."""
-
-HARD_STOP_AFTER_S = 900
-"""The grace period for connections after a reload.
-
-It is long enough for a large download. WebSocket clients reconnect when it expires.
-"""
+HEADERS_MAX_BYTES = 32 * 1024
+"""The limit for a request's headers. Larger ones get status 431."""
+BUFFER_BYTES = 48 * 1024
+"""HAProxy can only answer 431 to a request that fits into a buffer. It answers 400 to larger ones."""
 
 
 @dataclass(frozen=True)
@@ -85,9 +81,8 @@ class HaproxySettings:
     def config_file(self) -> Path:
         return self.directory / "haproxy.cfg"
 
-    @property
-    def map_file(self) -> Path:
-        return self.directory / "routes.map"
+    def map_file(self, name: str) -> Path:
+        return self.directory / f"{name}.map"
 
     @property
     def postgres_script(self) -> Path:
@@ -111,8 +106,8 @@ class HaproxySettings:
         return self.directory / "503.http"
 
 
-def global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
-    """Render the `global` section. `descriptors` maps each port to its listening socket."""
+def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
+    """Render the `global` section."""
     user_lines = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
@@ -120,8 +115,8 @@ def global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) ->
         f"    stats socket {settings.socket} mode 600 level admin",
         "    stats timeout 1m",
         # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.
-        f"    stats maxconn {max(descriptors.values()) + 1}",
-        f"    hard-stop-after {HARD_STOP_AFTER_S}s",
+        f"    stats maxconn {max(all_descriptors(descriptors)) + 1}",
+        f"    tune.bufsize {BUFFER_BYTES}",
         f"    maxconn {settings.connections_max}",
         f"    ssl-default-bind-ciphers {CIPHERS}",
         f"    ssl-default-bind-ciphersuites {CIPHERSUITES}",
@@ -135,6 +130,20 @@ def global_section(settings: HaproxySettings, descriptors: Mapping[int, int]) ->
         "    tune.ssl.cachesize 2000",
         "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
         *user_lines,
+        "",
+    ]
+
+
+def http3_section() -> list[str]:
+    """Render the global settings that QUIC needs."""
+    return [
+        "global",
+        "    .if feature(QUIC_OPENSSL_COMPAT)",
+        "    limited-quic",
+        "    .endif",
+        "    .if feature(QUIC) && feature(LINUX_CAP)",
+        "    setcap cap_net_bind_service",  # A connection survives a reload only if it can bind its own socket.
+        "    .endif",
         "",
     ]
 
@@ -199,7 +208,7 @@ def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     """Return a server's options, for the configuration file or the runtime API."""
     proxy = PROXY_HEADER_OPTIONS[server.proxy_header]
     tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
-    return SERVER_OPTIONS + proxy + tls
+    return SERVER_OPTIONS + proxy + tls + (" proto h2" if server.protocol == "h2c" else "")
 
 
 def cluster_ca_backend(settings: HaproxySettings) -> list[str]:
@@ -213,12 +222,12 @@ def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
     lines = [f"backend {backend.name}", f"    mode {backend.mode}", f"    balance {ALGORITHMS[backend.balance]}"]
     if backend.mode == "http":
         lines.append("    http-reuse safe")
-    if backend.mode == "tcp":
+    if backend.mode == "tcp" or backend.protocol == "h2c":  # A gRPC stream may be quiet for a long time.
         lines += ["    timeout server 1h"]
     if backend.is_sticky:
-        # The cookie is derived from the server's address, so servers can be added at run time.
+        # The cookie is derived from the server's address, so it is the same for all routes and routers.
         lines += [
-            f"    dynamic-cookie-key {backend.name}",
+            "    dynamic-cookie-key sticky",
             "    cookie _backend insert indirect nocache httponly dynamic",
         ]
     lines += [f"    server {s.name} {s.host}:{s.port} {server_options(s, settings)}" for s in backend.servers]

@@ -1,20 +1,20 @@
 """Render the HTTP frontend. All functions are pure.
 
-The frontend looks up each request's route in a map. A route without flags maps to its backend's name, and its requests
-skip all further rules. Any other route maps to `|BACKEND|,FLAG,FLAG,`.
-
 Source: HAProxy configuration manual, sections 4.2 and 7.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Sequence
 
-from router.haproxy.config import CLIENT_KEY, HaproxySettings, connection_limit_rules
-from router.rules import RouteFlag
-from router.table import RoutingTable
+from router.haproxy import options
+from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
+from router.haproxy.ports import Descriptors, bind_line
+from router.table import UNAVAILABLE_BACKEND, RoutingTable
 
-WILDCARD_LABELS_MAX = 5
+TRUSTED_HOPS_MAX = 5
+"""The number of trusted proxies that a request may have passed through."""
+ALT_SVC_MAX_AGE_S = 3600
 
 PROXY_HEADERS = "|".join(
     (
@@ -35,95 +35,130 @@ SAFE_REQUEST_ID_ACL = "{ req.hdr(x-request-id) -m reg ^[A-Za-z0-9_-]{20,200}$ }"
 RESERVED_LOCAL_CONNS = 20
 """Connections reserved for this host, because hostd replaces a router that fails its health check."""
 
-MAINTENANCE_BODY = "This site is down for maintenance. Please try again later.\\n"
 NOT_FOUND_BODY = "No app is routed here.\\nAdd a route: flynn route add http DOMAIN\\n"
 
 
-def has_flag(flag: RouteFlag) -> str:
-    """Return an ACL that matches if the request's route has a flag."""
-    return f"{{ var(txn.flags) -m sub ,{flag}, }}"
-
-
-def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
-    """Render the HTTP frontend and its own backends. `descriptors` maps each port to its listening socket."""
+def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
+    """Render the HTTP frontend and its own backends."""
     return [
         "frontend http",
         *_listeners(settings, descriptors),
-        *_connection_rules(settings),
-        *_header_rules(),
-        *_lookup_rules(settings),
-        *_option_rules(),
+        *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
+        *_connection_rules(settings, table.trusted_proxies),
+        *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
+        *_header_rules(has_proxies=bool(table.trusted_proxies)),
+        *options.challenge_rules(settings),
+        *options.lookup_rules(settings),
+        *options.option_rules(settings),
         *_backend_rules(),
+        "",
+        f"backend {UNAVAILABLE_BACKEND}",
         "",
         *_unknown_host_backend(settings),
     ]
 
 
-def _listeners(settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
+def _listeners(settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
     return [
-        f"    bind fd@{descriptors[settings.http_port]}",
-        f"    bind fd@{descriptors[settings.https_port]} ssl crt-list {settings.crt_list} alpn h2,http/1.1",
+        bind_line(descriptors, settings.http_port),
+        f"{bind_line(descriptors, settings.https_port)} ssl crt-list {settings.crt_list} alpn h2,http/1.1",
     ]
 
 
-def _connection_rules(settings: HaproxySettings) -> list[str]:
-    remote_connections_max = settings.connections_max - RESERVED_LOCAL_CONNS
-    source_limit = settings.source_connections_max
+def _http3_listener(settings: HaproxySettings, hosts: Sequence[str]) -> list[str]:
+    """HAProxy binds these UDP sockets itself, because it cannot inherit a socket for QUIC."""
+    addresses = ",".join(f"quic{6 if ':' in host else 4}@{host}:{settings.https_port}" for host in hosts)
+    alt_svc = f'h3=":{settings.https_port}"; ma={ALT_SVC_MAX_AGE_S}'
     return [
+        "    .if feature(QUIC)",
+        f"    bind {addresses} v6only ssl crt-list {settings.crt_list} alpn h3",
+        f"    http-after-response set-header Alt-Svc '{alt_svc}' if {{ ssl_fc }}",
+        "    .endif",
+    ]
+
+
+def _connection_rules(settings: HaproxySettings, trusted_proxies: Sequence[str]) -> list[str]:
+    """Limit connections. A trusted proxy carries many clients, whose requests are limited instead."""
+    remote_connections_max = settings.connections_max - RESERVED_LOCAL_CONNS
+    lines = [
         "    tcp-request connection set-var(sess.local_addr) dst",
         "    tcp-request connection set-var-fmt(sess.client) %[src]",  # Format the address once per connection.
-        "    acl is_local src,strcmp(sess.local_addr) eq 0",
+        "    acl is_local fc_src,strcmp(sess.local_addr) eq 0",
         f"    tcp-request connection reject if {{ fe_conn gt {remote_connections_max} }} !is_local",
-        *connection_limit_rules(settings, settings.connections_max * 3 // 4),
-        # One HTTP/2 connection can carry a hundred concurrent requests, each with its own backend connection.
-        f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {{ fc_http_major 2 }}",
-        f"    http-request deny deny_status 429 if {{ fc_http_major 2 }} {{ sc1_conn_cur gt {source_limit} }}",
     ]
-
-
-def _header_rules() -> list[str]:
-    return [
-        f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
-        "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
-        "    http-request add-header X-Forwarded-For %[var(sess.client)]",
-        "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",
-        "    http-request add-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
-        "    http-request add-header X-Forwarded-Port %[dst_port]",
-        "    http-request add-header X-Request-Start t=%[date(0,ms)]",
-        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
-    ]
-
-
-def _lookup_rules(settings: HaproxySettings) -> list[str]:
-    """Set `txn.backend`, and `txn.flags` if the route has any."""
-    lookup = f"map_beg({settings.map_file})"
-    has_no_route = "!{ var(txn.route) -m found }"
-    lines = [
-        # Fast path: most requests match as sent. Otherwise strip the port from the host and lowercase it.
-        f"    http-request set-var(txn.backend) base,concat(/),{lookup}",
-        "    http-request allow if { var(txn.backend) -m beg http- }",
-        "    http-request set-var(txn.host) req.hdr(host),field(1,:),lower",
-        "    http-request set-var(txn.path) path,concat(/)",
-        f"    http-request set-var(txn.route) var(txn.host),concat(,txn.path),{lookup}",
-    ]
-    for label_count in range(1, WILDCARD_LABELS_MAX + 1):
+    for network in trusted_proxies:
+        lines.append(f"    acl is_proxy fc_src {network}")
+        lines += [f"    acl trusts_hop_{hop} {_hop(hop)} {network}" for hop in range(1, TRUSTED_HOPS_MAX)]
+    if trusted_proxies:
         lines += [
-            f"    http-request set-var(txn.parent) var(txn.host),field({label_count + 1},.,0) if {has_no_route}",
-            f"    http-request set-var(txn.route) str(*.),concat(,txn.parent),concat(,txn.path),{lookup}"
-            f" if {has_no_route}",
+            "    tcp-request connection set-var(sess.is_proxy) bool(true) if is_proxy",
+            "    tcp-request connection accept if is_proxy",
         ]
+    return [*lines, *connection_limit_rules(settings, settings.connections_max * 3 // 4)]
+
+
+def _hop(number: int) -> str:
+    """Return the fetch for an address in `X-Forwarded-For`, counted from the right."""
+    return f"req.hdr_ip(x-forwarded-for,-{number})"
+
+
+def _request_limit_rules(settings: HaproxySettings, condition: str) -> list[str]:
+    """Limit a client's concurrent requests where the limit on its connections does not."""
+    return [
+        f"    http-request track-sc1 {CLIENT_KEY} table h2-sources if {condition}",
+        f"    http-request deny deny_status 429 if {{ sc1_conn_cur gt {settings.source_connections_max} }}",
+    ]
+
+
+def _direct_client_rules(settings: HaproxySettings) -> list[str]:
+    # One HTTP/2 or HTTP/3 connection can carry a hundred concurrent requests, each with its own backend connection.
+    return ["    acl is_https ssl_fc", *_request_limit_rules(settings, "{ fc_http_major ge 2 }")]
+
+
+def _proxied_client_rules(settings: HaproxySettings) -> list[str]:
+    """Take the client's address and scheme from a trusted proxy. The client is the rightmost untrusted hop."""
+    is_proxied = "{ var(sess.is_proxy) -m found }"
+    lines = [
+        # With an unbalanced quote, a client could hide the address that the proxy appends.
+        options.text_response(400, "The X-Forwarded-For header is invalid.")
+        + f""" if {is_proxied} {{ req.fhdr(x-forwarded-for) -m sub '"' }}"""
+    ]
+    for hop in range(1, TRUSTED_HOPS_MAX + 1):
+        trusts_nearer_hops = " ".join(f"trusts_hop_{nearer_hop}" for nearer_hop in range(1, hop))
+        lines.append(f"    http-request set-src {_hop(hop)} if {is_proxied} {trusts_nearer_hops}")
     return [
         *lines,
-        "    http-request set-var(txn.backend) var(txn.route),word(1,|)",
-        "    http-request set-var(txn.flags) var(txn.route),word(2,|)",
+        "    http-request set-var(txn.scheme) ssl_fc,iif(https,http)",
+        "    http-request set-var(txn.port) dst_port",
+        *(
+            f"    http-request set-var({assignment} if {is_proxied} {{ req.hdr(x-forwarded-proto,1) -i {scheme} }}"
+            for scheme, port in (("http", 80), ("https", 443))
+            for assignment in (f"txn.scheme) str({scheme})", f"txn.port) int({port})")
+        ),
+        "    acl is_https var(txn.scheme) -m str https",
+        *_request_limit_rules(settings, f"{{ fc_http_major ge 2 }} || {is_proxied}"),
     ]
 
 
-def _option_rules() -> list[str]:
-    """Render the rules that may answer a request instead of its app."""
+def _header_rules(*, has_proxies: bool) -> list[str]:
+    client, scheme, port = (
+        ("src", "var(txn.scheme)", "var(txn.port)")
+        if has_proxies
+        else ("var(sess.client)", "ssl_fc,iif(https,http)", "dst_port")
+    )
+    # `req.len` includes the body that has arrived so far, but it is much cheaper to compute.
+    is_too_large = f"{{ req.len gt {HEADERS_MAX_BYTES // 2} }} {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}"
+    message = f"The request headers exceed {HEADERS_MAX_BYTES // 1024} KiB. Try deleting the cookies of this site."
     return [
-        f'    http-request return status 503 content-type text/plain string "{MAINTENANCE_BODY}" '
-        f"hdr Cache-Control no-store hdr Retry-After 60 if {has_flag(RouteFlag.MAINTENANCE)}",
+        f"{options.text_response(431, message)} if {is_too_large}",
+        f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
+        "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
+        f"    http-request add-header X-Forwarded-For %[{client}]",
+        "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",
+        f"    http-request add-header X-Forwarded-Proto %[{scheme}]",
+        f"    http-request add-header X-Forwarded-Port %[{port}]",
+        "    http-request add-header X-Request-Start t=%[date(0,ms)]",
+        "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
     ]
 
 
@@ -145,7 +180,7 @@ def _unknown_host_backend(settings: HaproxySettings) -> list[str]:
         "backend unknown-host",
         # The health check is forwarded from the HTTP port to the TLS port, so it tests both ports.
         "    acl is_health_check path /ping",
-        "    acl is_local src,strcmp(sess.local_addr) eq 0",
+        "    acl is_local fc_src,strcmp(sess.local_addr) eq 0",
         f'    http-request return status 404 content-type text/plain string "{NOT_FOUND_BODY}" '
         "unless is_health_check is_local",
         "    http-request return status 200 if { ssl_fc }",

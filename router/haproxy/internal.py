@@ -20,7 +20,7 @@ from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router.client import INTERNAL_PORTS
 from router.haproxy.config import HaproxySettings
-from router.haproxy.ports import ListeningSockets
+from router.haproxy.ports import Descriptors, ListeningSockets, all_descriptors, bind_line
 from router.haproxy.process import kill_process, start_process
 from router.haproxy.runtime_api import RuntimeApi
 
@@ -42,13 +42,13 @@ Targets = Mapping[int, PrimaryTarget | None]
 """The target of each internal route, by port. It is None while the route's service has no primary."""
 
 
-def render(targets: Targets, settings: HaproxySettings, descriptors: Mapping[int, int], thread_count: int) -> str:
-    """Render the configuration file. `descriptors` maps each port to its listening socket."""
+def render(targets: Targets, settings: HaproxySettings, descriptors: Descriptors, thread_count: int) -> str:
+    """Render the configuration file."""
     lines = [
         "global",
         f"    stats socket {settings.socket} mode 600 level admin",
         # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.
-        f"    stats maxconn {max(descriptors.values()) + 1}",
+        f"    stats maxconn {max(all_descriptors(descriptors)) + 1}",
         f"    maxconn {settings.connections_max}",
         f"    nbthread {thread_count}",
         "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
@@ -64,7 +64,7 @@ def render(targets: Targets, settings: HaproxySettings, descriptors: Mapping[int
         "    option tcpka",
         *(f"    {side}tcpka-{option}" for side in ("cli", "srv") for option in ("idle 30s", "intvl 10s", "cnt 3")),
         "frontend internal",
-        *(f"    bind fd@{descriptor}" for descriptor in descriptors.values()),
+        *(bind_line(descriptors, port) for port in descriptors),
         "    stick-table type ip size 100k expire 1m store conn_cur",
         "    tcp-request connection track-sc0 src",
         f"    tcp-request connection reject if {{ sc0_conn_cur gt {settings.source_connections_max} }}",
@@ -157,7 +157,7 @@ class InternalHaproxy:
         settings.socket.unlink(missing_ok=True)
         thread_count = min(len(os.sched_getaffinity(0)), THREADS_MAX)
         write_private(settings.config_file, render(targets, settings, descriptors, thread_count))
-        self._process = await start_process(settings, descriptors.values())
+        self._process = await start_process(settings, all_descriptors(descriptors))
         self._running_targets = targets
         self._exit_future = asyncio.ensure_future(self._process.wait())
         self._exit_future.add_done_callback(lambda _: self._on_exit())

@@ -1,16 +1,144 @@
-"""Render the entries of the maps in which the HTTP frontend looks up routes. All functions are pure."""
+"""Compute the maps in which the HTTP frontend looks up routes and their options. All functions are pure.
+
+    routes      `HOST/PATH/` to the backend's name, or to the fields of `RouteField` if the route has flags.
+    canonical   `HOST/PATH` with the canonical path in hexadecimal, to the key in `routes`. Only for guarded routes.
+    networks    `LIST:DIGITS:PREFIX`, a prefix of an allowed address in hexadecimal. `DIGITS` is its full length.
+    users       `ROUTE:DIGEST` for each login.
+    certified   The names with a public certificate, if a wildcard route needs them.
+    settings    `thumbprint` to the ACME account key's thumbprint.
+
+HAProxy indexes all of them in trees, so a lookup does not get slower with the number of routes.
+"""
 
 from __future__ import annotations
 
-from router.rules import HttpRule
+import hashlib
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from ipaddress import ip_network
+
+from router.rules import HttpRule, RouteFlag, canonical_path
 from router.table import RoutingTable
+
+
+class RouteField(IntEnum):
+    """The position of each field in a value of the route map, for HAProxy's `field` converter."""
+
+    BACKEND = 2
+    FLAGS = 3
+    KEY = 4
+    HSTS_MAX_AGE = 5
+    REDIRECT_HOST = 6
+    NETWORK_LIST = 7
+    ROUTE_ID = 8
+
+
+@dataclass(frozen=True)
+class MapChange:
+    """A change to a map: `add` an entry, `set` its value, or `del` it."""
+
+    verb: str
+    map_name: str
+    key: str
+    value: str = ""
 
 
 def route_value(rule: HttpRule, backend: str) -> str:
     """Return a rule's value in the route map. `backend` is HAProxy's name for the rule's backend."""
-    return f"|{backend}|,{','.join(rule.flags)}," if rule.flags else backend
+    if not rule.flags:
+        return backend
+    fields = (
+        backend,
+        f",{','.join(rule.flags)},",
+        rule.key if RouteFlag.GUARDED in rule.flags else "",
+        str(rule.hsts_max_age_s or ""),
+        rule.redirect_host,
+        _network_list_id(rule) if rule.allowed_networks else "",
+        rule.route_id if rule.digests else "",
+    )
+    return "|" + "|".join(fields).rstrip("|")
 
 
-def render_map(table: RoutingTable) -> str:
-    """Render the route map, with one line per rule."""
-    return "".join(f"{rule.key} {route_value(rule, rule.backend)}\n" for rule in table.http)
+def _network_list_id(rule: HttpRule) -> str:
+    """Derive the ID from the networks, so that one change of the route's value switches to a complete new list."""
+    return hashlib.sha256(" ".join(rule.allowed_networks).encode()).hexdigest()[:32]
+
+
+def hex_prefixes(cidr: str) -> Iterator[str]:
+    """Yield `DIGITS:PREFIX` for the one to eight hexadecimal prefixes that together cover a network."""
+    network = ip_network(cidr)
+    digit_count = (network.prefixlen + 3) // 4
+    for subnet in network.subnets(new_prefix=4 * digit_count):
+        address = subnet.network_address.packed.hex().upper()
+        yield f"{len(address)}:{address[:digit_count]}"
+
+
+def _option_maps(table: RoutingTable) -> dict[str, dict[str, str]]:
+    """Return the entries of all maps except `routes`, by map name."""
+    maps: dict[str, dict[str, str]] = {name: {} for name in ("canonical", "networks", "users", "certified", "settings")}
+    flagged_rules = [rule for rule in table.http if rule.flags]
+    # If two paths have the same canonical form, a protected one must win.
+    for rule in sorted((r for r in flagged_rules if RouteFlag.GUARDED in r.flags), key=lambda r: r.is_protected):
+        path = canonical_path(rule.key.removeprefix(rule.host))
+        maps["canonical"][f"{rule.host}/{path.hex().upper()}"] = rule.key
+    for rule in {rule.allowed_networks: rule for rule in flagged_rules if rule.allowed_networks}.values():
+        list_id = _network_list_id(rule)
+        maps["networks"] |= {f"{list_id}:{p}": "1" for cidr in rule.allowed_networks for p in hex_prefixes(cidr)}
+    maps["users"] = {f"{rule.route_id}:{digest.upper()}": "1" for rule in flagged_rules for digest in rule.digests}
+    if any(RouteFlag.HTTPS_IF_CERTIFIED in rule.flags for rule in flagged_rules):
+        maps["certified"] = dict.fromkeys(table.certified_names, "1")
+    if re.fullmatch(r"[A-Za-z0-9_-]{1,100}", table.settings.acme_thumbprint):
+        maps["settings"]["thumbprint"] = table.settings.acme_thumbprint
+    return maps
+
+
+def render_maps(table: RoutingTable) -> dict[str, str]:
+    """Render the file of each map, by map name."""
+    maps = {"routes": {rule.key: route_value(rule, rule.backend) for rule in table.http}, **_option_maps(table)}
+    return {name: "".join(f"{key} {value}\n" for key, value in entries.items()) for name, entries in maps.items()}
+
+
+def map_changes(current: RoutingTable, desired: RoutingTable, backend_names: Mapping[str, str]) -> list[MapChange]:
+    """Return the changes from `current` to `desired`, in an order that never leaves a protected route open.
+
+    A request matches the most specific key. Keys are written from the most specific to the least, and then deleted from
+    the least specific to the most. A request therefore always matches either its old route or its new one, and never a
+    broader route in between. Entries of the other maps exist for as long as a route refers to them.
+
+    `backend_names` maps the table's backend names to those in the running process.
+    """
+    if (current.http, current.settings, current.certified_names) == (
+        desired.http,
+        desired.settings,
+        desired.certified_names,
+    ):
+        return []
+    old_rules = {rule.key: rule for rule in current.http}
+    written_rules = [rule for rule in desired.http if old_rules.get(rule.key) != rule]
+    writes = [
+        MapChange(
+            "set" if rule.key in old_rules else "add",
+            "routes",
+            rule.key,
+            route_value(rule, backend_names.get(rule.backend, rule.backend)),
+        )
+        for rule in sorted(written_rules, key=lambda rule: _specificity(rule.key), reverse=True)
+    ]
+    removed_keys = old_rules.keys() - {rule.key for rule in desired.http}
+    changes = writes + [MapChange("del", "routes", key) for key in sorted(removed_keys, key=_specificity)]
+    old_maps = _option_maps(current)
+    for name, entries in _option_maps(desired).items():
+        old_entries = old_maps[name]
+        changes[:0] = [
+            MapChange("set" if key in old_entries else "add", name, key, entries[key])
+            for key in sorted((k for k in entries if old_entries.get(k) != entries[k]), key=_specificity, reverse=True)
+        ]
+        changes += [MapChange("del", name, key) for key in sorted(old_entries.keys() - entries, key=_specificity)]
+    return changes
+
+
+def _specificity(key: str) -> tuple[bool, int, int]:
+    host, _, path = key.partition("/")
+    return not host.startswith("*."), len(host), len(path)

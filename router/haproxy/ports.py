@@ -2,44 +2,87 @@
 
 HAProxy binds no port itself. A port that is in use therefore cannot stop it from starting, and a reload does not
 disturb the old process's listeners. While no HAProxy is running, the kernel queues clients instead of refusing them.
+The exception is the UDP port of HTTP/3, which is probed before HAProxy binds it.
+
+IPv4 and IPv6 have separate sockets, so that IPv4 clients never appear with an IPv4-mapped address.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
+import logging
 import os
 import socket
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+
+log = logging.getLogger(__name__)
+
+Descriptors = Mapping[int, tuple[int, ...]]
+"""The file descriptors of the listening sockets, by port."""
 
 TLS_TERMINATOR_PORT = 0
 """Stands for the Unix socket on which HAProxy terminates TLS for TCP routes."""
 _SUN_PATH_BYTES = 108
 
 
+def bind_line(descriptors: Descriptors, port: int) -> str:
+    """Render a port's `bind` line. HAProxy loads every certificate once per line, so all sockets share one."""
+    return "    bind " + ",".join(f"fd@{descriptor}" for descriptor in descriptors[port])
+
+
+def all_descriptors(descriptors: Descriptors) -> list[int]:
+    """Return the descriptors of all ports."""
+    return [descriptor for port_descriptors in descriptors.values() for descriptor in port_descriptors]
+
+
+def _bind(address: str, port: int, kind: socket.SocketKind, owner_uid: int = -1) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+    try:
+        os.fchown(sock.fileno(), owner_uid, -1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        if sock.family == socket.AF_INET6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.bind((address, port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def bindable_udp_hosts(address: str, port: int) -> tuple[str, ...]:
+    """Return the addresses on which HAProxy could bind a UDP port. An empty `address` stands for all addresses."""
+    hosts = []
+    for host in (address,) if address else ("0.0.0.0", "::"):  # noqa: S104 — a public port
+        with contextlib.suppress(OSError), _bind(host, port, socket.SOCK_DGRAM):
+            hosts.append(host)
+    return tuple(hosts)
+
+
 class ListeningSockets:
-    """Sockets by port, all bound to one address (empty for every IPv4 address of the host)."""
+    """Sockets by port, all bound to one address (empty for every IPv4 and IPv6 address of the host)."""
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._sockets: dict[int, socket.socket] = {}
+        self._sockets: dict[int, list[socket.socket]] = {}
 
     def open(self, port: int, owner_uid: int = -1) -> None:
         """Bind a port unless it is already bound. HAProxy calls listen(2) on it when it is ready.
 
         `SO_REUSEPORT` lets one router replace another without a gap. The kernel only allows sockets with the same
-        `owner_uid` (-1 for the current user) to share a port. Raises `OSError` if the port is in use.
+        `owner_uid` (-1 for the current user) to share a port. Raises `OSError` if the port is in use. If only
+        IPv6 is unavailable, the port is served over IPv4.
         """
         if port in self._sockets:
             return
-        sock = socket.socket(socket.AF_INET6 if ":" in self._address else socket.AF_INET)
-        try:
-            os.fchown(sock.fileno(), owner_uid, -1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-            sock.bind((self._address, port))
-        except OSError:
-            sock.close()
-            raise
-        self._sockets[port] = sock
+        self._sockets[port] = [_bind(self._address, port, socket.SOCK_STREAM, owner_uid)]
+        if not self._address:
+            try:
+                self._sockets[port].append(_bind("::", port, socket.SOCK_STREAM, owner_uid))
+            except OSError as error:
+                if error.errno != errno.EAFNOSUPPORT:
+                    log.warning("serving port %d over IPv4 only: cannot bind it for IPv6: %s", port, error.strerror)
 
     def open_tls_terminator(self, name: str) -> None:
         """Bind an abstract Unix socket as `TLS_TERMINATOR_PORT`, unless it is already bound. Raises `OSError`."""
@@ -51,13 +94,14 @@ class ListeningSockets:
         except OSError:
             sock.close()
             raise
-        self._sockets[TLS_TERMINATOR_PORT] = sock
+        self._sockets[TLS_TERMINATOR_PORT] = [sock]
 
-    def descriptors(self) -> dict[int, int]:
+    def descriptors(self) -> Descriptors:
         """Return the file descriptors by port."""
-        return {port: sock.fileno() for port, sock in self._sockets.items()}
+        return {port: tuple(sock.fileno() for sock in sockets) for port, sockets in self._sockets.items()}
 
     def close_except(self, ports: Collection[int]) -> None:
         """Close every socket whose port is not in `ports`."""
         for port in self._sockets.keys() - set(ports):
-            self._sockets.pop(port).close()
+            for sock in self._sockets.pop(port):
+                sock.close()

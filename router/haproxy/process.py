@@ -25,12 +25,13 @@ from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router.certs.loader import CertificateLoader
 from router.haproxy import config
-from router.haproxy.maps import render_map
-from router.haproxy.ports import TLS_TERMINATOR_PORT, ListeningSockets
+from router.haproxy.maps import map_changes, render_maps
+from router.haproxy.ports import TLS_TERMINATOR_PORT, ListeningSockets, all_descriptors, bindable_udp_hosts
 from router.haproxy.render import render
 from router.haproxy.runtime_api import RuntimeApi
+from router.haproxy.spares import BackendPool
 from router.haproxy.tcp import POSTGRES_SCRIPT
-from router.table import Backend, RoutingTable, rule_changes, server_changes, without_reload
+from router.table import Backend, RoutingTable, server_changes, without_reload
 from router.types import Route
 
 log = logging.getLogger(__name__)
@@ -43,6 +44,8 @@ OLD_PROCESSES_MAX = 8
 Each uses about 6 MiB and wakes up for every new connection, because epoll keeps reporting the sockets that it shared.
 That costs as much CPU as serving the connection (measured).
 """
+OLD_PROCESS_GRACE_S = 900.0
+"""An old process lives until its last connection ends. Only to make room for a reload is it stopped after this long."""
 
 
 class Haproxy:
@@ -52,9 +55,9 @@ class Haproxy:
         self.settings = settings
         self.running_table = RoutingTable()
         self._process: Process | None = None
-        self._old_processes: list[Process] = []
-        self._backend_names: dict[str, str] = {}
-        """HAProxy's name for each available backend. Backends that were added at run time have a spare's name."""
+        self._old_processes: dict[Process, float] = {}
+        """The draining processes, oldest first, each with the monotonic time at which it was replaced."""
+        self._backends = BackendPool(())
         self._api = RuntimeApi(settings)
         self.certificates = CertificateLoader(settings.directory / "certs", settings.crt_list, self._api.command)
         self._sockets = ListeningSockets(settings.bind_address)
@@ -77,7 +80,7 @@ class Haproxy:
         A backend that was added at run time has the name of a spare. A spare may have served a removed route before,
         and HAProxy's counters for it then do not start at zero.
         """
-        names = self._backend_names
+        names = self._backends.names
         return {names[backend.name]: backend for backend in self.running_table.backends if backend.name in names}
 
     async def apply(self, table: RoutingTable) -> None:
@@ -88,9 +91,9 @@ class Haproxy:
                 reload.
             Unavailable: HAProxy did not start, or the HTTP or HTTPS port is in use.
         """
-        table = self._bind_ports(table)
+        table = replace(self._bind_ports(table), http3_hosts=self._http3_hosts() if table.settings.has_http3 else ())
         if self.is_alive:
-            has_backends = self._assign_spares(table)
+            has_backends = self._backends.assign(table.backends, self._api.draining_backends, monotonic_s())
             if (
                 has_backends
                 and table.static_config == self.running_table.static_config
@@ -98,11 +101,7 @@ class Haproxy:
             ):
                 self.is_reload_deferred = False
                 return
-            self._old_processes = [process for process in self._old_processes if process.returncode is None]
-            was_deferred, self.is_reload_deferred = (
-                self.is_reload_deferred,
-                len(self._old_processes) >= OLD_PROCESSES_MAX,
-            )
+            was_deferred, self.is_reload_deferred = self.is_reload_deferred, not await self._make_room()
             if self.is_reload_deferred:
                 if not was_deferred:
                     log.warning("deferring the reload until one of %d old processes exits", len(self._old_processes))
@@ -115,7 +114,7 @@ class Haproxy:
             await self._apply_partially(table)
             raise
         self.running_table = table
-        self._backend_names = {backend.name: backend.name for backend in table.backends}
+        self._backends = BackendPool(table.backends)
         self._api.reset()
         self._sockets.close_except(self._served_ports())
 
@@ -124,38 +123,43 @@ class Haproxy:
         # The next attempt binds new ports again.
         self._sockets.close_except(self._served_ports() if self.is_alive else ())
         if self.is_alive:
-            await self._apply_at_runtime(without_reload(self.running_table, table, self._backend_names))
+            await self._apply_at_runtime(without_reload(self.running_table, table, self._backends.names))
 
-    def _assign_spares(self, table: RoutingTable) -> bool:
-        """Assign spare backends to new backends, and return whether every one is now available."""
-        new_backends = [backend for backend in table.backends if backend.name not in self._backend_names]
-        eligible_names = [
-            b.name for b in new_backends if (b.mode, b.is_sticky, b.balance) == ("http", False, "round_robin")
-        ]
-        spares = [name for name in config.SPARE_BACKENDS if name not in self._backend_names.values()]
-        self._backend_names |= zip(eligible_names, spares, strict=False)
-        return all(backend.name in self._backend_names for backend in new_backends)
+    async def _make_room(self) -> bool:
+        """Return whether there is room for one more old process. Stop the oldest if it has had its grace period."""
+        self._old_processes = {p: since_s for p, since_s in self._old_processes.items() if p.returncode is None}
+        if len(self._old_processes) < OLD_PROCESSES_MAX:
+            return True
+        oldest, since_s = next(iter(self._old_processes.items()))
+        if monotonic_s() - since_s < OLD_PROCESS_GRACE_S:
+            return False
+        log.warning("closing the connections of old HAProxy process %d, to make room for a reload", oldest.pid)
+        await kill_process(oldest)
+        del self._old_processes[oldest]
+        return True
 
     async def _apply_at_runtime(self, table: RoutingTable) -> bool:
         """Apply `table` through the runtime API, and return whether that succeeded."""
         if table == self.running_table:
             return True
         try:
-            for change in server_changes(self.running_table, table):
-                await self._api.change_server(change, self._backend_names)
-            for rule_change in rule_changes(self.running_table, table):
-                await self._api.change_rule(rule_change, self._backend_names)
+            # A route may move to another backend, so the old one keeps its servers until the maps have changed.
+            changes = server_changes(self.running_table, table)
+            for change in (change for change in changes if change.verb == "add"):
+                await self._api.change_server(change, self._backends.names)
+            await self._api.change_maps(map_changes(self.running_table, table, self._backends.names))
+            for change in (change for change in changes if change.verb == "remove"):
+                await self._api.change_server(change, self._backends.names)
         except (Internal, Unavailable) as error:
             log.warning("failed to apply a change through the runtime API: %s", error)
             return False
         self.running_table = table
+        self._backends.release_except(table.backends, monotonic_s())
         return True
 
     def serves(self, route: Route) -> bool:
         """Return whether a route is being served, possibly with an outdated certificate."""
-        if route.kind == "tcp":
-            return any((rule.port, rule.domain) == (route.port, route.domain) for rule in self.running_table.tcp)
-        return any(rule.key == route.domain + route.path for rule in self.running_table.http)
+        return route.id in self.running_table.route_ids
 
     def _served_ports(self) -> set[int]:
         return self._own_ports() | {rule.port for rule in self.running_table.tcp}
@@ -190,6 +194,15 @@ class Haproxy:
                 self.port_errors[rule.port] = error.strerror or str(error)
         return replace(table, tcp=tuple(rule for rule in table.tcp if rule.port not in self.port_errors))
 
+    def _http3_hosts(self) -> tuple[str, ...]:
+        """Return the addresses for HTTP/3. If another program has the UDP port, HAProxy must start without it."""
+        if self.is_alive and self.running_table.http3_hosts:
+            return self.running_table.http3_hosts
+        hosts = bindable_udp_hosts(self.settings.bind_address, self.settings.https_port)
+        if not hosts and not self.running_table.settings.has_http3:
+            log.warning("not serving HTTP/3: another program uses UDP port %d", self.settings.https_port)
+        return hosts
+
     async def wait_exited(self) -> int:
         """Wait for the current process to exit and return its status, which is negative for a signal."""
         assert self._process is not None
@@ -221,7 +234,7 @@ class Haproxy:
         If HAProxy runs as another user, its descriptors are not visible in /proc. It may then accept connections for a
         few more milliseconds.
         """
-        listener_fd = self._sockets.descriptors()[self.settings.http_port]
+        listener_fd = self._sockets.descriptors()[self.settings.http_port][0]
         deadline_s = monotonic_s() + START_TIMEOUT_S
         with contextlib.suppress(OSError):
             while os.path.samestat(Path(f"/proc/{old_process.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
@@ -246,7 +259,8 @@ class Haproxy:
     def _write_config_files(self, table: RoutingTable) -> None:
         settings = self.settings
         write_private(settings.ca_file, table.ca_pem)
-        write_private(settings.map_file, render_map(table))
+        for name, text in render_maps(table).items():
+            write_private(settings.map_file(name), text)
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
         write_private(settings.postgres_script, POSTGRES_SCRIPT)
         write_private(settings.config_file, render(table, settings, self._sockets.descriptors()))
@@ -257,9 +271,9 @@ class Haproxy:
             self.settings.socket.unlink(missing_ok=True)
         async with self.certificates.starting() as certificate_count:
             timeout_s = START_TIMEOUT_S + certificate_count * START_TIMEOUT_PER_CERTIFICATE_S
-            self._process = await start_process(self.settings, self._sockets.descriptors().values(), timeout_s)
+            self._process = await start_process(self.settings, all_descriptors(self._sockets.descriptors()), timeout_s)
         if old_process is not None:
-            self._old_processes.append(old_process)
+            self._old_processes[old_process] = monotonic_s()
             self._soft_stop(old_process)
             await self._wait_listeners_closed(old_process)
 

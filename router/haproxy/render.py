@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from router.haproxy import config
 from router.haproxy.http import http_sections
+from router.haproxy.ports import Descriptors
+from router.haproxy.spares import spare_backends
 from router.haproxy.tcp import tcp_sections
-from router.table import Backend, RoutingTable
+from router.table import RoutingTable
 
 
-def render(table: RoutingTable, settings: config.HaproxySettings, descriptors: Mapping[int, int]) -> str:
-    """Render the configuration file. `descriptors` maps each port to its listening socket."""
+def render(table: RoutingTable, settings: config.HaproxySettings, descriptors: Descriptors) -> str:
+    """Render the configuration file."""
     lines = [
         *config.global_section(settings, descriptors),
+        *(config.http3_section() if table.http3_hosts else ()),
         *config.defaults_section(settings),
         *config.source_tables(),
         *http_sections(table, settings, descriptors),
         *tcp_sections(table, settings, descriptors),
     ]
-    for backend in (*table.backends, *(Backend(name, "", "http", False, ()) for name in config.SPARE_BACKENDS)):
+    for backend in (*table.backends, *spare_backends(len(table.backends))):
         lines += config.backend_section(backend, settings)
     if table.ca_pem:
         lines += config.cluster_ca_backend(settings)

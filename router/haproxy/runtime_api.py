@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from discovery.wire.errors import Internal, Unavailable
 from router.haproxy import config
-from router.haproxy.maps import route_value
-from router.table import RuleChange, ServerChange
+from router.haproxy.maps import MapChange
+from router.table import ServerChange
 
 COMMAND_TIMEOUT_S = 3.0
-_SAFE_MAP_KEY = re.compile(r"[a-z0-9.*/A-Z_~:@%+=-]+")
+BATCH_MAX_BYTES = 8000
+_SAFE_MAP_TEXT = re.compile(r"[\]\[A-Za-z0-9._~!$&'()*+,;=:@%/|-]+")
 
 
 class RuntimeApi:
@@ -60,13 +61,27 @@ class RuntimeApi:
             await self.expect(f"set server {name} addr {server.host} port {server.port}", "changed")
             await self.expect(f"enable server {name}", "")
 
-    async def change_rule(self, change: RuleChange, backend_names: Mapping[str, str]) -> None:
-        """Add, update or delete an entry of the route map."""
-        key = change.rule.key
-        if not _SAFE_MAP_KEY.fullmatch(key):  # For example, `;` would start a new command.
-            raise Internal(f"the rule {key!r} has characters that are unsafe in a runtime API command")
-        backend = "" if change.verb == "del" else f" {route_value(change.rule, backend_names[change.rule.backend])}"
-        await self.expect(f"{change.verb} map {self._settings.map_file} {key}{backend}", "")
+    async def change_maps(self, changes: Iterable[MapChange]) -> None:
+        """Apply changes to maps in order, many per connection."""
+        commands = []
+        for change in changes:
+            if not _SAFE_MAP_TEXT.fullmatch(change.key + change.value):
+                raise Internal(f"the entry {change.key!r} has characters that are unsafe in a runtime API command")
+            command = f"{change.verb} map {self._settings.map_file(change.map_name)} {change.key} {change.value}"
+            commands.append(command.rstrip().replace(";", r"\;"))
+        batch = ""
+        for command in commands:
+            if len(batch) + len(command) > BATCH_MAX_BYTES:
+                await self.expect(batch, "")
+                batch = ""
+            batch += f";{command}" if batch else command
+        if batch:
+            await self.expect(batch, "")
+
+    @property
+    def draining_backends(self) -> set[str]:
+        """HAProxy's names of the backends with removed servers that have not been deleted yet."""
+        return {name.partition("/")[0] for name in self._draining_servers}
 
     async def delete_drained_servers(self) -> None:
         """Delete removed servers that have no requests left. The others remain for the next call."""
@@ -93,4 +108,5 @@ class RuntimeApi:
         """Send a command whose response must contain `expected`, or must be empty if `expected` is."""
         response = (await self.command(command)).strip()
         if expected not in response.lower() or (not expected and response):
-            raise Internal(f"HAProxy responded to {command!r} with {response[:200]!r}")
+            # Quote only the verb and its object, because the arguments may be secrets.
+            raise Internal(f"HAProxy responded to {' '.join(command.split()[:3])!r} with {response[:200]!r}")

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import base64
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from router.haproxy.config import HaproxySettings, connection_limit_rules
-from router.haproxy.ports import TLS_TERMINATOR_PORT
+from router.haproxy.ports import TLS_TERMINATOR_PORT, Descriptors, bind_line
 from router.table import RoutingTable, TcpRule
 
 CLIENT_HELLO_TIMEOUT_S = 5
@@ -29,8 +29,8 @@ end)
 """By default, a PostgreSQL client starts its TLS handshake only after the server has accepted an SSLRequest."""
 
 
-def tcp_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Mapping[int, int]) -> list[str]:
-    """Render one frontend per port. `descriptors` maps each port to its listening socket."""
+def tcp_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Descriptors) -> list[str]:
+    """Render one frontend per port."""
     lines = []
     if any(rule.domain for rule in table.tcp):
         lines += ["global", f"    lua-load {settings.postgres_script}", ""]
@@ -38,7 +38,7 @@ def tcp_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Ma
         rules = list(group)
         lines += [
             f"frontend tcp-{port}",
-            f"    bind fd@{descriptors[port]}",
+            bind_line(descriptors, port),
             "    mode tcp",
             *connection_limit_rules(settings, settings.connections_max // 8),
             "    timeout client 1h",
@@ -46,7 +46,7 @@ def tcp_sections(table: RoutingTable, settings: HaproxySettings, descriptors: Ma
             "",
         ]
     if terminating_rules := [rule for rule in table.tcp if rule.terminates_tls]:
-        lines += _tls_terminator(terminating_rules, settings, descriptors[TLS_TERMINATOR_PORT])
+        lines += _tls_terminator(terminating_rules, settings, descriptors[TLS_TERMINATOR_PORT][0])
     return lines
 
 

@@ -131,7 +131,7 @@ async def test_port_lost_between_bind_and_listen_affects_no_other_route(
         async with background_traffic(settings):
             haproxy._sockets.open(port)  # The port is free at bind(2), but in use when HAProxy calls listen(2).
             with listening_on(port, socket.SO_REUSEADDR, socket.SO_REUSEPORT):
-                haproxy._sockets._sockets[port].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
+                haproxy._sockets._sockets[port][0].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
                 with pytest.raises(ServiceError):
                     await haproxy.apply(table)
                 assert haproxy.pid == pid
@@ -329,7 +329,7 @@ async def test_old_processes_are_limited_and_keep_their_connections(
 async def test_health_check_fails_when_the_https_port_is_down(haproxy: Haproxy, settings: HaproxySettings) -> None:
     await haproxy.apply(build_table([], {}))
     assert (await get(settings, "127.0.0.1", "/ping"))[0] == 200
-    haproxy._sockets._sockets[settings.https_port].shutdown(socket.SHUT_RDWR)
+    haproxy._sockets._sockets[settings.https_port][0].shutdown(socket.SHUT_RDWR)
     assert (await get(settings, "127.0.0.1", "/ping"))[0] == 503
 
 

@@ -7,8 +7,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.types import Instance
-from router.rules import HttpRule
-from router.table import BackendServer, RoutingTable, backend_name, build_table, rule_changes, server_changes
+from router.table import BackendServer, RoutingTable, backend_name, build_table, server_changes
 from router.types import Route
 
 
@@ -58,24 +57,6 @@ def test_new_service_and_wildcard_keep_the_static_config() -> None:
         == build_table([route("1"), route("2", domain="b.test", service="other")], {}).static_config
     )
     assert before.static_config == build_table([route("1"), route("2", domain="*.b.test")], {}).static_config
-
-
-@given(
-    st.dictionaries(st.sampled_from("abcdef"), st.sampled_from(["x", "y"])),
-    st.dictionaries(st.sampled_from("abcdef"), st.sampled_from(["x", "y"])),
-)
-def test_rule_changes_transform_any_rules_into_any_others(old: dict[str, str], new: dict[str, str]) -> None:
-    def table(rules: dict[str, str]) -> RoutingTable:
-        return RoutingTable(http=tuple(sorted(HttpRule(key, backend) for key, backend in rules.items())))
-
-    rules = dict(old)
-    for change in rule_changes(table(old), table(new)):
-        assert (change.rule.key in rules) == (change.verb != "add")
-        if change.verb == "del":
-            del rules[change.rule.key]
-        else:
-            rules[change.rule.key] = change.rule.backend
-    assert rules == new
 
 
 def test_additions_come_before_removals() -> None:

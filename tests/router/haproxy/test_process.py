@@ -18,12 +18,14 @@ from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
-from router.haproxy.config import SPARE_BACKENDS, HaproxySettings
+from router.haproxy import spares
+from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
-from router.types import Route
+from router.types import EdgeSettings, Route
 from tests.router.helpers import backend, create_certificate_and_key, get, needs_haproxy, route
 from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 
 pytestmark = needs_haproxy
@@ -125,8 +127,8 @@ async def test_reload_under_load_loses_no_request(haproxy: Haproxy, settings: Ha
                 group.create_task(client())
             for number in range(4):
                 pid = haproxy.pid
-                routes = [route("web", "a.test"), route(f"other{number}", f"n{number}.test", is_sticky=True)]
-                await haproxy.apply(build_table(routes, {"web": [instance]}))
+                proxies = EdgeSettings(trusted_proxies=(f"192.0.2.{number}/32",))
+                await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}, settings=proxies))
                 assert haproxy.pid != pid
             stop.set()
         assert len(statuses) > 10
@@ -157,27 +159,49 @@ async def test_rules_for_known_services_change_without_a_reload(haproxy: Haproxy
         assert haproxy.pid != pid
 
 
-async def test_new_services_need_no_reload_while_spare_backends_remain(
-    haproxy: Haproxy, settings: HaproxySettings
+async def test_new_routes_need_no_reload_while_spare_backends_remain(
+    haproxy: Haproxy, settings: HaproxySettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with backend("one") as one, backend("two") as two:
-        await haproxy.apply(build_table([route("s", "s.test", is_sticky=True)], {}))
-        pid = haproxy.pid
-        assert [backend.route_id for backend in haproxy.running_backends().values()] == ["s.test/"]
-        routes = [route("s", "s.test", is_sticky=True)]
-        for number in range(len(SPARE_BACKENDS)):
-            routes.append(route(f"new{number}", f"n{number}.test"))
-            await haproxy.apply(build_table(routes, {f"new{number}": [one if number % 2 else two]}))
-            assert (await get(settings, f"n{number}.test"))[1] == ("one http" if number % 2 else "two http")
-        await haproxy.apply(build_table(routes[:1], {}))
-        assert (await get(settings, "n3.test"))[0] == 404
-        await haproxy.apply(build_table(routes, {"new3": [two]}))
-        assert (await get(settings, "n3.test"))[1] == "two http"
+        await haproxy.apply(build_table([], {}))
+        pid, instances = haproxy.pid, {"one": [one], "two": [two]}
+        routes = [route("one", f"n{number}.test") for number in range(spares.DEFAULT_SPARE_COUNT)]
+        await haproxy.apply(build_table([*routes, route("two", "sticky.test", is_sticky=True)], instances))
+        assert {(await get(settings, r.domain))[1] for r in routes} == {"one http"}
+        assert (await get(settings, "sticky.test"))[1] == "two http"
+        spare_name = next(name for name, b in haproxy.running_backends().items() if b.route_id == routes[0].id)
+
+        await haproxy.apply(build_table(routes[1:], instances))
+
+        async def has_drained() -> bool:
+            await haproxy.delete_drained_servers()
+            return not haproxy._api.draining_backends
+
+        await async_wait_until("the removed servers are deleted", has_drained)
+        with monkeypatch.context() as patch:
+            patch.setattr(spares, "REUSE_DELAY_S", 0)
+            routes[0] = route("two", "recycled.test")
+            await haproxy.apply(build_table(routes, instances))
+        assert haproxy.running_backends()[spare_name].route_id == routes[0].id
+        assert [await get(settings, "recycled.test"), (await get(settings, "n0.test"))[0]] == [(200, "two http"), 404]
         assert haproxy.pid == pid
-        routes.append(route("more", "more.test"))
-        await haproxy.apply(build_table(routes, {"more": [one], "new3": [two]}))
+
+        await haproxy.apply(build_table([*routes, route("two", "more.test")], instances))
         assert haproxy.pid != pid
-        assert [(await get(settings, f"{name}.test"))[1] for name in ("more", "n3")] == ["one http", "two http"]
+        assert (await get(settings, "more.test"))[1] == "two http"
+
+
+def test_backend_is_reused_only_after_a_delay_and_without_draining_servers() -> None:
+    count = spares.OTHER_SPARE_COUNT + 1
+    *old_backends, new_backend = build_table(
+        [route("s", f"{n}.test", is_sticky=True) for n in range(count)], {}
+    ).backends
+    pool = spares.BackendPool(())
+    assert pool.assign(old_backends, (), 0)
+    pool.release_except([], 100)
+    assert not pool.assign([new_backend], (), 99 + spares.REUSE_DELAY_S)
+    assert not pool.assign([new_backend], set(pool.names.values()), 100 + spares.REUSE_DELAY_S)
+    assert pool.assign([new_backend], (), 100 + spares.REUSE_DELAY_S)
 
 
 async def test_in_flight_request_completes_after_its_server_is_removed(

@@ -1,0 +1,161 @@
+"""Render the HTTP frontend's rules that find a request's route and enforce its options. All functions are pure.
+
+The rules are the same for all routes. They read each route's options from the maps of `router.haproxy.maps`.
+
+Source: HAProxy configuration manual, sections 4.2 and 7; RFC 3986, section 6.2; RFC 7617; RFC 8555, section 8.3.
+"""
+
+from __future__ import annotations
+
+from router.haproxy.config import HaproxySettings
+from router.haproxy.maps import RouteField
+from router.rules import RouteFlag
+
+WILDCARD_LABELS_MAX = 5
+CHALLENGE_PATH = "/.well-known/acme-challenge/"
+
+_HOST_PATTERN = r"^([a-z0-9_~.-]*|\[[0-9a-f:.]+\])$"
+_AMBIGUOUS_RAW_PATH_PATTERN = r"^/(/|\\|%2f|%5c)|%[01][0-9a-f]|%25[0-9a-f]{2}|#"
+"""A path that an app may read as a host name, truncate, or decode twice."""
+_CANONICAL_PATH = r"""url_dec,lower,regsub('\x5c',/,g),regsub(';[^/]*',,g),regsub(/+,/,g)"""
+"""The converters that correspond to `router.rules.canonical_path`."""
+
+
+def has_flag(flag: RouteFlag) -> str:
+    """Return an ACL that matches if the request's route has a flag."""
+    return f"{{ var(txn.flags) -m sub ,{flag}, }}"
+
+
+def text_response(status: int, text: str, *headers: str) -> str:
+    """Return the action that answers a request with a line of text. Each header is a name and a value."""
+    fields = "".join(f" hdr {header}" for header in ("Cache-Control no-store", *headers))
+    return f'    http-request return status {status} content-type text/plain string "{text}\\n"{fields}'
+
+
+def _quote(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace("$", "\\$") + '"'
+
+
+def _field(field: RouteField) -> str:
+    return f"var(txn.route),field({field},|)"
+
+
+def challenge_rules(settings: HaproxySettings) -> list[str]:
+    """Answer ACME's HTTP-01 challenges for any host name, without knowing the orders."""
+    thumbprint = f"str(thumbprint),map_str({settings.map_file('settings')})"
+    return [
+        f"    acl is_challenge path_beg {CHALLENGE_PATH}",
+        f"    acl has_token path_reg '^{CHALLENGE_PATH}[A-Za-z0-9_-]+$'",
+        f"    http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[{thumbprint}] "
+        f"if is_challenge has_token {{ {thumbprint} -m found }}",
+    ]
+
+
+def lookup_rules(settings: HaproxySettings) -> list[str]:
+    """Set `txn.backend`. Requests that need no option then skip all later rules. Others also get `txn.flags`."""
+    only_redirects = f"{{ var(txn.backend) -m end |,{RouteFlag.HTTPS_ONLY}, }}"
+    host = r"req.fhdr(host),regsub(':[0-9]*$',),url_dec,lower,regsub('\.$',)"
+    return [
+        # Most requests match as they were sent.
+        f"    http-request set-var(txn.backend) base,concat(/),map_beg({settings.map_file('routes')})",
+        f"    http-request set-var(txn.backend) var(txn.backend),word(1,|) if is_https {only_redirects}",
+        "    http-request allow if { var(txn.backend) -m beg http- }",
+        "    http-request unset-var(txn.backend)",
+        f"    http-request set-var(txn.host) {_quote(host)}",
+        text_response(400, "The Host header is invalid.")
+        + f" if {{ req.fhdr(host) -m len gt 0 }} !{{ var(txn.host) -m reg '{_HOST_PATTERN}' }}",
+        "    http-request set-var-fmt(txn.path) %[path]/",
+        *_cascade("txn.route", settings, "routes", ""),
+        "    http-request set-var(txn.backend) var(txn.route),word(1,|)",
+        "    http-request allow unless { var(txn.route) -m beg | }",
+        f"    http-request set-var(txn.flags) {_field(RouteField.FLAGS)}",
+    ]
+
+
+def _cascade(variable: str, settings: HaproxySettings, map_name: str, condition: str) -> list[str]:
+    """Look up `txn.host` and `txn.path`, and then each wildcard that covers the host, until one is found."""
+    lookup = f"concat(,txn.path),map_beg({settings.map_file(map_name)})"
+    is_missing = f"if {condition} !{{ var({variable}) -m found }}"
+    lines = [f"    http-request set-var({variable}) var(txn.host),{lookup} {is_missing}"]
+    for label_count in range(1, WILDCARD_LABELS_MAX + 1):
+        wildcard = _quote(rf"var(txn.host),regsub('^([^.]+\.){{{label_count}}}',*.),{lookup}")
+        lines.append(f"    http-request set-var({variable}) {wildcard} {is_missing}")
+    return lines
+
+
+def option_rules(settings: HaproxySettings) -> list[str]:
+    """Render the rules that may answer a request instead of its app. A password is requested only after redirects."""
+    return [
+        f"    http-request set-var(txn.hsts) {_field(RouteField.HSTS_MAX_AGE)} if {has_flag(RouteFlag.HSTS)} is_https",
+        "    http-after-response set-header Strict-Transport-Security max-age=%[var(txn.hsts)] "
+        "if { var(txn.hsts) -m found }",
+        *_guard_rules(settings),
+        *_allow_list_rules(settings),
+        *_redirect_rules(settings),
+        text_response(503, "This site is down for maintenance. Please try again later.", "Retry-After 60")
+        + f" if {has_flag(RouteFlag.MAINTENANCE)}",
+        *_basic_auth_rules(settings),
+        "    .if version_atleast(2.9)",  # Older versions end a stream whose client is quiet for `timeout client`.
+        f"    http-request set-timeout client 1h if {has_flag(RouteFlag.H2C)}",
+        "    .endif",
+    ]
+
+
+def _guard_rules(settings: HaproxySettings) -> list[str]:
+    """Refuse a request if its app might read the path as that of another route. See `router.rules`."""
+    is_guarded = has_flag(RouteFlag.GUARDED)
+    refusal = text_response(400, "The path is ambiguous. Check its case, escapes, dots and slashes.")
+    return [
+        f"{refusal} if {is_guarded} !{{ url -m reg -i ^(/|https?://) }}",
+        f"{refusal} if {is_guarded} {{ path -m reg -i '{_AMBIGUOUS_RAW_PATH_PATTERN}' }}",
+        f"{refusal} if {is_guarded} !{{ var(txn.path),url_dec -m found }}",
+        f"    http-request set-var(txn.path) {_quote(f'var(txn.path),{_CANONICAL_PATH}')} if {is_guarded}",
+        f"{refusal} if {is_guarded} {{ var(txn.path) -m sub /./ /../ }}",
+        f"    http-request set-var-fmt(txn.path) /%[var(txn.path),hex] if {is_guarded}",
+        *_cascade("txn.canonical_key", settings, "canonical", is_guarded),
+        f"{refusal} if {is_guarded} !{{ {_field(RouteField.KEY)},strcmp(txn.canonical_key) eq 0 }}",
+    ]
+
+
+def _allow_list_rules(settings: HaproxySettings) -> list[str]:
+    has_list = has_flag(RouteFlag.ALLOW_LIST)
+    key = f"%[{_field(RouteField.NETWORK_LIST)}]:%[src,hex,length]:%[src,hex]"
+    return [
+        f"    http-request set-var-fmt(txn.network_key) {key} if {has_list}",
+        text_response(403, "Your address is not allowed to access this site.")
+        + f" if {has_list} !{{ var(txn.network_key),map_beg({settings.map_file('networks')}) -m found }}",
+    ]
+
+
+def _redirect_rules(settings: HaproxySettings) -> list[str]:
+    """Redirect with status 308, which keeps the method. An app may answer challenges itself, so they are exempt."""
+    port = "" if settings.https_port == 443 else f":{settings.https_port}"
+    to_https = f"    http-request redirect code 308 location https://%[var(txn.host)]{port}%[pathq] if !is_https"
+    to_host = f"://%[{_field(RouteField.REDIRECT_HOST)}]%[pathq] if {has_flag(RouteFlag.HOST_REDIRECT)}"
+    is_certified = f"map_str({settings.map_file('certified')}) -m found"
+    wildcard = _quote(r"var(txn.host),regsub('^[^.]+',*)")
+    return [
+        f"    acl is_certified var(txn.host),{is_certified}",
+        f"    acl is_certified {wildcard},{is_certified}",
+        f"{to_https} {has_flag(RouteFlag.HTTPS_ONLY)} !is_challenge",
+        f"{to_https} {has_flag(RouteFlag.HTTPS_IF_CERTIFIED)} is_certified !is_challenge",
+        f"    http-request redirect code 308 location https{to_host} is_https",
+        f"    http-request redirect code 308 location http{to_host}",
+    ]
+
+
+def _basic_auth_rules(settings: HaproxySettings) -> list[str]:
+    """Compare the result of `router.client.basic_auth_digest`, and keep the credentials from the app."""
+    has_auth = has_flag(RouteFlag.BASIC_AUTH)
+    route_id = _field(RouteField.ROUTE_ID)
+    key = f"%[{route_id}]:%[{route_id},concat(,txn.credentials),sha2(256),hex]"
+    is_basic = "{ req.fhdr(authorization) -m reg -i '^basic +[^ ]+$' }"
+    return [
+        f"""    http-request set-var(txn.credentials) "req.fhdr(authorization),word(2,' ')" if {has_auth} {is_basic}""",
+        f"    http-request set-var-fmt(txn.user_key) {key} if {{ var(txn.credentials) -m found }}",
+        text_response(
+            401, "This site requires a password.", """WWW-Authenticate 'Basic realm="Restricted", charset="UTF-8"'"""
+        )
+        + f" if {has_auth} !{{ var(txn.user_key),map_str({settings.map_file('users')}) -m found }}",
+        f"    http-request del-header Authorization if {has_auth}",
+    ]

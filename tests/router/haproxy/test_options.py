@@ -1,0 +1,383 @@
+"""Tests for the options of HTTP routes, against a real HAProxy."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import http.client
+import json
+import socket
+from collections.abc import AsyncIterator
+from contextlib import closing, suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+import grpc
+import pytest
+
+from buildpack.receive import proxyheader
+from discovery.types import Instance
+from router.client import basic_auth_digest, validate_route
+from router.haproxy import process, spares
+from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
+from router.haproxy.process import Haproxy
+from router.table import build_table
+from router.types import AppPolicy, BasicAuthUser, CertificateRecord, CertificateSource, EdgeSettings, Route
+from tests.router.helpers import backend, needs_haproxy, route
+from tests.support.ports import free_port
+from tests.support.web import INSECURE_TLS
+
+pytestmark = needs_haproxy
+LOGIN = "Authorization: Basic " + base64.b64encode("ann:pä ss:word".encode()).decode()
+CHALLENGE = "/.well-known/acme-challenge/"
+
+
+def has_ipv6() -> bool:
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        return True
+    return False
+
+
+needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="needs IPv6 on the loopback device")
+
+
+@dataclass(frozen=True)
+class EdgeResponse:
+    status: int
+    headers: dict[str, str]
+    text: str
+
+    @property
+    def forwarded(self) -> dict[str, str]:
+        """The request headers that the app received."""
+        assert self.status == 200, self
+        return dict(json.loads(self.text))
+
+
+@dataclass
+class EdgeUnderTest:
+    """A HAProxy in front of an app that responds with the request's headers."""
+
+    haproxy: Haproxy
+    app: Instance
+
+    async def serve(self, *routes: Route, **options: Any) -> None:
+        await self.haproxy.apply(build_table(map(validate_route, routes), {"web": [self.app]}, **options))
+
+    async def send(
+        self, host: str, target: str = "/", *headers: str, source: str = "127.0.0.1", is_tls: bool = False
+    ) -> EdgeResponse:
+        """Send a request exactly as given. HTTP clients would normalize it."""
+
+        def exchange() -> EdgeResponse:
+            settings = self.haproxy.settings
+            address = "::1" if ":" in source else "127.0.0.1", settings.https_port if is_tls else settings.http_port
+            sock = socket.create_connection(address, 20, (source, 0))
+            with INSECURE_TLS.wrap_socket(sock) if is_tls else sock as stream:
+                stream.sendall("\r\n".join((f"GET {target} HTTP/1.1", f"Host: {host}", *headers, "", "")).encode())
+                with http.client.HTTPResponse(stream) as response:
+                    response.begin()
+                    fields = {name.lower(): value for name, value in response.getheaders()}
+                    return EdgeResponse(response.status, fields, response.read().decode())
+
+        return await asyncio.to_thread(exchange)
+
+    async def status(self, host: str, target: str = "/", *headers: str, source: str = "127.0.0.1") -> int:
+        return (await self.send(host, target, *headers, source=source)).status
+
+
+@pytest.fixture
+async def edge(haproxy: Haproxy) -> AsyncIterator[EdgeUnderTest]:
+    async def echo_headers(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().splitlines()[1:]
+            body = json.dumps([line.split(": ", 1) for line in lines]).encode()
+            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+
+    async with await asyncio.start_server(echo_headers, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        yield EdgeUnderTest(haproxy, Instance(id="web", service="web", host="127.0.0.1", port=port))
+
+
+def with_password(domain: str, path: str = "/", **fields: object) -> Route:
+    user = BasicAuthUser(username="ann", digest=basic_auth_digest(domain + path, "ann", "pä ss:word"))
+    return route("web", domain, path, basic_auth=(user,), **fields)
+
+
+def records(sources: dict[str, CertificateSource]) -> dict[str, CertificateRecord]:
+    return {
+        name: CertificateRecord(
+            name=name, source=source, certificate="", private_key="", issuer="", issued_at=0, expires_at=0
+        )
+        for name, source in sources.items()
+    }
+
+
+async def test_host_names_are_compared_as_in_rfc_3986(edge: EdgeUnderTest) -> None:
+    await edge.serve(*(route("web", name) for name in ("A.test.", "Bücher.test", "[2001:DB8:0::1]", "*.w.test")))
+    expected = dict.fromkeys(("A.TEST", "a.test.", "a.test.:80", "a.test:", "%61.test", "X.W.test.:1"), 200)
+    expected |= {"xn--bcher-kva.test": 200, "[2001:DB8::1]:80": 200, "[2001:db8::1]": 200}
+    expected |= {"a.test..": 404, "w.test": 404, "[2001:db8::2]": 404}
+    expected |= dict.fromkeys(("evil.test/x.w.test", "a.test%2fx", "a.test%3a80", "a.test:x", "%zz.w.test"), 400)
+    assert {host: await edge.status(host) for host in expected} == expected
+    assert [await edge.status("A.test:80", url) for url in ("http://A.test:80/x", "http://A.test:80")] == [200, 200]
+
+
+async def test_route_wins_over_an_alias_for_the_whole_host_name(edge: EdgeUnderTest) -> None:
+    settings = EdgeSettings(domain="c.test", alias_domains=("localhost", "d.test", "bad name"))
+    await edge.serve()
+    pid = edge.haproxy.pid
+    await edge.serve(with_password("a.c.test"), route("web", "a.d.test", "/x/", owner="other"), settings=settings)
+    assert [await edge.status(host) for host in ("a.c.test", "a.localhost", "a.d.test")] == [401, 401, 404]
+    assert await edge.status("a.localhost", "/", LOGIN) == 200
+    assert edge.haproxy.pid == pid
+
+
+async def test_https_redirect_follows_public_certificates(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
+    routes = [route("web", name) for name in ("acme.test", "own.test", "a.wild.test", "*.any.test", "*.some.test")]
+    routes += [route("web", "on.test", https_redirect="on"), route("web", "off.wild.test", https_redirect="off")]
+    await edge.serve(*routes)
+    pid = edge.haproxy.pid
+    assert await edge.status("acme.test") == 200
+    sources: dict[str, CertificateSource] = {"acme.test": "acme", "own.test": "cluster_ca", "*.wild.test": "custom"}
+    await edge.serve(*routes, certificates=records(sources | {"*.any.test": "acme", "a.some.test": "acme"}))
+    expected = dict.fromkeys(("acme.test", "a.wild.test", "a.any.test", "a.some.test", "on.test"), 308)
+    expected |= dict.fromkeys(("own.test", "off.wild.test", "b.a.any.test", "b.some.test"), 200)
+    assert {host: await edge.status(host) for host in expected} == expected
+    location = (await edge.send("ACME.test:80", "//a%20b/?q=1&r")).headers["location"]
+    assert location == f"https://acme.test:{settings.https_port}//a%20b/?q=1&r"
+    assert {(await edge.send(host, is_tls=True)).status for host in expected} == {200}
+    assert await edge.status("acme.test", CHALLENGE + "token") == 200
+    assert await edge.status("acme.test", "/", "X-Forwarded-Proto: https") == 308
+    assert edge.haproxy.pid == pid
+
+
+async def test_host_redirect_and_hsts(edge: EdgeUnderTest) -> None:
+    await edge.serve(
+        route("web", "www.a.test", redirect_host="A.test", hsts_max_age_s=60),
+        route("web", "a.test", hsts_max_age_s=99),
+        route("web", "b.test"),
+    )
+    plain, secure = [await edge.send("www.a.test", "/p?q", is_tls=is_tls) for is_tls in (False, True)]
+    assert (plain.status, plain.headers["location"]) == (308, "http://a.test/p?q")
+    assert secure.headers["location"] == "https://a.test/p?q"
+    responses = [plain, secure, await edge.send("a.test", is_tls=True), await edge.send("b.test", is_tls=True)]
+    hsts = [response.headers.get("strict-transport-security") for response in responses]
+    assert hsts == [None, "max-age=60", "max-age=99", None]
+
+
+async def test_basic_auth_admits_only_the_routes_users_and_hides_the_credentials(edge: EdgeUnderTest) -> None:
+    other_user = BasicAuthUser(username="bob", digest=basic_auth_digest("b.test/", "bob", "password"))
+    await edge.serve(route("web", "a.test"))
+    pid = edge.haproxy.pid
+    await edge.serve(with_password("a.test"), route("web", "b.test", basic_auth=(other_user,)), route("web", "c.test"))
+    assert (await edge.send("a.test")).headers["www-authenticate"].startswith('Basic realm="')
+    for wrong in (LOGIN[:-4], LOGIN.replace("Basic", "Bearer"), "Authorization: Basic", "Authorization:"):
+        assert await edge.status("a.test", "/", wrong) == 401
+    assert await edge.status("b.test", "/", LOGIN) == 401
+    assert "authorization" not in (await edge.send("a.test", "//a/../b", LOGIN.replace("Basic", "bASIC"))).forwarded
+    assert "authorization" in (await edge.send("c.test", "/", LOGIN)).forwarded
+    await edge.serve(route("web", "a.test", basic_auth=(other_user,)))
+    assert await edge.status("a.test", "/", LOGIN) == 401
+    assert edge.haproxy.pid == pid
+
+
+ADMIN_PATH_TRICKS = (
+    *("/ADMIN/", "/%61dmin", "//admin/", "/./admin/", "/x/../admin/", "/x/%2e%2E/admin", "/x/..;/admin", "/admin;x/"),
+    *("/admin%2fx", "/admin\\x", "/%5cadmin", "/%2561dmin", "/admin%00", "//a.test/admin", "/;/admin", "/admin#"),
+    *("/admin/open/../x", "/admin/open/%2e%2e/x", "/admin/open/..%2fx", "/%61dmin/%", "admin/x", "/admin/OPEN/"),
+)
+
+
+@pytest.mark.parametrize(("open_domain", "admin_domain"), [("a.test",) * 2, ("*.test",) * 2, ("*.test", "a.test")])
+async def test_path_tricks_do_not_reach_a_protected_path_through_another_route(
+    edge: EdgeUnderTest, open_domain: str, admin_domain: str
+) -> None:
+    await edge.serve(route("web", open_domain))
+    pid = edge.haproxy.pid
+    open_routes = route("web", open_domain), route("web", admin_domain, "/admin/open/")
+    await edge.serve(*open_routes, with_password(admin_domain, "/admin/"), route("web", "other.example"))
+    statuses = {path: await edge.status("a.test", path) for path in ADMIN_PATH_TRICKS}
+    assert {path: status for path, status in statuses.items() if status not in (400, 401)} == {}
+    assert await edge.status("a.test/admin/open", "/../x") == 400
+    assert [await edge.status("a.test", path) for path in ("/admin", "/admin/x", "/admin?x")] == [401] * 3
+    assert await edge.status("a.test", "/admin/X%20y", LOGIN) == 200
+    for path in ("/", "/Administrator", "/admin/open/X", "/a%20b//%C3%A4;v=1?next=/../admin", "/100%25", "/.a/b.."):
+        assert await edge.status("a.test", path) == 200, path
+    assert await edge.status("other.example", "/x/../y") == 200
+    assert edge.haproxy.pid == pid
+
+
+async def test_allow_list_matches_exactly_its_networks(edge: EdgeUnderTest) -> None:
+    await edge.serve(route("web", "a.test"))
+    pid = edge.haproxy.pid
+    await edge.serve(route("web", "a.test", allowed_networks=("127.0.0.4/31", "127.0.2.0/23", "7f00::/16")))
+    expected = {"127.0.0.3": 403, "127.0.0.4": 200, "127.0.0.5": 200, "127.0.0.6": 403, "127.0.3.9": 200}
+    assert {source: await edge.status("a.test", source=source) for source in expected} == expected
+    assert await edge.status("a.test", "/", "X-Forwarded-For: 127.0.0.4") == 403
+    await edge.serve(route("web", "a.test", allowed_networks=("0.0.0.0/0",)))
+    assert await edge.status("a.test") == 200
+    assert edge.haproxy.pid == pid
+
+
+async def test_challenges_are_answered_before_every_option(edge: EdgeUnderTest) -> None:
+    locked = with_password("a.test", allowed_networks=("192.0.2.0/24",), https_redirect="on", owner="app")
+    policies = {"app": AppPolicy(is_in_maintenance=True)}
+    await edge.serve(locked, route("web", "b.test", owner="app"), policies=policies)
+    pid = edge.haproxy.pid
+    assert await edge.status("a.test", CHALLENGE + "t") == 403
+    response = await edge.send("b.test")
+    assert (response.status, "maintenance" in response.text) == (503, True)
+    await edge.serve(locked, route("web", "b.test"), policies=policies, settings=EdgeSettings(acme_thumbprint="Th-_1"))
+    for host in ("a.test", "b.test", "unrouted.test"):
+        response = await edge.send(host, CHALLENGE + "To-k_3n")
+        assert (response.text, response.headers["content-type"]) == ("To-k_3n.Th-_1", "text/plain")
+    assert {await edge.status("a.test", CHALLENGE + token) for token in ("", "<b>", "a/b", "a.b", "%41")} == {403}
+    assert edge.haproxy.pid == pid
+
+
+async def test_only_the_rightmost_untrusted_hop_is_believed(edge: EdgeUnderTest) -> None:
+    settings = EdgeSettings(trusted_proxies=("127.0.0.2/32", "10.0.0.0/8", "fd00::/8", "not\na network"))
+    office = route("web", "office.test", allowed_networks=("192.0.2.0/24", "2001:db8::/33"))
+    await edge.serve(route("web", "a.test"), route("web", "s.test", https_redirect="on"), office, settings=settings)
+
+    async def via_proxy(host: str, *headers: str) -> EdgeResponse:
+        return await edge.send(host, "/", *headers, source="127.0.0.2")
+
+    for chain, client in {
+        "6.6.6.6, 192.0.2.1": "192.0.2.1",
+        "6.6.6.6, 192.0.2.1, fd00::1, 10.0.0.1": "192.0.2.1",
+        "6.6.6.6\r\nX-Forwarded-For: 2001:db8::1": "2001:db8::1",
+        "10.0.0.1, 192.0.2.1": "192.0.2.1",
+        "6.6.6.6, unknown": "127.0.0.2",
+    }.items():
+        assert (await via_proxy("a.test", f"X-Forwarded-For: {chain}")).forwarded["x-forwarded-for"] == client
+    expected = {"192.0.2.1": 200, "2001:db8::1": 200, "2001:db8:8000::1": 403, "192.0.2.1, 6.6.6.6": 403}
+    expected |= {'192.0.2.1, ", 6.6.6.6': 400}
+    assert {c: (await via_proxy("office.test", f"X-Forwarded-For: {c}")).status for c in expected} == expected
+    forwarded = (await via_proxy("s.test", "X-Forwarded-Proto: https")).forwarded
+    assert (forwarded["x-forwarded-proto"], forwarded["x-forwarded-port"]) == ("https", "443")
+    assert (await via_proxy("s.test", "X-Forwarded-Proto: http")).status == 308
+    forged = "X-Forwarded-For: 192.0.2.1", "X-Forwarded-Proto: https"
+    assert [await edge.status(host, "/", *forged) for host in ("office.test", "s.test")] == [403, 308]
+
+
+async def test_limits_apply_to_the_clients_of_a_trusted_proxy(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
+    edge.haproxy.settings = replace(settings, source_connections_max=2)
+    with socket.create_server(("127.0.0.1", 0)) as stalled:
+        stalled.settimeout(20)
+        instance = Instance(id="s", service="stalled", host="127.0.0.1", port=stalled.getsockname()[1])
+        routes, instances = [route("web", "a.test"), route("stalled", "s.test")], {"web": [edge.app]}
+        proxies = EdgeSettings(trusted_proxies=("127.0.0.1/32",))
+        await edge.haproxy.apply(build_table(routes, instances | {"stalled": [instance]}, settings=proxies))
+        sockets = []
+        for _ in range(2):
+            sockets.append(socket.create_connection(("127.0.0.1", settings.http_port)))
+            sockets[-1].sendall(b"GET / HTTP/1.1\r\nHost: s.test\r\nX-Forwarded-For: 192.0.2.1\r\n\r\n")
+            sockets.append((await asyncio.to_thread(stalled.accept))[0])
+        statuses = [await edge.status("a.test", "/", f"X-Forwarded-For: 192.0.2.{n}") for n in (1, 2)]
+        for sock in sockets:
+            sock.close()
+    assert statuses == [429, 200]
+
+
+async def test_large_headers_pass_up_to_the_limit(edge: EdgeUnderTest) -> None:
+    await edge.serve(route("web", "a.test"))
+    cookie = "x" * (HEADERS_MAX_BYTES - 100)
+    assert (await edge.send("a.test", "/", f"Cookie: {cookie}")).forwarded["cookie"] == cookie
+    for size_bytes in (HEADERS_MAX_BYTES, 46 * 1024):
+        assert await edge.status("a.test", "/", "Cookie: " + "x" * size_bytes) == 431
+
+
+@needs_ipv6
+async def test_public_ports_serve_both_address_families(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
+    edge.haproxy = Haproxy(replace(settings, bind_address=""))
+    token, port = "0123456789abcdef" * 2, free_port()
+    routes = [route("web", "a.test"), route("web", "six.test", allowed_networks=("::1/128",))]
+    routes.append(Route(id="t", kind="tcp", service="raw", port=port, proxy_token=token))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(20)
+        raw = Instance(id="raw", service="raw", host="127.0.0.1", port=listener.getsockname()[1])
+        try:
+            await edge.haproxy.apply(build_table(routes, {"web": [edge.app], "raw": [raw]}))
+            for source in ("127.0.0.1", "::1"):
+                for is_tls in (False, True):
+                    response = await edge.send("a.test", source=source, is_tls=is_tls)
+                    assert response.forwarded["x-forwarded-for"] == source
+                assert await edge.status("six.test", source=source) == (200 if source == "::1" else 403)
+                with socket.create_connection((source, port)), listener.accept()[0] as connection:
+                    connection.settimeout(20)
+                    assert proxyheader.read(connection.recv(1000), token) == (source, b"")
+        finally:
+            await edge.haproxy.stop()
+
+
+@pytest.mark.parametrize("balance", ["round_robin", "least_connections", "random"])
+async def test_balance_algorithm_changes_without_a_reload(edge: EdgeUnderTest, balance: str) -> None:
+    has_arrived, may_respond = asyncio.Event(), asyncio.Event()
+
+    async def stall_first_request() -> None:
+        if not has_arrived.is_set():
+            has_arrived.set()
+            await may_respond.wait()
+
+    await edge.serve(route("web", "a.test", is_sticky=True))
+    pid = edge.haproxy.pid
+    async with backend("one", stall_first_request) as one, backend("two", stall_first_request) as two:
+        await edge.haproxy.apply(build_table([route("web", "a.test", balance=balance)], {"web": [one, two]}))
+        async with asyncio.TaskGroup() as group:
+            stalled = group.create_task(edge.send("a.test"))
+            await asyncio.wait_for(has_arrived.wait(), 20)
+            texts = [(await edge.send("a.test")).text for _ in range(100)]
+            may_respond.set()
+    busy_count, alternates = texts.count(stalled.result().text), len(set(texts[::2])) == 1 and texts[0] != texts[1]
+    assert (busy_count == 0, alternates) == (balance == "least_connections", balance == "round_robin")
+    assert edge.haproxy.pid == pid
+
+
+async def test_grpc_streams_and_trailers_pass_through_an_h2c_route(haproxy: Haproxy, settings: HaproxySettings) -> None:
+    async def echo(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
+        async for request in requests:
+            yield request.upper()
+        await context.abort(grpc.StatusCode.NOT_FOUND, "the end")
+
+    server = grpc.aio.server()
+    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(echo)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("test", handlers)])
+    instance = Instance(id="g", service="web", host="127.0.0.1", port=server.add_insecure_port("127.0.0.1:0"))
+    await server.start()
+    await haproxy.apply(build_table([], {}))
+    pid = haproxy.pid
+    await haproxy.apply(build_table([route("web", "a.test", backend_protocol="h2c")], {"web": [instance]}))
+    options = [("grpc.default_authority", "a.test"), ("grpc.enable_http_proxy", 0)]
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{settings.http_port}", options) as channel:
+            call = channel.stream_stream("/test/Echo")(timeout=30)
+            for message in (b"a", b"b" * 1_000_000):
+                await call.write(message)
+                assert await call.read() == message.upper()
+            await call.done_writing()
+            assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, "the end")
+    finally:
+        await server.stop(None)
+    assert haproxy.pid == pid
+
+
+@pytest.fixture
+def no_room_for_a_reload(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def make_no_room(_haproxy: Haproxy) -> bool:
+        return False
+
+    monkeypatch.setattr(process.Haproxy, "_make_room", make_no_room)
+    monkeypatch.setattr(spares, "OTHER_SPARE_COUNT", 1)
+
+
+@pytest.mark.usefixtures("no_room_for_a_reload")
+async def test_protected_route_stays_closed_while_its_backend_waits_for_a_reload(edge: EdgeUnderTest) -> None:
+    await edge.serve(route("web", "a.test"), route("web", "a.test", "/old/"))
+    routes = route("web", "a.test"), route("web", "b.test", balance="random")
+    await edge.serve(*routes, route("web", "a.test", "/old/"))
+    await edge.serve(*routes, *(with_password("a.test", path, balance="random") for path in ("/old/", "/new/")))
+    assert edge.haproxy.is_reload_deferred
+    assert [await edge.status("a.test", path) for path in ("/old/", "/new/")] == [401, 401]
+    assert [await edge.status("a.test", path, LOGIN) for path in ("/old/", "/new/")] == [200, 503]
