@@ -34,6 +34,7 @@ from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.edge.autoscaling.loop import Autoscaler
+from controller.edge.certificates.manager import CertificateManager
 from controller.edge.domains import AliasDomains
 from controller.edge.load import LoadTracker
 from controller.resources.manager import ResourceManager
@@ -171,6 +172,7 @@ class ControllerDaemon:
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(problems.run(), name="app problems"),
                 group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
+                group.create_task(CertificateManager(self.store.raw, self.desired).run(), name="certificates"),
                 group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),
                 group.create_task(
                     ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"

@@ -508,6 +508,42 @@ class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
         return "://*." in self.url
 
 
+class NewCertificate(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to serve a PEM chain for `names`, or by default for every eligible name that it covers.
+
+    Without a `private_key`, the key must be part of `certificate`, or be that of the certificate being replaced.
+    """
+
+    certificate: str
+    private_key: str = ""
+    names: tuple[str, ...] = ()
+
+
+class CertificateInfo(StrictStruct, frozen=True, kw_only=True):
+    """The certificate that is served for a host name. `source` is empty if there is none yet.
+
+    `app` is the name of the app that routes it. `certificate_name` differs from `name` if a wildcard covers it.
+    `error` comes from a router or from the last ACME attempt. `next_attempt_at` and `renew_at` are 0 without ACME.
+    """
+
+    name: str
+    app: str
+    certificate_name: str
+    source: Literal["", "cluster_ca", "acme", "custom"]
+    issuer: str
+    expires_at: float
+    error: str = ""
+    next_attempt_at: float = 0
+    renew_at: float = 0
+
+
+class CaCertificate(StrictStruct, frozen=True, kw_only=True):
+    """The common name and the PEM certificate of the cluster CA."""
+
+    name: str
+    certificate: str
+
+
 class Maintenance(StrictStruct, frozen=True, kw_only=True):
     """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
 

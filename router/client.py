@@ -530,6 +530,28 @@ def certificate_record(
     return msgspec.structs.replace(record, owner=owner)
 
 
+def certificate_names(certificate: str) -> list[str]:
+    """Return the host names of the first certificate in a PEM text. Loads `cryptography`.
+
+    Raises:
+        InvalidCertificate: The text contains no well-formed certificate.
+    """
+    from router import pem
+
+    return list(filter(is_host_name, pem.dns_names(pem.read_chain(certificate)[0])))
+
+
+def inline_record(route: Route) -> CertificateRecord | None:
+    """Describe a route's own certificate as a record without a key, unless it is malformed. Loads `cryptography`."""
+    from router import pem
+
+    try:
+        record = pem.unchecked_record(route.domain, "custom", pem.read_chain(route.certificate), "")
+    except InvalidCertificate:
+        return None
+    return msgspec.structs.replace(record, owner=route.owner)
+
+
 def decode_certificate(key: str, value: bytes) -> CertificateRecord | None:
     """Decode a stored certificate record. Return `None` if it is malformed, or stored under another name."""
     try:

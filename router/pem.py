@@ -67,11 +67,19 @@ def build_record(
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
     )
+    return unchecked_record(name, source, chain, key_bytes.decode())
+
+
+def unchecked_record(
+    name: str, source: CertificateSource, chain: Sequence[x509.Certificate], key_pem: str
+) -> CertificateRecord:
+    """Return the record for a chain and a key as they are."""
+    leaf = chain[0]
     return CertificateRecord(
         name=name,
         source=source,
         certificate="".join(certificate.public_bytes(serialization.Encoding.PEM).decode() for certificate in chain),
-        private_key=key_bytes.decode(),
+        private_key=key_pem,
         issuer=_display_name(leaf.issuer),
         issued_at=leaf.not_valid_before_utc.timestamp(),
         expires_at=leaf.not_valid_after_utc.timestamp(),

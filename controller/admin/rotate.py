@@ -45,6 +45,7 @@ from controller.admin.bootstrap.steps import (
 from controller.admin.rootcommand import RootClients, print_line
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import Appliance, Inventory
+from controller.state import keyspace
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
 from discovery.types import Put
@@ -72,9 +73,10 @@ _RESTART_VARIABLE = "CA_ROTATION"
 _RETRY_HINT = "the cluster keeps working; run `hostd rotate` again to finish"
 _NOT_REPLACED_NOTICE = """
 The previous cluster key, pin and SSH host key are no longer valid. Certificates from `hostd tls client` and open join
-tokens are revoked. Not replaced: app variables, certificates of app routes, S3 and registry credentials, the
-credentials of databases and their backups, and users' SSH keys (review them with `flynn key`). Older backups hold the
-old keys: restore them with --new-keys."""
+tokens are revoked. The cluster CA for apps is new: remove the old one from browsers, and see `flynn cert ca`.
+Not replaced: app variables, certificates from ACME or `flynn cert add`, S3 and registry credentials, the credentials
+of databases and their backups, and users' SSH keys (review them with `flynn key`). Older backups hold the old keys:
+restore them with --new-keys."""
 _EXTERNAL_STORE_WARNING = """\
 Warning: this command cannot replace the client certificate of an external store (`store_cert`).
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""
@@ -222,6 +224,7 @@ class KeyRotation:
 
         await self._begin_phase("[6/7] Dropping the old keys")
         await self._store.delete(PREVIOUS_SECRETS_KEY)
+        await self._store.delete(keyspace.CLUSTER_CA_KEY)  # The leader creates a new CA and reissues its certificates.
         await self._deploy_keys({})
 
     async def _deploy_keys(self, keys_by_step: Mapping[str, Sequence[str]]) -> None:
@@ -381,8 +384,8 @@ async def rotate(run_dir: Path) -> None:
 def rotate_command(run_dir: Path) -> None:
     """Replace the cluster's keys and certificates.
 
-    Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and the
-    certificate authority. Apps keep serving. Databases restart twice, one member at a time. Every node must be up.
+    Replaces the cluster key, the platform's internal keys, the SSH host key, the controller's certificate and both
+    certificate authorities. Apps keep serving. Databases restart twice, one member at a time. Every node must be up.
     After an interruption, run the command again on any node.
     """
     asyncio.run(rotate(run_dir))

@@ -24,7 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.edge import autoscaling, maintenance, routes
+from controller.api.endpoints.edge import autoscaling, certificates, maintenance, routes
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -62,6 +62,7 @@ _RESOURCE_ENDPOINTS = (
     *schedules.endpoints,
     *logs.endpoints,
     *routes.endpoints,
+    *certificates.endpoints,
     *maintenance.endpoints,
     *ssh_keys.endpoints,
     *events.endpoints,

@@ -24,6 +24,7 @@ from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
 from controller.auth.permissions import Permission, Principal
+from controller.edge.certificates.service import CertificateService
 from controller.resources.service import ResourceService
 from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
@@ -55,6 +56,7 @@ class ApiBackend:
         self.jobs = jobs
         self.routes = routes
         self.git_address = git_address
+        self.certificates = CertificateService(store.raw)
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.resources = ResourceService(store, hosts, jobs)

@@ -51,6 +51,8 @@ class Permission(StrEnum):
     """Resize, back up, rotate or delete any resource."""
     RESOURCE_READ_ALL = auto()
     ROUTE_LIST_ALL = auto()
+    SHARED_CERTIFICATE_WRITE = auto()
+    """Add or remove a wildcard certificate for the cluster's domain."""
     SSH_KEY_LIST = auto()
     SSH_KEY_READ = auto()
     SSH_KEY_WRITE = auto()

@@ -6,7 +6,7 @@ artifacts) and informational records are outside that prefix.
 
 from __future__ import annotations
 
-from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY
+from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX
 
 ROOT_PREFIX = "/controller/"
 DESIRED_PREFIX = ROOT_PREFIX + "desired/"
@@ -30,6 +30,9 @@ SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
 EVENTS_PREFIX = ROOT_PREFIX + "events/"
 RESTORE_JOURNALS_PREFIX = ROOT_PREFIX + "restoring/"
 LEADER_KEY = CONTROLLER_LEADER_KEY
+CLUSTER_CA_KEY = ROOT_PREFIX + "cluster_ca"
+"""The certificate and the private key of the CA for routed names. Deleting it replaces the CA."""
+CERTIFICATE_PROBLEMS_KEY = PROBLEMS_PREFIX + "certificates"
 WAITING_REASONS_KEY = ROOT_PREFIX + "waiting"
 """The leader's latest reasons why jobs cannot be placed, by app ID and process type."""
 

@@ -1,4 +1,4 @@
-"""Choose the certificate for each host name. No operation depends on the number of other names."""
+"""Choose the certificate for each host name. A change costs the same for any number of other names."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import binascii
 import re
 from collections.abc import Callable
 
-from router.types import CertificateRecord, Route
+from router.client import host_names
+from router.types import CertificateRecord, EdgeSettings, Route
 
 _PEM_BLOCK_PATTERN = re.compile(
     r"-----BEGIN ((?:[A-Z]+ )?(?:CERTIFICATE|PRIVATE KEY))-----([A-Za-z0-9+/=\s]+)-----END \1-----", re.ASCII
@@ -38,6 +39,7 @@ class CertificateSelection:
     def __init__(self, on_change: Callable[[str], None]) -> None:
         self._on_change = on_change
         self._routes_by_domain: dict[str, dict[str, Route]] = {}
+        self._settings = EdgeSettings()
         self.records: dict[str, CertificateRecord] = {}
 
     def set_record(self, name: str, record: CertificateRecord | None) -> None:
@@ -48,16 +50,29 @@ class CertificateSelection:
             self.records[name] = record
         self._on_change(name)
 
+    def set_settings(self, settings: EdgeSettings) -> None:
+        """Set the cluster's domains, which decide the aliases of routes."""
+        if settings != self._settings:
+            self._settings = settings
+            for record in self.records.values():
+                if record.owner:
+                    self._on_change(record.name)
+
     def replace_route(self, old: Route | None, new: Route | None) -> None:
         """Add, replace or remove a validated route."""
         if old is not None and old.id in (routes := self._routes_by_domain.get(old.domain, {})):
             del routes[old.id]
             if not routes:
                 del self._routes_by_domain[old.domain]
-            self._on_change(old.domain)
+            self._route_changed(old)
         if new is not None and new.domain:
             self._routes_by_domain.setdefault(new.domain, {})[new.id] = new
-            self._on_change(new.domain)
+            self._route_changed(new)
+
+    def _route_changed(self, route: Route) -> None:
+        for name in host_names(route, self._settings):
+            if name == route.domain or name in self.records:
+                self._on_change(name)
 
     def routes(self, name: str) -> list[Route]:
         """Return the routes whose domain is exactly `name`, oldest first."""
@@ -68,9 +83,19 @@ class CertificateSelection:
 
         A route's own certificate comes first. An app's record is served only while that app routes the name.
         """
-        routes = self.routes(name)
-        pems = [route.pem for route in routes if route.certificate]
+        pems = [route.pem for route in self.routes(name) if route.certificate]
         record = self.records.get(name)
-        if record and (not record.owner or any(route.owner == record.owner for route in routes)):
+        if record and (not record.owner or record.owner == self._owner(name)):
             pems.append(record.pem)
         return [pem_blocks(pem) for pem in pems]
+
+    def _owner(self, name: str) -> str | None:
+        """Return the app that has `name` as the domain of a route, or else as an alias."""
+        label, settings = name.partition(".")[0], self._settings
+        routes = self.routes(name) or [
+            route
+            for domain in (settings.domain, *settings.previous_domains)
+            for route in self.routes(f"{label}.{domain}")
+            if name in host_names(route, settings)
+        ]
+        return min(routes, key=lambda route: (route.created_at, route.id)).owner if routes else None

@@ -92,6 +92,7 @@ class Haproxy:
             Unavailable: HAProxy did not start, or the HTTP or HTTPS port is in use.
         """
         table = replace(self._bind_ports(table), http3_hosts=self._http3_hosts() if table.settings.has_http3 else ())
+        self.certificates.selection.set_settings(table.settings)
         if self.is_alive:
             has_backends = self._backends.assign(table.backends, self._api.draining_backends, monotonic_s())
             if (

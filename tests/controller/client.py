@@ -14,11 +14,13 @@ from controller.types import (
     AppJob,
     AppVolume,
     Artifact,
+    CertificateInfo,
     Deployment,
     Event,
     Formation,
     MoveVolume,
     NewApp,
+    NewCertificate,
     NewRoute,
     NewSshKey,
     Release,
@@ -38,6 +40,19 @@ class FullControllerClient(client.ControllerClient):
     async def _send(self, method: str, path: str) -> None:
         async with self._connection() as http:
             await http.request(method, path)
+
+    async def certificates(self, app: str) -> dict[str, CertificateInfo]:
+        return {
+            info.name: info for info in await self._request("GET", f"/apps/{app}/certificates", list[CertificateInfo])
+        }
+
+    async def add_certificate(self, app: str, new: NewCertificate) -> list[str]:
+        """Add a certificate, which is shared if `app` is empty. Return its names."""
+        path = f"/apps/{app}/certificates" if app else "/certificates"
+        return [info.name for info in await self._request("POST", path, list[CertificateInfo], new)]
+
+    async def remove_certificate(self, app: str, name: str) -> None:
+        await self._send("DELETE", f"/apps/{app}/certificates/{name}" if app else f"/certificates/{name}")
 
     async def apps(self) -> list[App]:
         return await self._request("GET", "/apps", list[App])

@@ -103,6 +103,7 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
     token_url = json.loads(a.run("hostd", "token", "--json"))["url"]
     assert a.try_run("curl", "-skm", "5", token_url).status == 0
     a.run("cp", ".flynnrc", "old.flynnrc")
+    a.run("sh", "-c", "flynn cert ca >old-ca.crt")
     assert key_statuses(a, keys) == ["200"] * 3
     assert ports_accepting(a, member_certificate) == [1113, 1111, 4001]
 
@@ -130,6 +131,9 @@ def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[M
         assert "hello" in machine.run("flynn", "apps")
     assert platform_jobs(a)["gitreceive"].spec.env["SSH_PRIVATE_KEYS"] != host_key
     assert a.try_run("curl", "-skm", "5", token_url).status == 7  # without a token the port is closed
+    a.run("sh", "-c", "flynn cert ca >new-ca.crt")
+    assert a.run("curl", "-s", "--cacert", "new-ca.crt", "https://hello.localhost") == "Hello\n"
+    assert a.try_run("curl", "-s", "--cacert", "old-ca.crt", "https://hello.localhost").status == 60
     a.run("cp", "old.flynnrc", ".flynnrc")
     assert a.try_run("flynn", "apps").status != 0
     a.run("sh", "-c", output.splitlines()[-1])

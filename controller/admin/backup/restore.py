@@ -111,6 +111,7 @@ class ClusterRestore:
         """Restart the platform with the old cluster's domain and, unless `with_new_keys`, its keys and certificate."""
         steps = load_manifest(MANIFEST_PATH).steps if with_new_keys else ()
         replaced_keys = {BOOTSTRAP_PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
+        replaced_keys |= {keyspace.CLUSTER_CA_KEY} if with_new_keys else set()
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
@@ -218,6 +219,8 @@ async def restore(
         cluster_restore = ClusterRestore(clients)
         with archive.read_entries(path, identity) as entries:
             records = read_records(entries)
+            if with_new_keys:
+                records = [record for record in records if record.key != keyspace.CLUSTER_CA_KEY]
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
             await cluster_restore.write_records(records)

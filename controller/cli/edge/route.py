@@ -150,7 +150,7 @@ def _add_route(session: Session, options: dict[str, Any], **location: Any) -> No
     route = session.request("POST", session.app_path("routes"), Route, NewRoute(**location, **fields))
     name = f"{route.kind} port {route.port}" + (f" for {route.domain}" if route.domain else "")
     if route.kind == "http":
-        name = f"{'https' if route.certificate else 'http'}://{_label(route).removeprefix('http:')}"
+        name = f"{'https' if 'certificate' in fields else 'http'}://{_label(route).removeprefix('http:')}"
     print(f"Route {name} added ({route.id})")
     _print_generated_password(options, fields)
 
@@ -163,7 +163,7 @@ def _print_generated_password(options: dict[str, Any], fields: dict[str, Any]) -
 @group.command("update", example="flynn route update www.example.test --hsts --basic-auth staff")
 @_route_argument
 @route_options.add(route_options.COMMON, route_options.CERTIFICATE, route_options.HTTP, route_options.TCP)
-@click.option("--no-cert", is_flag=True, help="Remove the certificate that --cert set.")
+@click.option("--no-cert", is_flag=True, help="Remove the domain's certificate, as `flynn cert remove` does.")
 @click.option("--no-redirect", is_flag=True, help="Stop redirecting to another host.")
 @click.option("--no-basic-auth", is_flag=True, help="Remove all users, so that no password is required.")
 @click.option("--remove-user", "removed_users", metavar="USER", multiple=True, help="Remove one basic auth user.")

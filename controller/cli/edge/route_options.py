@@ -42,7 +42,7 @@ COMMON = (
     ),
 )
 CERTIFICATE = (
-    click.option("-c", "--cert", "certificate", type=click.Path(), help="PEM certificate chain for this route."),
+    click.option("-c", "--cert", "certificate", type=click.Path(), help="PEM certificate chain for the domain."),
     click.option("-k", "--key", "private_key", type=click.Path(), help="PEM private key of the certificate."),
 )
 HTTP = (
@@ -104,7 +104,7 @@ def request_fields(options: dict[str, Any]) -> dict[str, Any]:
     if "" in fields.values():  # An unset variable in a script must not leave a route unprotected.
         raise Invalid("the value of an option is empty", hint="pass a value, or omit the option")
     for name in fields.keys() & {"certificate", "private_key"}:
-        fields[name] = _read_pem(fields[name])
+        fields[name] = read_pem(fields[name])
     if "balance" in fields:
         fields["balance"] = fields["balance"].replace("-", "_")
     if "is_h2c" in fields:
@@ -136,7 +136,8 @@ def _read_password(username: str) -> str:
     return password
 
 
-def _read_pem(file: str) -> str:
+def read_pem(file: str) -> str:
+    """Return the text of a PEM file. Raises `NotFound` or `Invalid`."""
     try:
         path = os.path.expanduser(file)  # noqa: PTH111 - `Path.expanduser` raises for an unknown user.
         text = Path(path).read_text()

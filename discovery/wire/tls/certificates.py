@@ -31,7 +31,7 @@ EARLIEST_VALID_TIME = datetime(1970, 1, 1, tzinfo=UTC)
 """The time at which a host without a hardware clock boots."""
 NO_EXPIRY = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 """RFC 5280, section 4.1.2.5."""
-_COMMON_NAME_LENGTH_MAX = 64
+COMMON_NAME_LENGTH_MAX = 64
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ def create_self_signed(
     common_name: str, hosts: Iterable[str] = (), purposes: Iterable[x509.ObjectIdentifier] = (SERVER_AUTH,)
 ) -> CertifiedKey:
     """Create a key and a self-signed certificate for peers to pin. `common_name` is truncated to 64 characters."""
-    key, subject = _create_key(), subject_name(common_name[:_COMMON_NAME_LENGTH_MAX])
+    key, subject = _create_key(), subject_name(common_name[:COMMON_NAME_LENGTH_MAX])
     # There is no key usage extension. The key signs its own certificate, but only a CA may assert keyCertSign.
     builder = _as_end_entity(_builder(subject, subject, key), purposes, [host_alt_name(host) for host in hosts])
     return CertifiedKey(builder.sign(key, hashes.SHA256()), key)

@@ -27,6 +27,7 @@ REQUEST_BODIES = {
     "MoveVolume": {"host_id": "one"},
     "NewArtifact": {"kind": "image", "layers": []},
     "NewAutoscaleRule": {"min_count": 1, "max_count": 2},
+    "NewCertificate": {"certificate": ""},
     "NewDeployment": {"release_id": "v1"},
     "NewJob": {"args": ["sh"]},
     "NewSshKey": {"public_key": ""},
@@ -44,6 +45,7 @@ ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOI
 PUBLIC_ENDPOINTS = {"GET /ping", "GET /openapi.json"}
 PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
+    "GET /cluster/ca",
     "GET /apps/{app}",
     "GET /apps/{app}/urls",
     "GET /artifacts",

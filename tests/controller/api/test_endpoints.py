@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import os
-import subprocess
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
@@ -38,14 +37,13 @@ from controller.types import (
     NewRoute,
     NewSshKey,
     ProcessType,
-    RouteChange,
     Scale,
 )
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
-from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
+from router.errors import RouteExists, RouteNotFound
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -377,48 +375,13 @@ async def test_routes_belong_to_their_app(client: FullControllerClient) -> None:
     assert [r.domain for r in await client.routes("example")] == [f"example.{DOMAIN}"]
 
 
-def renew_certificate(key: Path) -> str:
-    command = ("openssl", "req", "-x509", "-subj", "/CN=a.test", "-key", str(key))
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
-
-
-async def test_route_certificate_is_replaced_in_place(client: FullControllerClient, tmp_path: Path) -> None:
-    await client.create_app(NewApp(name="example"))
-    await client.create_app(NewApp(name="other"))
-    old_certificate, key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
-    route = await client.add_route("example", NewRoute(domain="a.test", certificate=old_certificate, private_key=key))
-    renewed_certificate = renew_certificate(tmp_path / "key")
-    changed_route = await client.change_route("example", route.id, RouteChange(certificate=renewed_certificate))
-    assert (changed_route, renewed_certificate == old_certificate) == (
-        msgspec.structs.replace(route, certificate=renewed_certificate),
-        False,
-    )
-    other_certificate, other_key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
-    with pytest.raises(InvalidCertificate, match="MISMATCH"):
-        await client.change_route("example", route.id, RouteChange(certificate=other_certificate))
-    with pytest.raises(RouteNotFound):
-        await client.change_route("other", route.id, RouteChange(certificate=other_certificate, private_key=other_key))
-    with pytest.raises(Invalid):
-        await client.change_route("example", route.id, RouteChange(service="other-web"))
-    await client.change_route(
-        "example", route.id, RouteChange(certificate=other_certificate, private_key=other_key, is_sticky=True)
-    )
-    (listed_route,) = [listed_route for listed_route in await client.routes("example") if listed_route.id == route.id]
-    assert (listed_route.certificate, listed_route.is_sticky, listed_route.domain, listed_route.private_key) == (
-        other_certificate,
-        True,
-        "a.test",
-        "",
-    )
-    tcp_route = await client.add_route("example", NewRoute(kind="tcp"))
-    with pytest.raises(InvalidRoute, match="cannot have its own certificate"):
-        await client.change_route("example", tcp_route.id, RouteChange(certificate=other_certificate))
-
-
-async def test_route_private_keys_are_never_returned(client: FullControllerClient, tmp_path: Path) -> None:
+async def test_route_private_keys_are_never_returned(
+    client: FullControllerClient, controller: ControllerDaemon, tmp_path: Path
+) -> None:
     await client.create_app(NewApp(name="example"))
     certificate, key = create_certificate_and_key(tmp_path, *EC_KEY_OPTIONS)
-    await client.add_route("example", NewRoute(domain="a.test", certificate=certificate, private_key=key))
+    route = await client.add_route("example", NewRoute(domain="a.test"))
+    await controller.routes.update(route.id, certificate=certificate, private_key=key)
     assert all(not route.private_key for route in await client.all_routes())
 
 

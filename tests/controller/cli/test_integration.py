@@ -14,6 +14,7 @@ import pytest
 from controller.daemon import ControllerDaemon
 from controller.errors import ReleaseOutdated
 from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
+from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import FullControllerClient
@@ -52,6 +53,19 @@ async def flynn(real_controller: ControllerDaemon, home: Path) -> AsyncFlynnRunn
 
     await run("cluster", "add", "default", f"http://127.0.0.1:{real_controller.port}", KEY)
     return run
+
+
+async def test_certificates_are_added_listed_and_removed(flynn: AsyncFlynnRunner, tmp_path: Path) -> None:
+    pair = create_self_signed("My CA", ["www.example.test", f"*.{DOMAIN}"])
+    (file := tmp_path / "both.pem").write_bytes(pair.pem)
+    await flynn("create", "example")
+    assert "is not routed to example" in (await flynn("cert", "add", str(file), "--name", "a.test", code=64)).err
+    added = await flynn("cert", "add", "--shared", str(file))
+    assert added.out == f"Certificate for *.{DOMAIN} added (issuer: My CA, expires: 9999-12-31)\n"
+    assert re.search(rf"^example.{DOMAIN} +custom +My CA +9999-12-31$", (await flynn("cert")).out, re.MULTILINE)
+    await flynn("cert", "remove", "--shared", f"*.{DOMAIN}")
+    assert "custom" not in (await flynn("cert", "list", "--all", "--json")).out
+    assert re.fullmatch(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----\n", (await flynn("cert", "ca")).out)
 
 
 async def test_app_can_be_created_scaled_and_deleted(

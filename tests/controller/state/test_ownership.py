@@ -111,6 +111,8 @@ async def test_cluster_key_cannot_change_system_apps(
         ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
         ("PUT", "/apps/{app}/maintenance"): {"is_enabled": True},
+        ("POST", "/apps/{app}/certificates"): {"certificate": ""},
+        ("DELETE", "/apps/{app}/certificates/{name}"): None,
         ("POST", "/apps/{app}/routes"): NewRoute(domain="a.test"),
         ("POST", "/apps/{app}/routes/{route}"): RouteChange(is_sticky=True),
         ("DELETE", "/apps/{app}/routes/{route}"): None,
@@ -118,7 +120,7 @@ async def test_cluster_key_cannot_change_system_apps(
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
     mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
     assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
-    names = dict.fromkeys(("job", "resource", "route", "schedule", "type", "volume"), "x")
+    names = dict.fromkeys(("job", "name", "resource", "route", "schedule", "type", "volume"), "x")
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):

@@ -19,11 +19,18 @@ import pytest
 from discovery.client import Services, Store
 from discovery.wire.tls.certificates import create_self_signed
 from router.certs import loader
-from router.client import CERTIFICATE_PEM_MAX_BYTES, CERTIFICATES_PREFIX, Certificates, Routes, read_problems
+from router.client import (
+    CERTIFICATE_PEM_MAX_BYTES,
+    CERTIFICATES_PREFIX,
+    Certificates,
+    Routes,
+    read_problems,
+    update_settings,
+)
 from router.daemon import RouterDaemon
 from router.haproxy import runtime_api
 from router.haproxy.config import HaproxySettings
-from router.types import CertificateRecord
+from router.types import CertificateRecord, EdgeSettings
 from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, needs_haproxy, route, running_discovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
@@ -223,6 +230,16 @@ async def test_inline_certificate_comes_first_and_a_record_needs_its_owners_rout
         await rig.put(marker := new_record("marker.test"))
         await rig.wait_served("marker.test", marker)
         await rig.wait_served("a.test", None)
+
+
+async def test_record_for_an_alias_follows_the_settings(rig: CertificateRig) -> None:
+    await rig.put(custom := new_record("shop.old.test", owner="shop"))
+    await Routes(rig.store).add(route("web", "shop.new.test", owner="shop"))
+    async with rig.running():
+        await update_settings(rig.store, lambda _: EdgeSettings(domain="new.test", alias_domains=("old.test",)))
+        await rig.wait_served("shop.old.test", custom)
+        await update_settings(rig.store, lambda _: EdgeSettings(domain="new.test"))
+        await rig.wait_served("shop.old.test", None)
 
 
 async def test_change_is_completed_after_haproxy_was_unresponsive(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from typing import TypeVar
 
 from msgspec.structs import asdict, replace
@@ -13,13 +14,14 @@ from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put
 from controller.types import (
     App,
+    NewCertificate,
     NewRoute,
     RouteChange,
     RouteUrl,
 )
 from hostd.client import NodeRecords
-from router.errors import InvalidRoute, RouteNotFound
-from router.types import Route, RouteStatus
+from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
+from router.types import CertificateRecord, Route, RouteStatus
 
 RouteT = TypeVar("RouteT", bound=Route)
 
@@ -58,7 +60,12 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     if new.kind != "http" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
         raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
     await backend.provisioner.check_domain(app, new.domain)
-    route = await backend.provisioner.add_route(app, new)
+    record = None
+    if new.certificate or new.private_key:
+        record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
+    route = await backend.provisioner.add_route(app, replace(new, certificate="", private_key=""))
+    if record:
+        await backend.certificates.put(record, await backend.routes.list(app.id))
     await _record_event(backend.store, "route", route)
     return _redact(route)
 
@@ -73,7 +80,17 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
         fields["basic_auth"] = validation.merge_logins(route.id, route.basic_auth, change.basic_auth)
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
-    route = await backend.routes.update(route.id, **fields)
+    certificate, private_key = fields.pop("certificate", None), fields.pop("private_key", "")
+    record = None
+    if certificate or private_key:
+        record = await _validate_certificate(backend, request.app, route, certificate or "", private_key)
+    await backend.routes.update(route.id, **fields)
+    if record:
+        await backend.certificates.put(record, await backend.routes.list(route.owner))
+    elif certificate == "":
+        with contextlib.suppress(CertificateNotFound):
+            await backend.certificates.remove(route.owner, route.domain)
+    route = await backend.routes.get(route.id)
     await _record_event(backend.store, "route", route)
     return _redact(route)
 
@@ -84,6 +101,17 @@ async def remove_route(request: ApiRequest[None]) -> None:
     route = await _find_route(request.backend, request.app, request.http.path["route"])
     await request.backend.routes.remove(route.id)
     await _record_event(request.backend.store, "route_deleted", route)
+
+
+async def _validate_certificate(
+    backend: ApiBackend, app: App, route: Route | NewRoute, certificate: str, private_key: str
+) -> CertificateRecord:
+    """Return the record for a certificate that was given with a route. It applies to the whole domain."""
+    if route.kind != "http" and route.tls_mode != "terminate":
+        raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="use `--tls terminate`")
+    new = NewCertificate(certificate=certificate, private_key=private_key)
+    name = route.domain.lower().rstrip(".")
+    return await backend.certificates.validate(app.id, name, new, await backend.routes.list(app.id))
 
 
 async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:

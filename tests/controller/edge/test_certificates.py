@@ -1,0 +1,233 @@
+"""The cluster CA and users' certificates, with a real controller and store."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+import msgspec
+import pytest
+from cryptography import x509
+from cryptography.x509.verification import PolicyBuilder
+from cryptography.x509.verification import Store as TrustStore
+from msgspec.structs import replace
+
+from controller.edge.certificates import manager, plan
+from controller.edge.certificates.cluster_ca import ensure_ca
+from controller.edge.certificates.plan import DAY_S
+from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
+from controller.types import NewApp, NewCertificate, NewRoute, RouteChange
+from discovery.client import Store
+from discovery.wire import clock
+from discovery.wire.tls import certificates
+from hostd.types import Condition
+from router.client import ACME_STATUS_PREFIX, Certificates, Routes
+from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
+from router.types import AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import DOMAIN
+from tests.support.waiting import async_wait_until
+
+PUBLIC_CA = certificates.create_ca("Public CA")
+SETTINGS = EdgeSettings(domain="c.test", alias_domains=("localhost", "1-2-3-4.sslip.io"))
+
+
+@pytest.fixture(autouse=True)
+def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manager, "PASS_INTERVAL_MIN_S", 0.02)
+    monkeypatch.setattr(manager, "CLOCK_POLL_INTERVAL_S", 0.05)
+
+
+def new_certificate(*names: str, days: int = 90) -> NewCertificate:
+    not_after = datetime.fromtimestamp(clock.now_s() + days * DAY_S, UTC)
+    subject, alt_names = certificates.subject_name("site"), [x509.DNSName(name) for name in names]
+    pair = certificates.issue(PUBLIC_CA, subject, [certificates.SERVER_AUTH], alt_names, not_after=not_after)
+    return NewCertificate(certificate=pair.certificate_pem.decode(), private_key=pair.key_pem.decode())
+
+
+def record(name: str, source: CertificateSource, owner: str = "", expires_at: float = 90 * DAY_S) -> CertificateRecord:
+    return CertificateRecord(
+        name=name,
+        source=source,
+        certificate="",
+        private_key="",
+        issuer="",
+        issued_at=expires_at - 90 * DAY_S,
+        expires_at=expires_at,
+        owner=owner,
+    )
+
+
+def by_name(*records: CertificateRecord) -> dict[str, CertificateRecord]:
+    return {record.name: record for record in records}
+
+
+async def wait_for_record(store: Store, name: str, is_expected: Callable[[CertificateRecord], bool]) -> None:
+    async def has_record() -> bool:
+        return (found := await Certificates(store).get(name)) is not None and is_expected(found)
+
+    await async_wait_until(f"{name} has the expected record", has_record, 60)
+
+
+async def wait_for_names(store: Store, *names: str) -> dict[str, CertificateRecord]:
+    async def has_names() -> bool:
+        return (await Certificates(store).list()).keys() == set(names)
+
+    await async_wait_until(f"the records are {names}", has_names, 60)
+    return await Certificates(store).list()
+
+
+def test_names_share_a_wildcard_only_where_clients_accept_it() -> None:
+    routes = [
+        Route(id="1", kind="http", service="s", owner="a", domain="a.c.test"),
+        Route(id="2", kind="http", service="s", owner="b", domain="b.c.test"),
+        Route(id="3", kind="http", service="s", owner="b", domain="*.b.test"),
+        Route(id="4", kind="http", service="s", owner="b", domain="192.0.2.1"),
+        Route(id="5", kind="tcp", service="s", owner="b", domain="db.test", port=1, tls_mode="terminate"),
+        Route(id="6", kind="tcp", service="s", owner="b", domain="own.test", port=1, tls_mode="passthrough"),
+    ]
+    owners = plan.name_owners(routes, SETTINGS)
+    needed = {"*.c.test", "*.1-2-3-4.sslip.io", "a.localhost", "b.localhost", "*.b.test", "db.test"}
+    assert plan.needed_names(owners, SETTINGS, {}) == needed
+    public = by_name(record("*.c.test", "acme"), record("db.test", "custom", "b"))
+    assert plan.needed_names(owners, SETTINGS, public) == needed - public.keys()
+    one_apps_wildcard = by_name(record("*.c.test", "custom", "b"))
+    assert plan.needed_names(owners, SETTINGS, one_apps_wildcard) == needed - {"*.c.test"} | {"a.c.test"}
+
+
+def test_public_records_are_not_removed_at_once_because_of_the_calendar() -> None:
+    owners, acme = {"a.c.test": "a"}, record("a.c.test", "acme")
+    newer_wildcard = by_name(record("*.c.test", "acme", expires_at=150 * DAY_S))
+    assert plan.grace_period_s(acme, {}, {}, 89 * DAY_S) == math.inf
+    assert plan.grace_period_s(acme, owners, {}, 91 * DAY_S) == plan.EXPIRED_GRACE_S
+    assert plan.grace_period_s(acme, owners, newer_wildcard, 60 * DAY_S) == math.inf
+    assert plan.grace_period_s(acme, owners, newer_wildcard, 85 * DAY_S) == 0
+    assert plan.grace_period_s(record("a.c.test", "custom", "a"), owners, newer_wildcard, 999 * DAY_S) == math.inf
+    assert plan.grace_period_s(record("a.c.test", "custom", "a"), {}, {}, 0) == plan.UNROUTED_GRACE_S
+
+
+async def test_cluster_ca_certifies_routed_names_until_a_public_certificate_covers_them(
+    client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert await raw_store.get(CLUSTER_CA_KEY) is None
+    await client.create_app(NewApp(name="shop"))
+    long_name = f"{'x' * 63}.shop.test"
+    route = await client.add_route("shop", NewRoute(domain=long_name))
+    default_names = (f"*.{DOMAIN}", "shop.localhost")
+    records = await wait_for_names(raw_store, *default_names, long_name)
+    ca = await ensure_ca(raw_store)
+    policy = PolicyBuilder().store(TrustStore([x509.load_pem_x509_certificate(ca.certificate.encode())]))
+    for name, info in (await client.certificates("shop")).items():
+        leaf = x509.load_pem_x509_certificate(records[info.certificate_name].certificate.encode())
+        policy.build_server_verifier(x509.DNSName(name)).verify(leaf, [])
+
+    acme = record("*.shop.test", "acme", expires_at=clock.now_s() + DAY_S)
+    await Certificates(raw_store).put(acme)
+    await wait_for_names(raw_store, *default_names, acme.name)
+    monkeypatch.setattr(plan, "EXPIRED_GRACE_S", 0)
+    await Certificates(raw_store).put(replace(acme, expires_at=1))
+    await wait_for_names(raw_store, *default_names, long_name)
+    await client.remove_route("shop", route.id)
+    await wait_for_names(raw_store, *default_names)
+
+    await raw_store.delete(CLUSTER_CA_KEY)
+    await wait_for_record(raw_store, "shop.localhost", lambda found: found.issuer != ca.name)
+
+
+@pytest.mark.parametrize("offset_days", [-3650, 3650])
+async def test_wrong_clock_is_recovered_from_and_spares_public_certificates(
+    client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch, offset_days: int
+) -> None:
+    await client.create_app(NewApp(name="shop"))
+    await Certificates(raw_store).put(acme := record(f"shop.{DOMAIN}", "acme", expires_at=clock.now_s() + DAY_S))
+    now_s = clock.now_s()
+    for time_s in (now_s, now_s + offset_days * DAY_S, now_s):
+        monkeypatch.setattr(clock, "now_s", lambda time_s=time_s: time_s)
+        await wait_for_record(raw_store, "shop.localhost", lambda r: r.issued_at < clock.now_s() < r.expires_at)
+    assert await Certificates(raw_store).get(acme.name) == acme
+
+
+async def test_app_manages_certificates_only_for_its_own_names(client: FullControllerClient, raw_store: Store) -> None:
+    for name in ("shop", "blog"):
+        await client.create_app(NewApp(name=name))
+        route = await client.add_route(name, NewRoute(domain=f"{name}.site.test"))
+    wildcard = new_certificate("*.site.test")
+    assert await client.add_certificate("blog", wildcard) == ["blog.site.test"]
+    for app, new in (
+        ("blog", replace(wildcard, names=("shop.site.test",))),
+        ("blog", replace(wildcard, names=("*.site.test",))),
+        ("blog", new_certificate("shop.site.test")),
+        ("", wildcard),
+    ):
+        with pytest.raises(InvalidCertificate, match=r"routed to blog|cluster's domains"):
+            await client.add_certificate(app, new)
+    for app in ("shop", ""):
+        with pytest.raises(CertificateNotFound):
+            await client.remove_certificate(app, "blog.site.test")
+
+    await client.remove_route("blog", route.id)
+    await client.add_route("shop", NewRoute(domain="blog.site.test"))
+    assert (await client.certificates("shop"))["blog.site.test"].source != "custom"
+    with pytest.raises(InvalidCertificate):  # The former owner's key is not reused.
+        await client.add_certificate("shop", replace(wildcard, private_key="", names=("blog.site.test",)))
+    await wait_for_record(raw_store, "blog.site.test", lambda found: found.source == "cluster_ca")
+
+
+async def test_certificate_of_a_route_becomes_a_record(client: FullControllerClient, raw_store: Store) -> None:
+    await client.create_app(NewApp(name="shop"))
+    first, second = new_certificate("a.test"), new_certificate("a.test")
+    with pytest.raises(InvalidCertificate, match="does not belong"):
+        await client.add_route(
+            "shop", NewRoute(domain="a.test", certificate=first.certificate, private_key=second.private_key)
+        )
+    route = await client.add_route(
+        "shop", NewRoute(domain="A.test", certificate=first.certificate, private_key=first.private_key)
+    )
+    assert not (await Routes(raw_store).get(route.id)).certificate
+    with pytest.raises(InvalidCertificate, match="does not belong"):
+        await client.change_route("shop", route.id, RouteChange(certificate=second.certificate, is_sticky=True))
+    assert not (await Routes(raw_store).get(route.id)).is_sticky
+    with_chain = first.certificate + PUBLIC_CA.certificate_pem.decode()
+    await client.change_route("shop", route.id, RouteChange(certificate=with_chain))
+    await wait_for_record(raw_store, "a.test", lambda found: found.certificate == with_chain)
+    await client.change_route("shop", route.id, RouteChange(certificate="", private_key=""))
+    await wait_for_record(raw_store, "a.test", lambda found: found.source == "cluster_ca")
+    with pytest.raises(InvalidRoute, match="does not terminate TLS"):
+        await client.add_route("shop", NewRoute(kind="tcp", certificate=first.certificate))
+
+
+async def test_inline_certificate_is_listed_warned_about_replaced_and_removed(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    async def warned_names() -> list[str]:
+        item = await raw_store.get(CERTIFICATE_PROBLEMS_KEY)
+        return [c.message for c in msgspec.json.decode(item.value, type=list[Condition])] if item else []
+
+    async def wait_for_warnings(*messages: str) -> None:
+        async def has_warnings() -> bool:
+            return await warned_names() == [f"The certificate that was added for {message}." for message in messages]
+
+        await async_wait_until(f"the warnings are {messages}", has_warnings, 60)
+
+    await client.create_app(NewApp(name="shop"))
+    for name, days in (("a.test", 6), ("b.test", -1)):
+        route, new = await client.add_route("shop", NewRoute(domain=name)), new_certificate(name, days=days)
+        await Routes(raw_store).update(route.id, certificate=new.certificate, private_key=new.private_key)
+    info = (await client.certificates("shop"))["a.test"]
+    assert (info.source, info.issuer) == ("custom", "Public CA")
+    await wait_for_warnings("a.test expires in 5 days", "b.test has expired")
+    await client.add_certificate("shop", new_certificate("a.test", days=11))
+    await client.remove_certificate("shop", "b.test")
+    assert not any(route.certificate for route in await Routes(raw_store).list())
+    await wait_for_warnings("a.test expires in 10 days")
+    await client.add_certificate("shop", new_certificate("a.test"))
+    await wait_for_warnings()
+
+
+async def test_listing_shows_the_last_acme_error(client: FullControllerClient, raw_store: Store) -> None:
+    await client.create_app(NewApp(name="shop"))
+    status = AcmeStatus(name=f"*.{DOMAIN}", error="refused", error_kind="refused", next_attempt_at=5)
+    await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
+    errors = {name: (info.error, info.next_attempt_at) for name, info in (await client.certificates("shop")).items()}
+    assert errors == {f"shop.{DOMAIN}": ("refused", 5), "shop.localhost": ("", 0)}
