@@ -49,6 +49,7 @@ BENCHMARKS = {
     "job_start_lower_bound": Benchmark(10, ("job_start_lower_bound",)),
     "job_log": Benchmark(4, ("log_write", "log_read")),
     "router": Benchmark(5, ("router_rps", "router_p99")),
+    "certificates": Benchmark(7, ("certificate_add",)),
     "idle_500": Benchmark(
         1,
         ("idle_500_pss", "idle_500_cpu", "idle_job_pss", "stats_500", "job_memory_docker", "job_memory_podman"),

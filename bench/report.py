@@ -85,6 +85,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
     "Platform": {
         "router_rps": RowSpec("64 connections, 100 routes", is_higher_better=True),
         "router_p99": RowSpec("64 connections, 100 routes"),
+        "certificate_add": RowSpec("add one certificate to 5,000, from the store write to a handshake", 0.02),
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
