@@ -29,6 +29,7 @@ from controller.types import (
     NewJob,
     NewRelease,
     Release,
+    RouteUrl,
     SshKey,
 )
 from discovery.wire.errors import Unavailable
@@ -76,6 +77,7 @@ class FakeController:
             ("GET", "/cluster", self._cluster, None),
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/apps/{app}", self._app, None),
+            ("GET", "/apps/{app}/urls", self._urls, None),
             ("GET", "/apps/{app}/release", self._current_release, None),
             ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
             ("GET", "/apps/{app}/jobs", self._running_jobs, None),
@@ -111,6 +113,9 @@ class FakeController:
 
     async def _cluster(self, _: RequestContext) -> ClusterInfo:
         return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
+
+    async def _urls(self, _: RequestContext) -> list[RouteUrl]:
+        return [RouteUrl(route_id="1", url="http://*.a.test"), RouteUrl(route_id="2", url="http://a.test")]
 
     async def _key(self, call: RequestContext) -> SshKey:
         key = self.keys.get(call.path["fingerprint"])

@@ -45,6 +45,7 @@ async def test_push_builds_releases_and_prints_heroku_style_output(server: GitTe
         "-----> Creating release...",
         "       web web-1 is up",
         "=====> Application deployed",
+        "       http://a.test",
         f"* [new branch]      {branch} -> {branch}",
     ]
     positions = [result.text.find(line) for line in expected]
