@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from controller.scheduler.desired import DesiredState
@@ -104,11 +105,13 @@ class GarbageCollector:
 
     async def sweep(self) -> None:
         """Remove releases that are too old to roll back to, then the slugs that no release uses."""
-        old_release_ids = self._release_ages.older_than(
-            SLUG_MIN_AGE_S, [release.id for release in await self._store.list_of(keyspace.RELEASES_PREFIX, Release)]
-        )
+        all_releases = await self._store.list_of(keyspace.RELEASES_PREFIX, Release)
+        old_release_ids = self._release_ages.older_than(SLUG_MIN_AGE_S, [release.id for release in all_releases])
+        release_counts = Counter(release.app_id for release in all_releases)
         slugs = {artifact.id for artifact in await self._store.all_artifacts() if artifact.kind == "slug"}
         for app in list(self._desired.apps.values()):
+            if release_counts[app.id] <= _max_inactive_slugs(app):
+                continue
             releases = await self._store.history(app.id)
             # Rejected pushes must not displace the release that a rollback would restore.
             rollback_targets = [

@@ -79,11 +79,8 @@ def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]
 
 async def read_records(store: Store) -> dict[str, bytes]:
     """Return the records that `find_missing` needs."""
-    records = {item.key: item.value for item in (await store.range(keyspace.APPS_PREFIX)).items}
-    for app in [msgspec.json.decode(value, type=App) for value in records.values()]:
-        if release := await store.get(keyspace.release(app.id, app.release_id)):
-            records[release.key] = release.value
-    for prefix in (keyspace.ARTIFACTS_PREFIX, REPOSITORIES_PREFIX):
+    records: dict[str, bytes] = {}
+    for prefix in (keyspace.APPS_PREFIX, keyspace.RELEASES_PREFIX, keyspace.ARTIFACTS_PREFIX, REPOSITORIES_PREFIX):
         records |= {item.key: item.value for item in (await store.range(prefix)).items}
     return records
 
