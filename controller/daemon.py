@@ -37,6 +37,7 @@ from controller.edge.autoscaling.loop import Autoscaler
 from controller.edge.certificates.manager import CertificateManager
 from controller.edge.domains import AliasDomains
 from controller.edge.load import LoadTracker
+from controller.edge.sleep import SleepManager
 from controller.resources.manager import ResourceManager
 from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
@@ -107,6 +108,7 @@ class ControllerDaemon:
 
     def __init__(self, settings: ControllerSettings, store: FencedStore, services: Services) -> None:
         self._settings = settings
+        self._services = services
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.routes = Routes(store)
@@ -165,11 +167,14 @@ class ControllerDaemon:
             deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
             problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
             load = LoadTracker(self.store.raw)
+            sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
             tasks = [
                 # Reload for each term, because a watch from before the election may lag behind the previous leader.
                 group.create_task(self.desired.run(), name="desired state"),
                 group.create_task(scheduler.run(), name="scheduler"),
                 group.create_task(deployer.run(), name="deployer"),
+                group.create_task(load.run(), name="load"),
+                group.create_task(sleep.run(), name="sleep"),
                 group.create_task(problems.run(), name="app problems"),
                 group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
                 group.create_task(CertificateManager(self.store.raw, self.desired).run(), name="certificates"),

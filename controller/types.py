@@ -550,6 +550,23 @@ class Maintenance(StrictStruct, frozen=True, kw_only=True):
     is_enabled: bool
 
 
+DEFAULT_SLEEP_AFTER_S = 900.0
+SLEEP_AFTER_MAX_S = 30 * 86400.0
+
+
+class SleepSettings(StrictStruct, frozen=True, kw_only=True):
+    """The time without a request after which an app's web processes are stopped. 0 disables sleep."""
+
+    after_s: float
+
+
+class SleepStatus(SleepSettings, frozen=True, kw_only=True):
+    """An app's sleep settings and state. `obstacle` explains why it stays awake although sleep is enabled."""
+
+    is_asleep: bool = False
+    obstacle: str = ""
+
+
 class SshKey(StrictStruct, frozen=True, kw_only=True):
     """An SSH public key that may push and clone.
 

@@ -46,6 +46,8 @@ LAST_ADDED_KEY = "/router/last_added"
 SETTINGS_KEY = "/router/settings"
 POLICIES_PREFIX = "/router/policies/"
 """Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
+SLEEP_PREFIX = "/controller/desired/sleep/"
+"""Key prefix, followed by an app's ID, of its `SleepState`. It is part of the scheduler's desired state."""
 LOAD_PREFIX = "/router/load/"
 """Each router with a `LoadReport` that is not empty has one leased key under this prefix. It is written on change."""
 LOAD_INTERVAL_S = 2.0
@@ -346,10 +348,10 @@ class Routes:
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    async def list(self, owner: str = "") -> list[Route]:
-        """Return all routes, or those of `owner`, oldest first."""
+    async def list(self, owner: str = "", *, kind: str = "") -> list[Route]:
+        """Return all routes, or those of `owner` or of one `kind`, oldest first."""
         routes = []
-        for item in (await self._store.range(ROUTES_PREFIX)).items:
+        for item in (await self._store.range(ROUTES_PREFIX + kind)).items:
             try:
                 routes.append(decode_route(item.value))
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -39,6 +39,8 @@ from router.haproxy.config import BUFFER_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.internal import InternalRouter
 from router.records import EdgeRecords
+from router.sleep.holder import RequestHolder
+from router.sleep.load import LoadReporter
 from router.table import RoutingTable, build_table
 from router.types import Route
 from router.udp import UdpRouter
@@ -100,6 +102,8 @@ class RouterDaemon:
         self._has_instances = asyncio.Event()
         self._table_changed = asyncio.Event()
         self._records = EdgeRecords(store, self._table_changed.set)
+        self._is_draining = asyncio.Event()
+        self._holder = RequestHolder(settings, store, self._known_instances, self._table_changed.set)
 
     def desired_table(self) -> RoutingTable:
         """Return the routing table for the current routes and instances."""
@@ -118,6 +122,8 @@ class RouterDaemon:
                 if instance.host not in unhealthy_hosts | self._unreachable_hosts
             ]
             by_service[service] = healthy_instances or by_service[service]
+        for instances in by_service.values():
+            instances[:] = filter(self._holder.is_usable, instances)
         return build_table(
             self._routes.values(),
             by_service,
@@ -146,14 +152,25 @@ class RouterDaemon:
                 # These tasks continue during the drain, so that sessions to a former primary are still closed.
                 group.create_task(self._watch_instances())
                 group.create_task(self._internal.run(self._has_instances))
+                group.create_task(self._holder.run())
+                group.create_task(self._release_held_requests())
                 try:
                     await self._serve_public_routes()
                 finally:
+                    self._is_draining.set()
                     await asyncio.gather(
                         self._haproxy.drain(DRAIN_TIMEOUT_S), self._internal.haproxy.drain(DRAIN_TIMEOUT_S)
                     )
         finally:
             await asyncio.gather(self._haproxy.stop(), self._internal.haproxy.stop())
+
+    async def _release_held_requests(self) -> None:
+        """Keep answering held requests during the drain, when no table is applied any more."""
+        await self._is_draining.wait()
+        while True:
+            self._table_changed.clear()
+            self._holder.update(self.desired_table())
+            await self._table_changed.wait()
 
     async def _serve_public_routes(self) -> None:
         async with asyncio.TaskGroup() as group:
@@ -163,12 +180,14 @@ class RouterDaemon:
             group.create_task(self._haproxy.certificates.run(self._table_changed.set))
             await self._haproxy.certificates.is_current.wait()
             await self._records.wait_current()
+            await self._holder.is_current.wait()
             await self._has_routes.wait()
             await self._has_instances.wait()
             group.create_task(self._reconcile())
             group.create_task(self._udp.run())
             group.create_task(self._delete_drained_servers())
             group.create_task(self._probe_hosts())
+            group.create_task(LoadReporter(self._haproxy, self._holder, self._store, self._host_ip).run())
             group.create_task(self._publish_problems())
             if self._ca_file:
                 group.create_task(self._watch_ca(self._ca_file))
@@ -343,6 +362,7 @@ class RouterDaemon:
                     retry_delay_s = None  # Otherwise poll for a port to be freed or an old process to exit.
             except Exception as error:  # The last table stays in effect until the retry.
                 log.error("failed to apply the routing table: %s", error, exc_info=not isinstance(error, ServiceError))
+            self._holder.update(self._haproxy.running_table)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(retry_delay_s):
                     await self._table_changed.wait()

@@ -85,6 +85,16 @@ class AppPolicy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether routers report the app's concurrent requests even if it cannot sleep. Autoscaling needs this."""
 
 
+class SleepState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of an app that can sleep and is not simply awake. A router deletes it to wake the app.
+
+    `draining`: routers hold the app's requests, but its jobs still run. `asleep`: its web processes are stopped.
+    `failing`: it is awake, but no web process comes up, so routers refuse requests instead of holding them.
+    """
+
+    phase: Literal["draining", "asleep", "failing"]
+
+
 class ServiceLoad(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One router's traffic to a service. A WebSocket or a connection on a TCP route counts as one request."""
 
@@ -92,7 +102,7 @@ class ServiceLoad(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     concurrent_requests: int = 0
     """The requests in progress when the router last polled HAProxy, including those that it holds."""
     request_count: int = 0
-    """The requests so far. It starts from an arbitrary value when the service appears in the report."""
+    """A counter that grows with every request. A reload of HAProxy resets it."""
 
 
 class LoadReport(msgspec.Struct, frozen=True, kw_only=True):

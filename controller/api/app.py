@@ -24,7 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.edge import autoscaling, certificates, maintenance, routes
+from controller.api.endpoints.edge import autoscaling, certificates, maintenance, routes, sleep
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -64,6 +64,7 @@ _RESOURCE_ENDPOINTS = (
     *routes.endpoints,
     *certificates.endpoints,
     *maintenance.endpoints,
+    *sleep.endpoints,
     *ssh_keys.endpoints,
     *events.endpoints,
 )

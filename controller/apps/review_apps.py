@@ -3,7 +3,7 @@
 A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
 and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
 the parent names a template app, all variables and limits come from the template. `controller.resources.review`
-adds its databases.
+adds its databases. It sleeps when it is idle.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import (
     APP_NAME_LENGTH_MAX,
+    DEFAULT_SLEEP_AFTER_S,
     REVIEW_BRANCH_META_KEY,
     REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
@@ -30,6 +31,8 @@ from controller.types import (
 )
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict
+from router.client import update_policy
+from router.types import AppPolicy
 
 REVIEW_APPS_MAX = 10
 """The limit per parent app. It is needed because every pusher can create review apps."""
@@ -56,6 +59,10 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
         )
     env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
     return NewRelease(artifact_ids=(), env=env, processes=processes)
+
+
+def _with_default_sleep(policy: AppPolicy) -> AppPolicy:
+    return replace(policy, sleep_after_s=policy.sleep_after_s or DEFAULT_SLEEP_AFTER_S)
 
 
 class ReviewApps:
@@ -86,6 +93,7 @@ class ReviewApps:
             raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
         template = await self._template_release(parent)
         app = app or await self._create_review(parent, branch)
+        await update_policy(self._store.raw, app.id, _with_default_sleep)
         if template is None:
             return app
         new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))

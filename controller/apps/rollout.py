@@ -208,6 +208,8 @@ class Rollout:
 
     def _was_crashing(self, type: str) -> bool:
         """Return whether the old jobs of a type are in a crash loop."""
+        if self._scheduler.is_asleep(self._deployment.app_id, type):
+            return False  # Its crashes are from an earlier time awake.
         jobs = self._jobs(self._deployment.old_release_id, type)
         crashes = [job for job in jobs if job.exit_status and not job.is_stop_requested]
         return len(crashes) > 1 and not any(
@@ -361,7 +363,7 @@ class Rollout:
         return all(
             sum(map(_is_up, self._jobs(deployment.old_release_id, type))) >= count
             for type, count in deployment.old_processes.items()
-            if type not in self._crashing_types
+            if type not in self._crashing_types and not self._scheduler.is_asleep(deployment.app_id, type)
         )
 
     # Reporting

@@ -9,6 +9,7 @@ import sys
 import click
 
 from controller.cli import git, output
+from controller.cli.edge import sleep
 from controller.cli.edge.urls import get_urls, port_url, print_urls
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import DEFAULT_REMOTE, Session
@@ -112,10 +113,11 @@ def info(session: Session, is_json: bool) -> None:
     web_urls = get_urls(session)
     port_urls = [port_url(session, route) for route in routes if route.kind != "http"]
     is_in_maintenance = session.request("GET", session.app_path("maintenance"), Maintenance).is_enabled
+    sleep_status = sleep.fetch_status(session)
     if is_json:
         urls = [url.url for url in web_urls] + port_urls
         summary = {"app": app, "git_url": git_url, "urls": urls, "release": version, "processes": counts}
-        output.print_json(summary | {"is_in_maintenance": is_in_maintenance})
+        output.print_json(summary | {"is_in_maintenance": is_in_maintenance, "sleep": sleep_status})
         return
     print(f"=== {app.name}")
     if is_in_maintenance:
@@ -126,6 +128,8 @@ def info(session: Session, is_json: bool) -> None:
         print(f"{url[:3].upper()} URL:  {url}")
     print(f"Release:  {version or 'none yet; deploy with `git push flynn main`'}")
     print("Scale:    " + (" ".join(f"{name}={count}" for name, count in sorted(counts.items())) or "no processes"))
+    if sleep_status.after_s:
+        print(f"Sleep:    {sleep.describe(sleep_status)}")
 
 
 @click.command("delete", cls=CliCommand, example="flynn -a example delete -y")

@@ -13,10 +13,11 @@ import click
 
 from controller.cli import completion, cron, output
 from controller.cli.app import get_release, release_label
+from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
 from controller.cli.options import app_option, job_args, json_option, with_app, with_cluster
 from controller.cli.session import Session
-from controller.types import AppJob, ClusterInfo, NewJob, Release
+from controller.types import AppJob, ClusterInfo, NewJob, Release, is_web
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from hostd.types import parse_job_id
@@ -62,6 +63,8 @@ def ps(
     for name, reason in waiting_reasons(session).items():
         if process_type in (None, name):
             print(f"{name} is waiting: {reason}")
+    if (sleep_status := sleep.fetch_status(session)).is_asleep and is_web(process_type or "web"):
+        print(f"{session.app} is {sleep.describe(sleep_status)}")
     cron.report_problems(cron.get_schedules(session))
 
 

@@ -21,6 +21,7 @@ COMMANDS = {
     "delete": "controller.cli.app:delete",
     "scale": "controller.cli.scale:scale",
     "autoscale": "controller.cli.edge.autoscale:group",
+    "sleep": "controller.cli.edge.sleep:group",
     "ps": "controller.cli.job:ps",
     "kill": "controller.cli.job:kill",
     "run": "controller.cli.job:run",

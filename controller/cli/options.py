@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from typing import Any
 
 import click
 
-from controller.cli import completion
+from controller.cli import completion, output
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
 from discovery.wire.errors import Invalid
 
@@ -22,6 +23,15 @@ def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str 
     # All contexts share `meta`, so these options work both before and after the command name.
     if value:
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
+
+
+def parse_duration_s(text: str | None) -> float | None:
+    """Parse a duration such as `15m`, or return `None` for an omitted option. Raises `Invalid`."""
+    if text is None:
+        return None
+    if not (match := re.fullmatch(r"([0-9]{1,9})([dhms])", text)):
+        raise Invalid(f"invalid duration {text[:60]!r}", hint="use a number and a unit, such as 90s, 15m, 6h or 1d")
+    return int(match[1]) * output.DURATION_UNITS_S[match[2]]
 
 
 def app_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:

@@ -19,6 +19,7 @@ from discovery.wire.sanitize import write_unescaped
 
 SPINNER_DELAY_S = 2.0
 SPINNER_FRAMES = "|/-\\"
+DURATION_UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _TIME_UNITS = (
     (86400 * 365, "year"),
     (86400 * 30, "month"),
@@ -54,6 +55,12 @@ def format_bytes(size_bytes: float) -> str:
     """Format an approximate size, such as `1.5 GiB`."""
     power = next((power for power in (4, 3, 2, 1) if size_bytes >= 1024**power), 0)
     return f"{size_bytes / 1024**power:.1f} {' KMGT'[power]}iB" if power else f"{size_bytes:.0f} B"
+
+
+def format_duration(duration_s: float) -> str:
+    """Format a duration as options take it, such as `90s` or `15m`."""
+    unit = next((unit for unit, unit_s in DURATION_UNITS_S.items() if duration_s % unit_s == 0), "s")
+    return f"{duration_s / DURATION_UNITS_S[unit]:g}{unit}"
 
 
 def format_age(timestamp_s: float) -> str:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import re
 import time
 
 import click
 
 from controller.cli import output
-from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
 from controller.cli.resources.operations import BACKUP_KEYS_ADVICE
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.resources.volume_backups.types import (
@@ -22,7 +21,6 @@ from discovery.wire.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from hostd.types import MIB
 
-_UNITS_S = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 _OPERATION_NAMES = {"backup": "backup", "verify": "test restore", "restore": "restore", "failover": "failover"}
 _ENABLE_HINT = "check the name with `flynn volume`, and enable them with `flynn volume backups enable NAME`"
 
@@ -37,19 +35,6 @@ class VolumeBackupsGroup(CliGroup):
 
 
 group = VolumeBackupsGroup("backups", help="Manage the scheduled backups of volumes.", default_command="list")
-
-
-def _parse_duration_s(text: str | None) -> float | None:
-    if text is None:
-        return None
-    if not (match := re.fullmatch(r"([0-9]{1,9})([dhms])", text)):
-        raise Invalid(f"invalid duration {text[:60]!r}", hint="use a number and a unit, such as 90s, 15m, 6h or 1d")
-    return int(match[1]) * _UNITS_S[match[2]]
-
-
-def _format_duration(duration_s: float) -> str:
-    unit = next((unit for unit, unit_s in _UNITS_S.items() if duration_s % unit_s == 0), "s")
-    return f"{duration_s / _UNITS_S[unit]:g}{unit}"
 
 
 def fetch_reports(session: Session) -> list[VolumeBackupReport]:
@@ -87,8 +72,8 @@ def _print_destination_advice(report: VolumeBackupReport) -> None:
 def _summary_row(report: VolumeBackupReport) -> tuple[str, ...]:
     return (
         report.name,
-        _format_duration(report.interval_s) if report.interval_s else "disabled",
-        f"after {_format_duration(report.failover_grace_s)}" if report.has_failover else "no",
+        output.format_duration(report.interval_s) if report.interval_s else "disabled",
+        f"after {output.format_duration(report.failover_grace_s)}" if report.has_failover else "no",
         report.destination or "none yet",
         output.format_age(report.backups[-1].finished_at) if report.backups else "none",
         output.format_age(report.verified_at) or "never",
@@ -145,15 +130,15 @@ def enable(
     A failover loses everything that was written since the last backup.
     """
     new = NewVolumeBackupPolicy(
-        interval_s=_parse_duration_s(every),
+        interval_s=parse_duration_s(every),
         has_failover=has_failover,
-        failover_grace_s=_parse_duration_s(failover_after),
+        failover_grace_s=parse_duration_s(failover_after),
     )
     session.request("PUT", session.app_path("volumes", name, "backup-policy"), body=new)
     report = _find_report(fetch_reports(session), name)
-    grace = _format_duration(report.failover_grace_s)
+    grace = output.format_duration(report.failover_grace_s)
     failover = f"fails over once its node has been down for {grace}" if report.has_failover else "does not fail over"
-    print(f"Volume {name} is backed up every {_format_duration(report.interval_s)}, and {failover}")
+    print(f"Volume {name} is backed up every {output.format_duration(report.interval_s)}, and {failover}")
     print(f"`flynn volume backups {name}` shows its backups and their destination")
 
 

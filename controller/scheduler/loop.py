@@ -35,7 +35,7 @@ from controller.scheduler.volume_manager import VolumeManager
 from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put, outcome_put
-from controller.types import App, Artifact, ProcessType, Release
+from controller.types import App, Artifact, ProcessType, Release, is_web
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
@@ -128,6 +128,14 @@ class Scheduler:
             self._hosts.listener = None
             self._hosts.drop_unconfirmed_jobs()  # a later term must not wait for this term's requests
 
+    def crash_history(self, group: JobGroup) -> CrashHistory:
+        """Return a group's crashes since it was last scaled up or woken."""
+        return self._crashes.get(group.app_id, {}).get(group, CrashHistory())
+
+    def is_asleep(self, app_id: str, type: str) -> bool:
+        """Return whether a process type is stopped because its app is asleep."""
+        return is_web(type) and app_id in self._desired.asleep_app_ids
+
     async def _reconcile_loop(self) -> None:
         while True:
             version = self._hosts.notifier.version
@@ -184,7 +192,8 @@ class Scheduler:
         if now_s >= self._next_resync_s:
             self._next_resync_s = now_s + RESYNC_INTERVAL_S
             self._moving_job_ids &= fleet.jobs.keys()
-            due_app_ids |= desired.apps.keys() | desired.deleted_apps.keys() | fleet.app_ids()
+            due_app_ids |= desired.running_app_ids | desired.deleted_apps.keys() | fleet.app_ids()
+            due_app_ids |= self.waiting_reasons.keys()
         fleet.changed_app_ids.clear()
         desired.changed_app_ids.clear()
         fleet.has_new_capacity = False
@@ -335,7 +344,7 @@ class Scheduler:
     async def _load_template(self, group: JobGroup) -> JobTemplate | None:
         """Load a group's job template. Return `None` if the app, release, process type or an artifact is missing."""
         if self._tcp_services is None:
-            self._tcp_services = frozenset(route.service for route in await self._routes.list() if route.kind == "tcp")
+            self._tcp_services = frozenset(route.service for route in await self._routes.list(kind="tcp"))
         try:
             release = await self._store.release(group.app_id, group.release_id)
             artifacts = await self._store.artifacts(release.artifact_ids)

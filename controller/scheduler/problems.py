@@ -72,7 +72,7 @@ class AppProblems:
         self._count_failures(now_s)
         problems, degraded_since_s = [], {}
         deploying_app_ids = {deployment.app_id for deployment in self._desired.active_deployments()}
-        for app in list(self._desired.apps.values()):
+        for app in [self._desired.apps[id] for id in sorted(self._desired.running_app_ids)]:
             for group, count in self._desired.counts(app.id).items():
                 jobs = [job for job in self._hosts.fleet.jobs_of(app.id) if job.group == group]
                 up_count = sum(job.state == "up" for job in jobs)

@@ -111,6 +111,8 @@ class DeploymentStore:
             result = await self._store.raw.txn(
                 [compare_revision(keyspace.app(app.id), revision), compare_value(lock, deployment.id.encode())],
                 [
+                    # A sleeping app keeps its new jobs, until it has been idle again.
+                    *([Delete(keyspace.sleep_state(app.id))] if release_id else []),
                     Put(keyspace.app(app.id), encode(after)),
                     Put(keyspace.deployment(finished.id), encode(finished)),
                     Delete(lock),

@@ -7,6 +7,7 @@ artifacts) and informational records are outside that prefix.
 from __future__ import annotations
 
 from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX
+from router.client import SLEEP_PREFIX
 
 ROOT_PREFIX = "/controller/"
 DESIRED_PREFIX = ROOT_PREFIX + "desired/"
@@ -17,6 +18,7 @@ TOMBSTONES_PREFIX = DESIRED_PREFIX + "deleted/"
 VOLUMES_PREFIX = APP_VOLUMES_PREFIX
 SCHEDULES_PREFIX = DESIRED_PREFIX + "schedules/"
 AUTOSCALE_RULES_PREFIX = DESIRED_PREFIX + "autoscaling/"
+SLEEP_STATES_PREFIX = SLEEP_PREFIX
 RESOURCE_ENV_PREFIX = DESIRED_PREFIX + "resource_env/"
 
 APP_NAMES_PREFIX = ROOT_PREFIX + "app_names/"
@@ -93,6 +95,11 @@ def autoscale_rule(app_id: str, type: str) -> str:
 def resource_env(app_id: str) -> str:
     """Return the key of the variables that an app's resources set. They take precedence over its release's."""
     return RESOURCE_ENV_PREFIX + app_id
+
+
+def sleep_state(app_id: str) -> str:
+    """Return the key of an app's `router.types.SleepState`."""
+    return SLEEP_STATES_PREFIX + app_id
 
 
 def deployment(deployment_id: str) -> str:

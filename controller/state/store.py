@@ -210,6 +210,7 @@ class ControllerStore:
                 Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
                 Delete(keyspace.deployment_lock(app.id)),
                 Delete(POLICIES_PREFIX + app.id),
+                Delete(keyspace.sleep_state(app.id)),
                 Put(keyspace.tombstone(app.id), encode(clock.now_s())),
                 event_put("app_deleted", app.id, app.id, {"name": app.name}),
                 *deployment_deletes(deployments),
@@ -422,6 +423,10 @@ class ControllerStore:
                 return formation
             await self.raise_guard_failure(app_id, deployment_id)
         raise Conflict("the formation is being modified concurrently", retry=True)
+
+    async def wake(self, app_id: str) -> None:
+        """Start an app's web processes again if it is asleep."""
+        await self.raw.delete(keyspace.sleep_state(app_id))
 
     async def set_waiting_reasons(self, waiting: dict[str, dict[str, str]]) -> None:
         """Publish the reasons why jobs are waiting, by app ID and process type."""

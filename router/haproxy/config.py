@@ -78,6 +78,14 @@ class HaproxySettings:
         return self.directory / "haproxy.sock"
 
     @property
+    def hold_socket(self) -> Path:
+        return self.directory / "hold.sock"
+
+    @property
+    def hold_script(self) -> Path:
+        return self.directory / "hold.lua"
+
+    @property
     def config_file(self) -> Path:
         return self.directory / "haproxy.cfg"
 
@@ -129,6 +137,7 @@ def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[
         # The session cache is allocated at startup. The default of 20000 entries takes 4.8 MiB (measured).
         "    tune.ssl.cachesize 2000",
         "    httpclient.ssl.verify none",  # HAProxy's HTTP client is unused, and would otherwise load all public CAs.
+        f"    lua-load {settings.hold_script}",
         *user_lines,
         "",
     ]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from router.haproxy import options
+from router.haproxy import hold, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
 from router.haproxy.ports import Descriptors, bind_line
 from router.table import UNAVAILABLE_BACKEND, RoutingTable
@@ -50,8 +50,10 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *options.challenge_rules(settings),
         *options.lookup_rules(settings),
         *options.option_rules(settings),
+        *hold.hold_rules(),
         *_backend_rules(),
         "",
+        *hold.direct_backends(),
         f"backend {UNAVAILABLE_BACKEND}",
         "",
         *_unknown_host_backend(settings),

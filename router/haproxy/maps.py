@@ -33,6 +33,7 @@ class RouteField(IntEnum):
     REDIRECT_HOST = 6
     NETWORK_LIST = 7
     ROUTE_ID = 8
+    HEX_ROUTE_ID = 9
 
 
 @dataclass(frozen=True)
@@ -57,6 +58,7 @@ def route_value(rule: HttpRule, backend: str) -> str:
         rule.redirect_host,
         _network_list_id(rule) if rule.allowed_networks else "",
         rule.route_id if rule.digests else "",
+        rule.route_id.encode().hex() if RouteFlag.CAN_SLEEP in rule.flags else "",
     )
     return "|" + "|".join(fields).rstrip("|")
 

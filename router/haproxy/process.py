@@ -25,6 +25,7 @@ from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router.certs.loader import CertificateLoader
 from router.haproxy import config
+from router.haproxy.hold import render_script
 from router.haproxy.maps import map_changes, render_maps
 from router.haproxy.ports import TLS_TERMINATOR_PORT, ListeningSockets, all_descriptors, bindable_udp_hosts
 from router.haproxy.render import render
@@ -73,6 +74,11 @@ class Haproxy:
     @property
     def pid(self) -> int:
         return self._process.pid if self._process is not None else 0
+
+    @property
+    def has_old_processes(self) -> bool:
+        """Whether a process from before a reload still has connections."""
+        return any(process.returncode is None for process in self._old_processes)
 
     def running_backends(self) -> dict[str, Backend]:
         """Return the routes' backends by their names in the current process.
@@ -264,6 +270,7 @@ class Haproxy:
             write_private(settings.map_file(name), text)
         write_private(settings.unavailable_file, config.UNAVAILABLE_RESPONSE)
         write_private(settings.postgres_script, POSTGRES_SCRIPT)
+        write_private(settings.hold_script, render_script(settings))
         write_private(settings.config_file, render(table, settings, self._sockets.descriptors()))
 
     async def _start(self) -> None:

@@ -137,7 +137,8 @@ class ClusterRestore:
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
         image_keys = platform_image_keys(records)
-        for record in records:
+        # The controller deletes a sleep state that precedes its app's policy, and the app would then start.
+        for record in sorted(records, key=lambda record: record.key.startswith(keyspace.SLEEP_STATES_PREFIX)):
             if record.key in image_keys:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
             elif record.key != SETTINGS_KEY and not record.key.startswith(

@@ -487,7 +487,7 @@ class AppRestore:
                     await self._store.txn(guards, [Delete(item.key)])
         await self._resources.attach(variables)
         may_start = all((await self._resources.resources_without_dumps()).values()) and not self._outdated_variables()
-        writes: list[WriteOperation] = [Delete(self._journal_key)]
+        writes: list[WriteOperation] = [Delete(self._journal_key), Delete(keyspace.sleep_state(app.id))]
         if app.release_id and may_start:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
         writes += [Put(keyspace.autoscale_rule(app.id, rule.type), encode(rule)) for rule in saved_app.autoscale_rules]

@@ -10,6 +10,7 @@ from controller.state import validation
 from controller.types import (
     Formation,
     Scale,
+    is_web,
 )
 
 endpoints = EndpointGroup()
@@ -28,9 +29,12 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
     if release.id == app.release_id:
         await AutoscaleRules(store).check_manual_scale(app, scale.processes)
-    return await store.set_formation(
+    formation = await store.set_formation(
         app.id, release.id, lambda counts: validation.validate_scale(scale, release, app, counts)
     )
+    if any(is_web(type) and count for type, count in scale.processes.items()):
+        await store.wake(app.id)
+    return formation
 
 
 @endpoints.add("GET", "/apps/{app}/waiting-reasons", Permission.FORMATION_READ)

@@ -24,6 +24,7 @@ from tests.controller.fake_host import FakeHost
 
 REQUEST_BODIES = {
     "Maintenance": {"is_enabled": False},
+    "SleepSettings": {"after_s": 0},
     "MoveVolume": {"host_id": "one"},
     "NewArtifact": {"kind": "image", "layers": []},
     "NewAutoscaleRule": {"min_count": 1, "max_count": 2},

@@ -110,6 +110,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/autoscaling/{type}"): None,
         ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
+        ("PUT", "/apps/{app}/sleep"): {"after_s": 60},
         ("PUT", "/apps/{app}/maintenance"): {"is_enabled": True},
         ("POST", "/apps/{app}/certificates"): {"certificate": ""},
         ("DELETE", "/apps/{app}/certificates/{name}"): None,

@@ -1,0 +1,192 @@
+"""Putting apps to sleep, with a real controller and store. The tests write the routers' load reports themselves."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+import pytest
+
+from controller.edge import sleep
+from controller.errors import AppProtected
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.types import (
+    DEFAULT_SLEEP_AFTER_S,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    NewApp,
+    NewDeployment,
+    ProcessType,
+    Release,
+    Scale,
+    SleepSettings,
+    SleepStatus,
+)
+from discovery.client import Services, Store
+from discovery.types import Instance
+from discovery.wire.errors import Conflict, Invalid
+from router.client import LOAD_PREFIX, Routes, read_policy
+from router.types import LoadReport, Route, ServiceLoad
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.fake_host import FakeHost
+from tests.support.waiting import async_wait_until
+
+LONGER_THAN_IDLE_S = 1.5
+
+
+@pytest.fixture(autouse=True)
+def short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sleep, "POLL_INTERVAL_S", 0.05)
+
+
+async def set_sleep(client: FullControllerClient, app: App, after_s: float) -> SleepStatus:
+    return await client._request("PUT", f"/apps/{app.id}/sleep", SleepStatus, SleepSettings(after_s=after_s))
+
+
+async def report(store: Store, app: App, host_ip: str = "10.0.0.1", concurrent_requests: int = 0) -> None:
+    load = ServiceLoad(app_id=app.id, concurrent_requests=concurrent_requests)
+    await store.put(LOAD_PREFIX + host_ip, msgspec.json.encode(LoadReport(host_ip=host_ip, services={"web": load})))
+
+
+async def phase(store: Store, app: App) -> str:
+    item = await store.get(keyspace.sleep_state(app.id))
+    return msgspec.json.decode(item.value)["phase"] if item else "awake"
+
+
+async def wait_for_phase(store: Store, app: App, expected: str) -> None:
+    async def has_phase() -> bool:
+        return await phase(store, app) == expected
+
+    await async_wait_until(f"the app is {expected}", has_phase)
+
+
+async def put_to_sleep(client: FullControllerClient, store: Store, host: FakeHost, app: App) -> None:
+    await set_sleep(client, app, 1)
+    await report(store, app)
+    await wait_for_phase(store, app, "draining")
+    await store.delete(LOAD_PREFIX + "10.0.0.1")
+    await wait_for_phase(store, app, "asleep")
+    await async_wait_until("the web jobs have stopped", lambda: not host.running_jobs())
+
+
+async def deploy(client: FullControllerClient, app: App, release: Release) -> str:
+    deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    return [event.status async for event in client.deployment_events(deployment.id)][-1]
+
+
+async def test_only_web_jobs_sleep_and_they_return_with_their_scale(
+    client: FullControllerClient, host: FakeHost, raw_store: Store
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    processes = {type: ProcessType(args=("serve",)) for type in ("web", "worker")}
+    await deploy(client, app, await new_release(client, app, processes=processes))
+    await client.scale(app.id, Scale(processes={"web": 2, "worker": 1}))
+    await put_to_sleep(client, raw_store, host, app)
+    assert await client._request("GET", "/apps/example/sleep", SleepStatus) == SleepStatus(after_s=1, is_asleep=True)
+    assert len(host.running_jobs("worker")) == 1
+    await raw_store.delete(keyspace.sleep_state(app.id))
+    await async_wait_until("the web jobs are back", lambda: len(host.running_jobs()) == 2)
+    assert [spec.labels["type"] for spec in host.starts].count("worker") == 1
+
+
+async def test_app_sleeps_only_when_every_live_router_is_quiet_and_has_let_go(
+    client: FullControllerClient, host: FakeHost, raw_store: Store, discovery: DiscoveryDaemon
+) -> None:
+    app = await running_app(client, host, 1)
+    async with Services(discovery.address) as services:
+        await services.register(Instance(id="silent", service="router", host="10.0.0.2", port=80))
+        await report(raw_store, app)
+        await set_sleep(client, app, 1)
+        await asyncio.sleep(LONGER_THAN_IDLE_S)
+        assert await phase(raw_store, app) == "awake", "a router has not reported"
+        await report(raw_store, app, concurrent_requests=1)
+        await services.deregister("router", "silent")
+    await asyncio.sleep(LONGER_THAN_IDLE_S)
+    assert await phase(raw_store, app) == "awake", "a request is in progress"
+    await report(raw_store, app)
+    await wait_for_phase(raw_store, app, "draining")
+    await asyncio.sleep(0.5)
+    assert (await phase(raw_store, app), host.stops) == ("draining", []), "the router may still forward requests"
+
+
+async def test_new_leader_does_not_start_a_sleeping_app(
+    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
+) -> None:
+    async with running_controller(discovery, "first") as first:
+        async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+            await put_to_sleep(client, raw_store, host, await running_app(client, host, 1))
+    async with running_controller(discovery, "second") as second:
+        async with FullControllerClient(f"http://127.0.0.1:{second.port}", KEY) as client:
+            await running_app(client, host, 1, "other")
+    assert [spec.labels["app_name"] for spec in host.starts] == ["example", "other"]
+
+
+async def test_deployment_of_a_sleeping_app_checks_the_new_release_without_starting_the_old_one(
+    client: FullControllerClient, host: FakeHost, raw_store: Store
+) -> None:
+    app = await running_app(client, host, 1)
+    await put_to_sleep(client, raw_store, host, app)
+    async with asyncio.timeout(45):  # A rollback must not wait for the old release, which stays asleep.
+        assert await deploy(client, app, await new_release(client, app, "crash", "1")) == "failed"
+    assert await phase(raw_store, app) == "asleep"
+    release = await new_release(client, app)
+    assert await deploy(client, app, release) == "complete"
+    assert await phase(raw_store, app) == "awake"
+    assert [job.spec.labels["release"] for job in host.up_jobs()] == [release.id]
+    assert [spec.labels["release"] for spec in host.starts].count(app.release_id) == 1
+
+
+@pytest.mark.parametrize("action", ["scale", "disable", "add TCP route"])
+async def test_changes_that_need_running_jobs_wake_an_app(
+    client: FullControllerClient, host: FakeHost, raw_store: Store, action: str
+) -> None:
+    app = await running_app(client, host, 1)
+    await put_to_sleep(client, raw_store, host, app)
+    if action == "scale":
+        await client.scale(app.id, Scale(processes={"web": 2}))
+    elif action == "disable":
+        await set_sleep(client, app, 0)
+    else:
+        await Routes(raw_store).add(Route(id="1", kind="tcp", owner=app.id, service="example-web"))
+        with pytest.raises(Conflict, match="cannot sleep: it has a route on TCP port 3000"):
+            await set_sleep(client, app, 60)
+    await async_wait_until("a web job is up", host.up_jobs)
+    assert await phase(raw_store, app) == "awake"
+
+
+async def test_crash_loop_and_missing_web_process_are_published_until_they_end(
+    client: FullControllerClient, host: FakeHost, raw_store: Store
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    await deploy(client, app, await new_release(client, app, "crash", "1"))
+    await set_sleep(client, app, 60)
+    await wait_for_phase(raw_store, app, "failing")
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    await wait_for_phase(raw_store, app, "failing")
+    assert len(host.starts) >= sleep.FAILING_CRASHES_MIN
+    assert await deploy(client, app, await new_release(client, app)) == "complete"
+    await wait_for_phase(raw_store, app, "awake")
+
+
+async def test_review_apps_sleep_by_default_and_deletion_removes_the_state(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    await client.create_app(NewApp(name="example", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    review = await client.ensure_review_app("example", "feature")
+    assert (await read_policy(raw_store, review.id)).sleep_after_s == DEFAULT_SLEEP_AFTER_S
+    await wait_for_phase(raw_store, review, "failing")
+    await client.delete_app(review.id)
+    assert await raw_store.get(keyspace.sleep_state(review.id)) is None
+
+
+async def test_system_apps_and_invalid_idle_times_are_refused(
+    client: FullControllerClient, store: ControllerStore
+) -> None:
+    with pytest.raises(AppProtected):
+        await set_sleep(client, await store.create_app(App(id="a" * 32, name="router", meta={"system": "true"})), 60)
+    app = await client.create_app(NewApp(name="example"))
+    for after_s in (-1, 0.1, 1e9):
+        with pytest.raises(Invalid, match="out of range"):
+            await set_sleep(client, app, after_s)

@@ -1,0 +1,239 @@
+"""Holding requests and reporting load, with a real HAProxy and store. The tests act as the controller."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from discovery.client import Services, Store
+from discovery.types import Instance
+from router.client import LOAD_PREFIX, SLEEP_PREFIX, Routes, update_policy
+from router.daemon import RouterDaemon
+from router.haproxy.config import HaproxySettings
+from router.sleep import holder, load
+from router.table import BackendServer
+from router.types import AppPolicy, LoadReport, Route, ServiceLoad
+from tests.router.helpers import backend, get, needs_haproxy, running_discovery, wait_for_status
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
+
+pytestmark = needs_haproxy
+HELD_PER_APP_MAX = 50
+REQUEST = b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n"
+
+
+@dataclass
+class SleepingApp:
+    """The app `app` with the service `web` at `a.test`, behind a running router."""
+
+    settings: HaproxySettings
+    store: Store
+    services: Services
+    router: RouterDaemon
+    router_task: asyncio.Task[None]
+
+    async def set_phase(self, phase: str) -> None:
+        await self.store.put(SLEEP_PREFIX + "app", msgspec.json.encode({"phase": phase}))
+
+    async def is_awake(self) -> bool:
+        return await self.store.get(SLEEP_PREFIX + "app") is None
+
+    async def register(self, instance: Instance) -> None:
+        await self.services.register(msgspec.structs.replace(instance, meta={"app": "app"}))
+
+    async def load(self) -> ServiceLoad | None:
+        items = (await self.store.range(LOAD_PREFIX)).items
+        return msgspec.json.decode(items[0].value, type=LoadReport).services["web"] if items else None
+
+    async def wait_for_load(self, expected: int | None) -> None:
+        """Wait until the report has this many concurrent requests, or until there is no report."""
+
+        async def has_load() -> bool:
+            load = await self.load()
+            return (load and load.concurrent_requests) == expected
+
+        await async_wait_until(f"the reported load is {expected}", has_load)
+
+    def servers(self) -> list[BackendServer]:
+        return [server for backend in self.router.desired_table().backends for server in backend.servers]
+
+    async def reload(self) -> None:
+        pid = self.router._haproxy.pid
+        await Routes(self.store).add(Route(id=str(pid), kind="tcp", service="other", port=free_port()))
+        await async_wait_until("HAProxy is reloaded", lambda: self.router._haproxy.pid != pid)
+
+    def send(self, count: int = 1) -> asyncio.Future[list[tuple[int, str]]]:
+        return asyncio.gather(*(get(self.settings, "a.test") for _ in range(count)))
+
+    @asynccontextmanager
+    async def connect(self) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.settings.http_port)
+        try:
+            yield reader, writer
+        finally:
+            writer.close()
+
+
+@pytest.fixture
+async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SleepingApp]:
+    monkeypatch.setattr(load, "LOAD_INTERVAL_S", 0.05)
+    with tempfile.TemporaryDirectory(prefix="router-") as name:
+        settings = HaproxySettings(Path(name), free_port(), free_port(), "127.0.0.1")
+        settings = dataclasses.replace(
+            settings, connections_max=8 * HELD_PER_APP_MAX, user="haproxy" if os.geteuid() == 0 else ""
+        )
+        address = f"unix://{name}/d.sock"
+        async with running_discovery(Path(name)), Store(address) as store, Services(address) as services:
+            await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
+            await update_policy(store, "app", lambda _: AppPolicy(sleep_after_s=60))
+            router = RouterDaemon(settings, store, services)
+            await store.put(SLEEP_PREFIX + "app", b'{"phase": "asleep"}')
+            async with asyncio.TaskGroup() as group:
+                task = group.create_task(router.run())
+                await wait_for_status(settings, "unknown.test", 404)
+                yield SleepingApp(settings, store, services, router, task)
+                task.cancel()
+
+
+@pytest.mark.parametrize("disturbance", ["none", "reload", "router stops", "controller races"])
+async def test_held_requests_wake_the_app_and_are_answered(app: SleepingApp, disturbance: str) -> None:
+    assert await app.load() is None
+    responses = app.send(40)
+    await async_wait_until("the app is woken", app.is_awake)
+    await app.wait_for_load(40)
+    if disturbance == "reload":
+        await app.reload()
+    elif disturbance == "router stops":
+        app.router_task.cancel()
+        await async_wait_until("the router drains", lambda: not app.router._haproxy._sockets.descriptors())
+    elif disturbance == "controller races":
+        await app.set_phase("draining")
+        await async_wait_until("the app is woken again", app.is_awake)
+    async with backend("web") as instance:
+        await app.register(instance)
+        assert await responses == [(200, "web http")] * 40
+
+
+async def test_connection_from_before_a_reload_reaches_the_app_after_it_slept(app: SleepingApp) -> None:
+    async with app.connect() as (reader, writer), backend("web") as second:
+        async with backend("web") as first:
+            await app.register(first)
+            writer.write(REQUEST)
+            await reader.readuntil(b"web http")
+            await app.reload()
+            await app.services.deregister("web", first.id)
+
+        async def stays_asleep() -> bool:  # The router objects until it has seen the old process's connection close.
+            if await app.is_awake():
+                await app.set_phase("asleep")
+            return await app.load() is None and not app.servers() and not await app.is_awake()
+
+        await async_wait_until("the app is asleep", stays_asleep)
+        writer.write(REQUEST)
+        await async_wait_until("the app is woken", app.is_awake)
+        await app.register(second)
+        assert (await reader.read()).startswith(b"HTTP/1.1 200")
+
+
+async def test_request_right_after_falling_asleep_skips_the_stopping_instance(
+    app: SleepingApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(holder, "STOP_TIMEOUT_S", 600)
+    async with backend("web") as first:
+        await app.register(first)
+        assert await app.send() == [(200, "web http")]
+    await app.wait_for_load(0)
+    await app.set_phase("asleep")
+    await app.wait_for_load(None)
+    response = app.send()
+    await async_wait_until("the app is woken", app.is_awake)
+    async with backend("second") as second:
+        await app.wait_for_load(1)
+        assert not app.servers()
+        await app.register(msgspec.structs.replace(second, service="web"))
+        assert await response == [(200, "second http")]
+
+
+async def test_instance_that_an_early_wake_spared_is_used_again(
+    app: SleepingApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(holder, "STOP_TIMEOUT_S", 1)
+    async with backend("web") as instance:
+        await app.register(instance)
+        assert await app.send() == [(200, "web http")]
+        await app.wait_for_load(0)
+        await app.set_phase("asleep")
+        await app.wait_for_load(None)
+        assert await app.send() == [(200, "web http")]
+
+
+@pytest.mark.parametrize("is_reloaded", [False, True])
+async def test_request_in_progress_keeps_the_app_awake_until_it_ends(app: SleepingApp, is_reloaded: bool) -> None:
+    has_arrived, may_respond = asyncio.Event(), asyncio.Event()
+
+    async def wait() -> None:
+        has_arrived.set()
+        await may_respond.wait()
+
+    async with backend("web", wait) as instance:
+        await app.register(instance)
+        response = app.send()
+        await has_arrived.wait()
+        if is_reloaded:
+            await app.reload()
+        await asyncio.sleep(0.5)  # Let the router's request counter settle.
+        await app.wait_for_load(1)
+        await app.set_phase("draining")
+        await async_wait_until("the router objects", app.is_awake)
+        may_respond.set()
+        assert await response == [(200, "web http")]
+        await app.wait_for_load(0)
+        revision = (await app.store.range(LOAD_PREFIX)).revision
+        await asyncio.sleep(0.5)
+        assert (await app.store.range(LOAD_PREFIX)).revision == revision, "an unchanged report is not written"
+        await app.set_phase("draining")
+        await app.wait_for_load(None)
+        assert not await app.is_awake()
+
+
+async def test_held_requests_are_bounded_and_refused_once_the_app_is_known_to_fail(app: SleepingApp) -> None:
+    responses = app.send(HELD_PER_APP_MAX)
+    await app.wait_for_load(HELD_PER_APP_MAX)
+    status, text = await get(app.settings, "a.test")
+    assert (status, "too many requests" in text) == (503, True)
+    await app.set_phase("failing")
+    assert {(status, text[:23]) for status, text in await responses} == {(503, "The app failed to start")}
+
+
+async def test_held_request_times_out(app: SleepingApp, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(holder, "HOLD_TIMEOUT_S", 0.2)
+    status, text = await get(app.settings, "a.test")
+    assert (status, "did not wake up" in text) == (503, True)
+
+
+async def test_client_that_disconnects_frees_its_slot(app: SleepingApp) -> None:
+    async with app.connect() as (_, writer):
+        writer.write(REQUEST)
+        await app.wait_for_load(1)
+    await app.wait_for_load(0)
+
+
+async def test_refused_requests_do_not_wake_the_app(app: SleepingApp) -> None:
+    await Routes(app.store).update("1", allowed_networks=("192.0.2.0/24",))
+    await update_policy(app.store, "app", lambda policy: msgspec.structs.replace(policy, is_in_maintenance=True))
+    await async_wait_until(
+        "the policy is applied", lambda: app.router._haproxy.running_table.policies["app"].is_in_maintenance
+    )
+    assert (await get(app.settings, "a.test"))[0] in (403, 503)
+    await update_policy(app.store, "app", lambda policy: msgspec.structs.replace(policy, is_in_maintenance=False))
+    await wait_for_status(app.settings, "a.test", 403)
+    assert not await app.is_awake()
