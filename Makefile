@@ -4,7 +4,7 @@ PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test database-failover-test scenario-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test database-failover-test scenario-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -54,6 +54,9 @@ database-failover-test: images ## Fail PostgreSQL over under constant writes, an
 
 scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
 	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
+
+wake-test: images ## Wake sleeping apps during reloads and deployments, and check every request (root, 10 minutes; WAKES=1000 SEED=1)
+	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m scenario -rP tests/lab/test_sleep.py
 
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
 	@PARTITIONS=all $(PYTEST) -rP tests/lab/test_partitions.py

@@ -90,6 +90,11 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
     },
+    "Sleep": {
+        "sleep_memory": RowSpec("memory of 1,000 sleeping Flask apps, including the platform's growth", 1.0),
+        "sleep_cpu": RowSpec("idle CPU usage of a node with those apps", 2.0),
+        "sleep_wake": RowSpec("time that a wake adds to the start of the bare process", 1.0),
+    },
     "Databases": {
         "pg_failover_crash": RowSpec("time to the next commit after `kill -9` of the PostgreSQL primary", 0.1),
         "pg_failover_power": RowSpec("time to the next commit after the primary's node loses power", 0.35),

@@ -1,0 +1,83 @@
+"""Deploy many copies of one app and put them to sleep, through a node's store instead of one push each."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from controller.apps import rollout
+from controller.apps.provisioning import AppProvisioner
+from controller.apps.review_apps import initial_release
+from controller.state import keyspace, validation
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore, new_id
+from controller.types import App, NewApp, NewDeployment
+from discovery.client import Services, Store
+from discovery.wire import clock
+from router.client import Routes, update_policy
+from router.types import SleepState
+
+POLL_INTERVAL_S = 0.2
+TIMEOUT_S = 180.0
+
+
+class AppCopies:
+    """Copies of the app `source_name`. Each has its own route, slug record, release and deployment."""
+
+    def __init__(self, store: Store, services: Services, source_name: str) -> None:
+        self.store = store
+        self._records = ControllerStore(store)
+        self._services = services
+        self._source_name = source_name
+        self._creation_lock = asyncio.Lock()
+
+    async def create(self, name: str) -> App:
+        """Create a copy, and wait until its web job is up."""
+        async with self._creation_lock:  # Concurrent additions of routes would make each other retry.
+            app = await AppProvisioner(self._records, Routes(self.store), "").create_app(NewApp(name=name))
+        await self.deploy(app)
+        return app
+
+    async def deploy(self, app: App) -> None:
+        """Deploy a new release of a copy, and wait until the deployment has succeeded."""
+        source = await self._records.app(self._source_name)
+        template = await self._records.release(source.id, source.release_id)
+        *image_ids, slug_id = template.artifact_ids
+        slug = await self._records.create_artifact(replace(await self._records.artifact(slug_id), id=new_id()))
+        new = replace(initial_release(app, template, copy_env=True), artifact_ids=(*image_ids, slug.id))
+        release = await self._records.create_release(validation.validate_release(new, app, clock.now_s()))
+        request = NewDeployment(release_id=release.id, processes={"web": 1})
+        deployment = await rollout.begin(self._records, app, release, request)
+        events = [event async for event in DeploymentStore(self._records).watch_events(deployment.id)]
+        assert events[-1].status == "complete", events[-1].error
+
+    async def sleep_after(self, app: App, after_s: float) -> None:
+        """Set a copy's idle time."""
+        await update_policy(self.store, app.id, lambda policy: replace(policy, sleep_after_s=after_s))
+
+    async def phase(self, app: App) -> str:
+        """Return the phase of a copy's `SleepState`, or `awake`."""
+        stored = await self._records.get(keyspace.sleep_state(app.id), SleepState)
+        return stored[0].phase if stored else "awake"
+
+    async def wait_asleep(self, app: App) -> None:
+        """Wait until a copy is asleep and its job has left discovery."""
+        async with asyncio.timeout(TIMEOUT_S):
+            while await self.phase(app) != "asleep" or await self._services.instances(f"{app.name}-web"):
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def request_status(address: str, app: App) -> str:
+    """Request an app's home page from a node on a new connection. Return `200`, or else what went wrong."""
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            reader, writer = await asyncio.open_connection(address, 80)
+            try:
+                writer.write(f"GET / HTTP/1.1\r\nHost: {app.name}.flynn.test\r\nConnection: close\r\n\r\n".encode())
+                response = await reader.read()
+            finally:
+                writer.close()
+    except OSError as error:
+        return repr(error)
+    return "200" if response.startswith(b"HTTP/1.1 200") else repr(response[:12] + response[-150:])
