@@ -33,6 +33,8 @@ from controller.apps.cron import Cron
 from controller.apps.jobs import AppJobs
 from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
+from controller.edge.acme.launcher import AcmeLauncher
+from controller.edge.acme.manager import manage_certificates
 from controller.edge.autoscaling.loop import Autoscaler
 from controller.edge.certificates.manager import CertificateManager
 from controller.edge.domains import AliasDomains
@@ -185,6 +187,9 @@ class ControllerDaemon:
                 group.create_task(VolumeBackupManager(self.store, self.desired, self.hosts).run(), name="backups"),
                 group.create_task(load.run(), name="router load"),
                 group.create_task(Autoscaler(self.store, self.desired, self.hosts, load).run(), name="autoscaler"),
+                group.create_task(
+                    manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)), name="acme"
+                ),
             ]
             if self._missing_blobs:
                 tasks.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))

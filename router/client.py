@@ -27,6 +27,7 @@ from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from router.types import (
+    AcmeSettings,
     AcmeStatus,
     AppPolicy,
     CertificateRecord,
@@ -56,6 +57,19 @@ CERTIFICATES_PREFIX = "/router/certificates/"
 """Key prefix, followed by a host name, of its `CertificateRecord`."""
 ACME_STATUS_PREFIX = "/router/acme/status/"
 """Key prefix, followed by a host name, of its `AcmeStatus`."""
+ACME_SETTINGS_KEY = "/router/acme/settings"
+ACME_WORK_PREFIX = "/router/acme/work/"
+"""The only keys that the ACME job can access. It cannot read the routes or the keys of installed certificates."""
+ACME_JOB_KEY = ACME_WORK_PREFIX + "job"
+"""The ID of the current ACME job. Every write of a job is conditional on it."""
+ACME_TASKS_PREFIX = ACME_WORK_PREFIX + "tasks/"
+"""Key prefix, followed by a host name, of an `AcmeTask`. The job replaces it with a result."""
+ACME_RESULTS_PREFIX = ACME_WORK_PREFIX + "results/"
+"""Key prefix, followed by a host name, of an `AcmeResult` that the controller has not processed yet."""
+ACME_ORDERS_PREFIX = ACME_WORK_PREFIX + "orders/"
+"""Key prefix, followed by a host name, of an unfinished order and its private key."""
+ACME_REQUEST_PATH = "/run/secrets/acme.json"
+"""The file with the job's `AcmeJobRequest`."""
 CERTIFICATE_PEM_MAX_BYTES = 15_000
 """The limit for a chain and its key together. A runtime API command must fit into HAProxy's buffer of 16 KiB."""
 PROBLEMS_PREFIX = "/router/problems/"
@@ -689,6 +703,28 @@ async def watch_load(store: Store) -> AsyncIterator[dict[str, LoadReport]]:
                 log.warning("ignoring malformed load report %s: %s", event.key, error)
         if is_current:
             yield dict(reports)
+
+
+async def update_acme_settings(store: Store, change: Callable[[AcmeSettings], AcmeSettings]) -> AcmeSettings:
+    """Apply `change` to the ACME settings atomically, and return the result. Raises `Unavailable`."""
+    return await _update_record(store, ACME_SETTINGS_KEY, AcmeSettings(), change)
+
+
+async def read_acme_settings(store: Store) -> AcmeSettings:
+    """Return the ACME settings, including their secrets. Raises `Unavailable`."""
+    item = await store.get(ACME_SETTINGS_KEY)
+    return msgspec.json.decode(item.value, type=AcmeSettings) if item else AcmeSettings()
+
+
+async def lookup_name(name: str, resolver: tuple[str, int] | None) -> tuple[str, ...]:
+    """Return the DNS answers that decide whether a CA can validate `name`. Loads dnspython. Raises `Unavailable`.
+
+    For a host name, these are its IPv4 and IPv6 addresses, sorted. For a wildcard, they are the chain of CNAME targets
+    of its `_acme-challenge` record.
+    """
+    from router import lookup
+
+    return await (lookup.challenge_aliases if name.startswith("*.") else lookup.addresses)(name, resolver)
 
 
 async def request_backend_ports(store: Store, request_id: str) -> None:

@@ -172,3 +172,106 @@ class AcmeStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     dns_answers: tuple[str, ...] = ()
     """What DNS returned for a name that failed its precheck. A different answer triggers the next attempt."""
     settings_serial: int = 0
+
+
+class AcmeCa(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A CA and the cluster's account there. A CA with `ca_pem`, the root of its HTTPS server, is a private one."""
+
+    directory: str
+    account_url: str = ""
+    terms_url: str = ""
+    ca_pem: str = ""
+    profile: str = ""
+
+
+class Rfc2136Server(msgspec.Struct, frozen=True, kw_only=True, tag="rfc2136"):
+    """A DNS server that accepts updates (RFC 2136) with a TSIG key (RFC 8945). `secret` is base64."""
+
+    host: str
+    port: int
+    key_name: str
+    algorithm: str
+    secret: str
+
+
+class DnsHook(msgspec.Struct, frozen=True, kw_only=True, tag="hook"):
+    """A script that is run as `SCRIPT present|cleanup RECORD VALUE`, with the variables in `env`."""
+
+    script: str
+    env: dict[str, str] = {}
+
+
+class AcmeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The operator's ACME settings, including secrets. ACME is enabled if there are `cas`, in order of preference.
+
+    All CAs share `account_key` (PEM), so that routers can answer every HTTP-01 challenge from one `thumbprint`.
+    `serial` increases with every command, and makes the controller check all names again.
+    """
+
+    serial: int = 0
+    email: str = ""
+    account_key: str = ""
+    thumbprint: str = ""
+    cas: tuple[AcmeCa, ...] = ()
+    resolver: tuple[str, int] | None = None
+    """The address and port of the DNS resolver for prechecks, instead of the node's."""
+    has_precheck: bool = True
+    dns_provider: Rfc2136Server | DnsHook | None = None
+    dns_domains: tuple[str, ...] = ()
+    """The domains whose `_acme-challenge` record may be written. The default is the cluster's domain."""
+    propagation_timeout_s: float = 300
+
+
+class AcmeRegistration(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to register the account at the CAs in `settings`.
+
+    `bindings` maps a directory URL to the key ID and base64url MAC key of an external account (RFC 8555, 7.3.4).
+    """
+
+    settings: AcmeSettings
+    accepts_terms: bool
+    bindings: dict[str, tuple[str, str]] = {}
+
+
+class AcmeJobRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """The input of the ACME job. The ports are those at which the CA contacts web servers and name servers."""
+
+    job_id: str
+    settings: AcmeSettings
+    http_port: int = 80
+    dns_port: int = 53
+
+
+class AcmeTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to the job: obtain a certificate for `name`, unless `certificate` (PEM) needs no renewal yet.
+
+    `directory`, `renew_at` and `failure_count` are those of the `AcmeStatus`. `blocked_directories` must not be
+    contacted. `dns_domains` is `AcmeSettings.dns_domains` with its default applied.
+    """
+
+    name: str
+    certificate: str = ""
+    directory: str = ""
+    renew_at: float = 0
+    failure_count: int = 0
+    blocked_directories: tuple[str, ...] = ()
+    dns_domains: tuple[str, ...] = ()
+
+
+class AcmeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The job's answer to an `AcmeTask`. `record` is a new certificate from the CA at `directory`.
+
+    `wait_s` is the time until the next check after a success. `retry_after_s` has each CA's `Retry-After`, by directory
+    URL. Both are durations, because the clocks of the job and the controller may differ.
+    """
+
+    settings_serial: int
+    record: CertificateRecord | None = None
+    directory: str = ""
+    renew_at: float = 0
+    wait_s: float = 0
+    has_ordered: bool = False
+    error: str = ""
+    error_kind: AcmeErrorKind = ""
+    retry_after_s: dict[str, float] = {}
+    dns_answers: tuple[str, ...] = ()

@@ -36,7 +36,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry
 vm_packages=(qemu-system-x86 qemu-utils)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-domain hostd-router flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-domain hostd-router hostd-acme flynn)
 
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
@@ -180,6 +180,7 @@ install_version() {
     install_command hostd-blobstore controller.admin.blobstore
     install_command hostd-domain controller.admin.domain
     install_command hostd-router controller.admin.router_settings
+    install_command hostd-acme controller.admin.acme
     install_command flynn controller.cli.main
     sync -f "$version_dir"
     printf '%s' "$libraries_dir" >"$version_dir/.program"

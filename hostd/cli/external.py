@@ -28,6 +28,7 @@ ADMIN_COMMANDS = {
     "blobstore": "Show or change where slugs and git repositories are stored.",
     "domain": "Show or change the cluster's domain.",
     "router": "Show or change the trusted proxies and HTTP/3.",
+    "acme": "Get certificates for all routes from Let's Encrypt or another ACME CA.",
 }
 """The external commands that are installed with hostd, and their summaries for `hostd --help`."""
 

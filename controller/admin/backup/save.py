@@ -52,7 +52,7 @@ from hostd.types import (
     StrictStruct,
     VolumeRecord,
 )
-from router.client import INTERNAL_PREFIX, PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY
+from router.client import ACME_WORK_PREFIX, INTERNAL_PREFIX, PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY
 
 _EXCLUDED_PREFIXES = (
     NODES_PREFIX.removesuffix("nodes/"),
@@ -72,6 +72,8 @@ _EXCLUDED_PREFIXES = (
     PORTS_REQUEST_KEY,
     PORTS_REPLIES_PREFIX,
     REDUNDANT_VOLUMES_KEY,
+    ACME_WORK_PREFIX,
+    PROBLEMS_PREFIX + "acme",
     PROBLEMS_PREFIX + "resources",
     VOLUME_BACKUPS_PREFIX,  # refers to repositories and nodes
     VOLUME_BACKUP_PROBLEMS_KEY,

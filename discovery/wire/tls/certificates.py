@@ -119,6 +119,11 @@ def create_self_signed(
     return CertifiedKey(builder.sign(key, hashes.SHA256()), key)
 
 
+def create_key_pem() -> str:
+    """Create a key for a certificate request or an ACME account, and return it as unencrypted PEM."""
+    return _create_key().private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
+
+
 def create_ssh_key() -> tuple[str, str]:
     """Create an SSH key, and return the private and the public key in OpenSSH's formats."""
     key = ed25519.Ed25519PrivateKey.generate()

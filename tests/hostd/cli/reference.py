@@ -9,6 +9,7 @@ import copy
 
 import click
 
+from controller.admin.acme import acme_command
 from controller.admin.backup.restore import restore_command
 from controller.admin.backup.save import backup_command
 from controller.admin.blobstore import blobstore_command
@@ -43,6 +44,7 @@ def command_tree() -> click.Group:
         blobstore_command,
         domain_command,
         router_command,
+        acme_command,
     ):
         subcommand = copy.copy(command)
         subcommand.name = str(command.name).removeprefix("hostd ")
