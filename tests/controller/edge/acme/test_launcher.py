@@ -1,0 +1,64 @@
+"""The ACME job's life cycle in a real controller and store, on a fake host."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from controller.edge.acme import launcher
+from controller.edge.acme.manager import ACME_PROBLEMS_KEY
+from controller.state.store import ControllerStore
+from controller.types import NewApp
+from hostd.types import JobSpec
+from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
+from router.types import AcmeCa, AcmeSettings
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.fake_host import FakeHost
+from tests.router.helpers import route
+from tests.support.waiting import async_wait_until
+
+SETTINGS = AcmeSettings(account_key="hidden-key", thumbprint="t", cas=(AcmeCa(directory="https://ca.test"),))
+
+
+async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_outdated(
+    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(launcher, "RESTART_DELAY_MAX_S", 0.1)
+    seen_ids: list[str] = []
+
+    async def next_job() -> JobSpec:
+        jobs = await async_wait_until(
+            "a new job runs", lambda: [j for j in host.up_jobs() if j.spec.id not in seen_ids], 60
+        )
+        assert len(host.up_jobs()) == 1
+        spec: JobSpec = jobs[0].spec
+        stored_id = await store.raw.get(ACME_JOB_KEY)
+        assert stored_id
+        assert stored_id.value.decode() == spec.id
+        seen_ids.append(spec.id)
+        return spec
+
+    async with (
+        running_controller(discovery) as controller,
+        FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as client,
+    ):
+        release = await new_release(client, await client.create_app(NewApp(name="platform")))
+        await store.change_app(release.app_id, lambda app: replace(app, release_id=release.id))
+        await store.raw.put("/controller/app_names/controller", release.app_id.encode())
+        await update_acme_settings(store.raw, lambda _: SETTINGS)
+        await Routes(store.raw).add(route("web", "shop.org", owner=release.app_id))
+        spec = await next_job()
+    assert (spec.store_prefixes, spec.mounts, "app" in spec.labels) == ((ACME_WORK_PREFIX,), (), False)
+    assert "hidden-key" not in repr(spec)
+
+    async with running_controller(discovery, "successor"):
+        await update_acme_settings(store.raw, lambda old: replace(old, serial=1))
+        for _ in range(launcher.REPORTED_FAILURES_MIN):
+            host.end((await next_job()).id, status="crashed", exit_status=1)
+
+        async def is_reported() -> bool:
+            problems = await store.raw.get(ACME_PROBLEMS_KEY)
+            return problems is not None and b"The ACME job keeps failing" in problems.value
+
+        await async_wait_until("doctor reports the failures", is_reported, 60)

@@ -1,0 +1,181 @@
+"""Tests of the pure decisions about ACME: which names, when, and in which order."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from cryptography import x509
+from msgspec.structs import replace
+
+from controller.edge.acme import planning
+from controller.edge.acme.names import ineligibility, select_names
+from controller.edge.acme.planning import HOUR_S, AcmeSnapshot
+from discovery.wire.tls import certificates
+from router.certs.acme import precheck, renewal
+from router.certs.acme.dns01 import writable_record
+from router.errors import NameNotReady
+from router.types import (
+    AcmeCa,
+    AcmeJobRequest,
+    AcmeResult,
+    AcmeSettings,
+    AcmeStatus,
+    CertificateRecord,
+    CertificateSource,
+    DnsHook,
+    EdgeSettings,
+    Route,
+)
+from tests.router.helpers import route
+
+NOW_S, DAY_S = 1_800_000_000.0, 86400.0
+PUBLIC = AcmeSettings(cas=(AcmeCa(directory="https://ca"),))
+WITH_DNS = replace(PUBLIC, dns_provider=DnsHook(script=""))
+EDGE = EdgeSettings(domain="apps.org", alias_domains=("alias.org",))
+
+
+def record(name: str, source: CertificateSource = "acme", lifetime_s: float = 90 * DAY_S) -> CertificateRecord:
+    return CertificateRecord(
+        name=name,
+        source=source,
+        certificate="",
+        private_key="",
+        issuer="",
+        issued_at=NOW_S,
+        expires_at=NOW_S + lifetime_s,
+    )
+
+
+def snapshot(owners: dict[str, str], *statuses: AcmeStatus, **fields: Any) -> AcmeSnapshot:
+    defaults: dict[str, Any] = {"now_s": NOW_S, "settings": PUBLIC, "records": {}}
+    return AcmeSnapshot(owners=owners, statuses={status.name: status for status in statuses}, **defaults | fields)
+
+
+def failed(kind: Any, **fields: Any) -> AcmeResult:
+    return AcmeResult(settings_serial=0, error="broken", error_kind=kind, **fields)
+
+
+def certificate(lifetime_s: float, serial: int = 0) -> x509.Certificate:
+    start, end = (datetime.fromtimestamp(time, UTC) for time in (NOW_S, NOW_S + lifetime_s))
+    ca, subject = certificates.create_ca("ca"), certificates.subject_name("a")
+    return certificates.issue(
+        ca, subject, [certificates.SERVER_AUTH], not_before=start, not_after=end, serial=serial
+    ).certificate
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["localhost", "a.localhost", "a.test", "a.example.com", "intranet", "8.8.8.8", "a.10.0.0.1.sslip.io",
+     "a.192-168-1-2.sslip.io", "*.shop.org"],
+)  # fmt: skip
+def test_names_that_a_public_ca_cannot_validate_are_skipped(name: str) -> None:
+    assert ineligibility(name, PUBLIC)
+
+
+@pytest.mark.parametrize(
+    "name", ["shop.org", "test.org", "a.8.8.8.8.sslip.io", "app-1.8-8-8-8.sslip.io", "myexample.com"]
+)
+def test_public_names_are_eligible(name: str) -> None:
+    assert not ineligibility(name, PUBLIC)
+
+
+def test_selection_covers_tls_routes_but_not_own_certificates_or_aliases() -> None:
+    routes = [
+        route("web", "a.apps.org"),
+        route("web", "controller.apps.org", certificate="pinned"),
+        route("web", "x.custom.org"),
+        Route(id="1", kind="tcp", service="db", port=3000, domain="db.org", tls_mode="terminate"),
+        Route(id="2", kind="tcp", service="db", port=3000, domain="raw.org", tls_mode="passthrough"),
+    ]
+    records = {"*.custom.org": record("*.custom.org", "custom"), "db.org": record("db.org", "cluster_ca")}
+    assert set(select_names(routes, EDGE, PUBLIC, records).owners) == {"a.apps.org", "db.org"}
+    assert set(select_names(routes, EDGE, WITH_DNS, records).owners) == {"*.apps.org", "db.org"}
+
+
+def test_own_certificate_is_renewed_until_the_wildcard_exists() -> None:
+    routes, records = [route("web", "a.apps.org")], {"a.apps.org": record("a.apps.org")}
+    assert "a.apps.org" in select_names(routes, EDGE, WITH_DNS, records).owners
+    records["*.apps.org"] = record("*.apps.org")
+    owners = select_names(routes, EDGE, WITH_DNS, records).owners
+    assert list(planning.obsolete_certificates(snapshot(owners, records=records))) == ["a.apps.org"]
+    assert list(select_names(routes, EDGE, PUBLIC, records).owners) == ["a.apps.org"]
+
+
+@pytest.mark.parametrize("dns_changed", [(), ("a.org",)])
+def test_no_trigger_causes_five_failed_orders_in_an_hour(dns_changed: tuple[str, ...]) -> None:
+    status, times = AcmeStatus(name="a.org"), [NOW_S]
+    for _ in range(30):
+        status = planning.apply_result(status, failed("refused", has_ordered=True), times[-1])
+        state = snapshot({"a.org": "app"}, status, now_s=times[-1], dns_changed=dns_changed)
+        times.append(max(planning.due_at(state, "a.org"), times[-1] + 1))
+    assert min(later - earlier for earlier, later in zip(times, times[4:], strict=False)) >= HOUR_S
+    assert times[-1] - times[-2] <= 6 * HOUR_S
+
+
+def test_retry_after_outlasts_a_retry_command_but_not_a_clock_correction() -> None:
+    result = failed("unavailable", retry_after_s={"https://ca": DAY_S})
+    status = planning.apply_result(AcmeStatus(name="a.org"), result, NOW_S)
+    retried = snapshot({"a.org": "app"}, status, settings=replace(PUBLIC, serial=1))
+    assert planning.due_at(retried, "a.org") == NOW_S + DAY_S
+    assert planning.due_at(snapshot({"a.org": "app"}, status, now_s=NOW_S - 365 * DAY_S), "a.org") == 0
+
+
+def test_many_broken_names_of_several_apps_do_not_delay_another_app() -> None:
+    owners = {f"{index}.bad{app}.org": f"bad{app}" for app in range(5) for index in range(200)} | {"zzz.org": "good"}
+    statuses, rounds = dict[str, AcmeStatus](), list[list[str]]()
+    for step in range(2):
+        state = snapshot(owners, *statuses.values(), now_s=NOW_S + step)
+        rounds.append(planning.choose_tasks(state)[0])
+        assert len(rounds[-1]) == planning.TASKS_MAX
+        assert max(Counter(owners[name] for name in rounds[-1]).values()) <= planning.TASKS_PER_APP_MAX
+        statuses |= {n: planning.apply_result(state.status(n), failed("precheck"), state.now_s) for n in rounds[-1]}
+    assert "zzz.org" in rounds[0] + rounds[1]
+
+
+def test_app_that_used_its_share_of_orders_still_renews() -> None:
+    removed = [
+        AcmeStatus(name=f"{i}.org", owner="app", ordered_at=(NOW_S,)) for i in range(planning.ORDERS_PER_APP_MAX)
+    ]
+    owners = {"new.org": "app", "old.org": "app", "other.org": "other"}
+    state = snapshot(owners, *removed, records={"old.org": record("old.org")})
+    chosen, postponed = planning.choose_tasks(state)
+    assert (sorted(chosen), [status.name for status in postponed]) == (["old.org", "other.org"], ["new.org"])
+    assert not list(planning.obsolete_statuses(state))
+    assert len(list(planning.obsolete_statuses(snapshot({}, *removed, now_s=NOW_S + 3 * HOUR_S)))) == len(removed)
+
+
+@pytest.mark.parametrize(("lifetime_days", "renewal_day"), [(90, 60), (45, 30), (6, 3)])
+def test_doctor_warns_only_when_a_renewal_is_overdue(lifetime_days: int, renewal_day: int) -> None:
+    renew_at = renewal.time_by_lifetime(certificate(lifetime_days * DAY_S))
+    assert renew_at == NOW_S + renewal_day * DAY_S
+    status, records = (
+        AcmeStatus(name="a.org", renew_at=renew_at),
+        {"a.org": record("a.org", "acme", lifetime_days * DAY_S)},
+    )
+    for delay_s, kinds in ((2 * HOUR_S, []), (DAY_S + 1, ["certificate-overdue"])):
+        state = snapshot({"a.org": "app"}, status, records=records, now_s=renew_at + delay_s)
+        assert [problem.kind for problem in planning.find_problems(state)] == kinds
+
+
+def test_ari_window_cannot_postpone_a_renewal_beyond_the_expiry() -> None:
+    leaf = certificate(10 * DAY_S, serial=0x87654321)
+    assert renewal.certificate_id(leaf).endswith(".AIdlQyE")  # the example in RFC 9773
+    assert NOW_S + DAY_S <= renewal.time_in_window(leaf, NOW_S + DAY_S, NOW_S + 2 * DAY_S) <= NOW_S + 2 * DAY_S
+    assert renewal.time_in_window(leaf, NOW_S + 20 * DAY_S, NOW_S + 21 * DAY_S) == NOW_S + 9 * DAY_S
+
+
+def test_tenant_cannot_choose_the_dns_record() -> None:
+    assert writable_record("*.apps.org", ["x.auth.org"], ["apps.org"]) == "x.auth.org"
+    assert writable_record("*.tenant.org", ["_acme-challenge.apps.org"], ["apps.org"]) == "_acme-challenge.apps.org"
+    for wildcard, aliases in (("*.mail.apps.org", []), ("*.tenant.org", ["www.apps.org"])):
+        with pytest.raises(NameNotReady):
+            writable_record(wildcard, aliases, ["apps.org"])
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "10.0.0.1", "169.254.169.254", "::1", "::ffff:169.254.169.254"])
+async def test_precheck_sends_nothing_to_internal_addresses(address: str) -> None:
+    with pytest.raises(NameNotReady, match="which the CA cannot reach"):
+        await precheck.check_addresses("a.org", [address], AcmeJobRequest(job_id="", settings=PUBLIC), is_renewal=True)
