@@ -48,7 +48,7 @@ BENCHMARKS = {
     "exec": Benchmark(10, ("exec",), needs_mount_namespace=True),
     "job_start_lower_bound": Benchmark(10, ("job_start_lower_bound",)),
     "job_log": Benchmark(4, ("log_write", "log_read")),
-    "router": Benchmark(5, ("router_rps", "router_p99")),
+    "router": Benchmark(5, ("router_rps", "router_5000_rps", "router_p99")),
     "certificates": Benchmark(7, ("certificate_add",)),
     "idle_500": Benchmark(
         1,

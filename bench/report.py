@@ -83,7 +83,8 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "store_memory": RowSpec("memory of one member with 100,000 keys", 2.0),
     },
     "Platform": {
-        "router_rps": RowSpec("64 connections, 100 routes", is_higher_better=True),
+        "router_rps": RowSpec("64 connections, 100 routes", 0.95, is_higher_better=True),
+        "router_5000_rps": RowSpec("the same with 5,000 routes", 0.95, is_higher_better=True),
         "router_p99": RowSpec("64 connections, 100 routes"),
         "certificate_add": RowSpec("add one certificate to 5,000, from the store write to a handshake", 0.02),
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),

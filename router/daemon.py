@@ -348,6 +348,7 @@ class RouterDaemon:
                 table = self.desired_table()
                 self._udp.update(table.udp)
                 await self._haproxy.apply(table)
+                self._udp.set_has_http3(bool(self._haproxy.running_table.http3_hosts))
                 self._ports = self._haproxy.tcp_ports()
                 self._ports_changed.set()
                 if self._haproxy.pid != old_pid:

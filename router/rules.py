@@ -34,6 +34,8 @@ class RouteFlag(StrEnum):
     BASIC_AUTH = "auth"
     GUARDED = "guarded"
     H2C = "h2c"
+    ADDRESS = "address"
+    """The domain may be an IPv4 address, under which the router also answers its health check."""
 
 
 class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -105,6 +107,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         (RouteFlag.ALLOW_LIST, route.allowed_networks),
         (RouteFlag.BASIC_AUTH, route.basic_auth),
         (RouteFlag.H2C, route.backend_protocol == "h2c"),
+        (RouteFlag.ADDRESS, route.domain[-1:].isdigit()),
     )
     return HttpRule(
         key="",

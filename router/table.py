@@ -27,8 +27,7 @@ UNAVAILABLE_BACKEND = "http-unavailable"
 """An empty backend for routes whose own backend is waiting for a reload."""
 
 
-@dataclass(frozen=True, order=True)
-class BackendServer:
+class BackendServer(msgspec.Struct, frozen=True, order=True, gc=False):
     """One instance in a backend. `name` identifies it in HAProxy's runtime API."""
 
     name: str

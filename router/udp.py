@@ -208,6 +208,7 @@ class UdpRouter:
         self._on_problems = on_problems
         self._rules: Sequence[UdpRule] = ()
         self._forwarders: dict[int, _Forwarder] = {}
+        self._http3_ports: list[int] = []
         self._rules_changed = asyncio.Event()
         self._ports_changed = asyncio.Event()
 
@@ -216,6 +217,12 @@ class UdpRouter:
         if rules != self._rules:
             self._rules = rules
             self._rules_changed.set()
+
+    def set_has_http3(self, has_http3: bool) -> None:
+        """Set whether HAProxy serves HTTP/3, whose port is published along with those of the routes."""
+        if has_http3 != bool(self._http3_ports):
+            self._http3_ports = [self._settings.https_port] if has_http3 else []
+            self._ports_changed.set()
 
     def problems(self) -> dict[str, str]:
         """Return the problem of each route that is not served, by route ID."""
@@ -256,7 +263,7 @@ class UdpRouter:
         key = ROUTED_UDP_PORTS_PREFIX + host_ip
         while True:
             self._ports_changed.clear()
-            ports = sorted(port for port, forwarder in self._forwarders.items() if forwarder.is_bound)
+            ports = self._http3_ports + sorted(port for port, f in self._forwarders.items() if f.is_bound)
             try:
                 item, value = await store.get(key), msgspec.json.encode(ports)
                 if (item.value if item else b"[]") != value:

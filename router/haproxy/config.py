@@ -125,6 +125,10 @@ def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[
         # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.
         f"    stats maxconn {max(all_descriptors(descriptors)) + 1}",
         f"    tune.bufsize {BUFFER_BYTES}",
+        "    .if version_atleast(2.8)",
+        f"    tune.memory.hot-size {32 * BUFFER_BYTES}",  # Each thread caches as many buffers as it does by default.
+        "    .endif",
+        "    tune.pattern.cache-size 0",  # Every pattern is in a tree or alone, so this cache would only cost time.
         f"    maxconn {settings.connections_max}",
         f"    ssl-default-bind-ciphers {CIPHERS}",
         f"    ssl-default-bind-ciphersuites {CIPHERSUITES}",
@@ -230,7 +234,8 @@ def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
     """Render a backend and its servers."""
     lines = [f"backend {backend.name}", f"    mode {backend.mode}", f"    balance {ALGORITHMS[backend.balance]}"]
     if backend.mode == "http":
-        lines.append("    http-reuse safe")
+        # Otherwise every reload would log a line for each route and spare. Requests are logged by the frontend.
+        lines += ["    http-reuse safe", "    no log"]
     if backend.mode == "tcp" or backend.protocol == "h2c":  # A gRPC stream may be quiet for a long time.
         lines += ["    timeout server 1h"]
     if backend.is_sticky:

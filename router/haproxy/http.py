@@ -51,7 +51,8 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *options.lookup_rules(settings),
         *options.option_rules(settings),
         *hold.hold_rules(),
-        *_backend_rules(),
+        "    use_backend %[var(txn.backend)]",
+        "    default_backend unknown-host",
         "",
         *hold.direct_backends(),
         f"backend {UNAVAILABLE_BACKEND}",
@@ -148,11 +149,9 @@ def _header_rules(*, has_proxies: bool) -> list[str]:
         if has_proxies
         else ("var(sess.client)", "ssl_fc,iif(https,http)", "dst_port")
     )
-    # `req.len` includes the body that has arrived so far, but it is much cheaper to compute.
-    is_too_large = f"{{ req.len gt {HEADERS_MAX_BYTES // 2} }} {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}"
     message = f"The request headers exceed {HEADERS_MAX_BYTES // 1024} KiB. Try deleting the cookies of this site."
     return [
-        f"{options.text_response(431, message)} if {is_too_large}",
+        f"{options.text_response(431, message)} if {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
         f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
         "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
         f"    http-request add-header X-Forwarded-For %[{client}]",
@@ -161,17 +160,6 @@ def _header_rules(*, has_proxies: bool) -> list[str]:
         f"    http-request add-header X-Forwarded-Port %[{port}]",
         "    http-request add-header X-Request-Start t=%[date(0,ms)]",
         "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
-    ]
-
-
-def _backend_rules() -> list[str]:
-    return [
-        # The health check, for local clients only. It also works if an app uses the host's address as its domain.
-        "    acl is_health_check path /ping",
-        "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
-        "    use_backend unknown-host if is_health_check is_local is_addressed_by_ip",
-        "    use_backend %[var(txn.backend)]",
-        "    default_backend unknown-host",
     ]
 
 

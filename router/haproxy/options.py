@@ -53,14 +53,19 @@ def challenge_rules(settings: HaproxySettings) -> list[str]:
 
 def lookup_rules(settings: HaproxySettings) -> list[str]:
     """Set `txn.backend`. Requests that need no option then skip all later rules. Others also get `txn.flags`."""
+    is_resolved = "{ var(txn.backend) -m beg http- }"
     only_redirects = f"{{ var(txn.backend) -m end |,{RouteFlag.HTTPS_ONLY}, }}"
     host = r"req.fhdr(host),regsub(':[0-9]*$',),url_dec,lower,regsub('\.$',)"
     return [
         # Most requests match as they were sent.
         f"    http-request set-var(txn.backend) base,concat(/),map_beg({settings.map_file('routes')})",
+        f"    http-request allow if {is_resolved}",
         f"    http-request set-var(txn.backend) var(txn.backend),word(1,|) if is_https {only_redirects}",
-        "    http-request allow if { var(txn.backend) -m beg http- }",
+        f"    http-request allow if {is_resolved}",
         "    http-request unset-var(txn.backend)",
+        # The router's health check, for local clients. It also works if an app has the host's address as its domain.
+        "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
+        "    http-request allow if { path /ping } is_local is_addressed_by_ip",
         f"    http-request set-var(txn.host) {_quote(host)}",
         text_response(400, "The Host header is invalid.")
         + f" if {{ req.fhdr(host) -m len gt 0 }} !{{ var(txn.host) -m reg '{_HOST_PATTERN}' }}",
@@ -95,7 +100,7 @@ def option_rules(settings: HaproxySettings) -> list[str]:
         text_response(503, "This site is down for maintenance. Please try again later.", "Retry-After 60")
         + f" if {has_flag(RouteFlag.MAINTENANCE)}",
         *_basic_auth_rules(settings),
-        "    .if version_atleast(2.9)",  # Older versions end a stream whose client is quiet for `timeout client`.
+        "    .if version_atleast(2.9)",  # The client of a gRPC stream may be quiet for a long time.
         f"    http-request set-timeout client 1h if {has_flag(RouteFlag.H2C)}",
         "    .endif",
     ]

@@ -6,11 +6,12 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.client import Store
 from router.client import Routes, find_conflict, route_key, validate_route
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists
-from router.types import EdgeSettings, Route
+from router.types import BasicAuthUser, EdgeSettings, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
     RSA_KEY_OPTIONS,
@@ -108,6 +109,34 @@ async def test_concurrent_routes_get_distinct_free_ports_for_each_protocol(tmp_p
             await routes.add(sni_route("db.test", 0, "b"))
         with pytest.raises(InvalidRoute, match="cannot be changed"):
             await routes.update(database.id, domain="other.test")
+
+
+@pytest.mark.parametrize(
+    ("domain", "expected"),
+    [("%41.test", "a.test"), ("*.Faß.test。", "*.xn--fa-hia.test"), ("[2001:DB8:0:0::1]", "[2001:db8::1]")],
+)
+def test_host_is_normalized_as_in_rfc_3986(domain: str, expected: str) -> None:
+    assert validate_route(http_route(domain)).domain == expected
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"domain": "[::1%eth0]"},
+        {"domain": "a%0a.test"},
+        {"domain": "☃\u200d.test"},
+        {"hsts_max_age_s": -1},
+        {"redirect_host": "A.test."},
+        {"redirect_host": "*.b.test"},
+        {"redirect_host": "https://b.test/"},
+        {"basic_auth": (BasicAuthUser(username="a:b", digest="0" * 64),)},
+        {"basic_auth": (BasicAuthUser(username="a", digest="0;x"),)},
+        {"basic_auth": (BasicAuthUser(username="a", digest="0" * 64),), "id": "a|b"},
+    ],
+)
+def test_invalid_http_option_is_rejected(fields: dict[str, object]) -> None:
+    with pytest.raises(InvalidRoute):
+        validate_route(replace(http_route("a.test"), **fields))
 
 
 def test_certificate_without_key_is_rejected() -> None:

@@ -322,6 +322,14 @@ async def test_old_processes_are_limited_and_keep_their_connections(
 
     await async_wait_until("the deferred reload has happened", has_reloaded, RECOVERY_TIMEOUT_S)
     assert all(map(haproxy.serves, routes))
+
+    # After its grace period, the oldest process is stopped only if a reload needs its place.
+    monkeypatch.setattr(haproxy_module, "OLD_PROCESS_GRACE_S", 0)
+    oldest, second_oldest = haproxy._old_processes
+    await haproxy.apply(build_table(routes, {"stalled": [stalled_instance]}))
+    assert oldest.returncode is None
+    await haproxy.apply(build_table([*routes, tcp_route(free_port())], {"stalled": [stalled_instance]}))
+    assert (oldest.returncode, second_oldest.returncode, haproxy.is_reload_deferred) == (-signal.SIGKILL, None, False)
     for writer in writers:
         writer.close()
 

@@ -7,6 +7,7 @@ import base64
 import http.client
 import json
 import socket
+import subprocess
 from collections.abc import AsyncIterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -310,6 +311,17 @@ async def test_public_ports_serve_both_address_families(edge: EdgeUnderTest, set
                     assert proxyheader.read(connection.recv(1000), token) == (source, b"")
         finally:
             await edge.haproxy.stop()
+
+
+async def test_http3_is_advertised_only_if_it_is_served(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
+    version = await asyncio.to_thread(subprocess.check_output, ["haproxy", "-vv"], text=True)
+    with socket.socket(type=socket.SOCK_DGRAM) as other_program:
+        other_program.bind(("127.0.0.1", settings.https_port))
+        await edge.serve(route("web", "a.test"), settings=EdgeSettings(has_http3=True))
+        assert "alt-svc" not in (await edge.send("a.test", is_tls=True)).headers
+    await edge.serve(route("web", "a.test"), settings=EdgeSettings(has_http3=True))
+    alt_svc = (await edge.send("a.test", is_tls=True)).headers.get("alt-svc")
+    assert alt_svc == (f'h3=":{settings.https_port}"; ma=3600' if "+QUIC " in version else None)
 
 
 @pytest.mark.parametrize("balance", ["round_robin", "least_connections", "random"])
