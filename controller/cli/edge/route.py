@@ -211,10 +211,14 @@ def remove(session: Session, name: str) -> None:
 
 
 def _find_route(session: Session, name: str) -> RouteStatus:
-    """Return the route with this ID, domain or port. Raises `NotFound` unless exactly one matches."""
+    """Return the route with this ID, host name or port. Raises `NotFound` unless exactly one matches."""
     name = name.removesuffix("/")
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
     matches = [route for route in routes if name in _aliases(route)]
+    if not matches:  # Other commands print alias names.
+        host, slash, path = name.partition("/")
+        route_ids = {url.route_id for url in get_urls(session) if host in url.host_names}
+        matches = [route for route in routes if route.id in route_ids and route.path == f"{slash}{path}/"]
     if len(matches) != 1:
         problem = f"{len(matches)} routes match {name!r}" if matches else f"no route matches {name!r}"
         raise NotFound(problem, hint="`flynn route` lists the app's routes and their IDs")

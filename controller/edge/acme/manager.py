@@ -164,6 +164,7 @@ class AcmeManager:
     async def _dispatch(self, snapshot: AcmeSnapshot, name: str) -> None:
         status, record = snapshot.status(name), await Certificates(self._store).get(name)
         certificate = record.certificate if record and record.source == "acme" else ""
+        edge = self._mirror.edge
         task = AcmeTask(
             name=name,
             certificate=certificate,
@@ -171,7 +172,7 @@ class AcmeManager:
             renew_at=status.renew_at if certificate else 0,
             failure_count=status.failure_count if status.error_kind == "unavailable" else 0,
             blocked_directories=tuple(planning.blocked_directories(status, snapshot.now_s)),
-            dns_domains=snapshot.settings.dns_domains or tuple(filter(None, [self._mirror.edge.domain])),
+            dns_domains=snapshot.settings.dns_domains or tuple(filter(None, [edge.domain, *edge.previous_domains])),
         )
         writes = [Put(ACME_TASKS_PREFIX + name, msgspec.json.encode(task)), _put_status(status)]
         await self._write(writes, unchanged_key=ACME_STATUS_PREFIX + name)

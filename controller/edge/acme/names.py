@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from router.client import covering_names, is_host_name
+from router.client import covering_names, host_names, is_host_name
 from router.types import AcmeSettings, CertificateRecord, EdgeSettings, Route
 
 _LOCAL_DOMAINS = ("localhost", "discoverd")
@@ -31,13 +31,15 @@ class NameSelection(NamedTuple):
 def select_names(
     routes: Iterable[Route], edge: EdgeSettings, settings: AcmeSettings, records: Mapping[str, CertificateRecord]
 ) -> NameSelection:
-    """Select among the names of HTTP routes and TLS-terminating TCP routes. Aliases are not considered.
+    """Select among the names of HTTP routes and TLS-terminating TCP routes.
 
-    With DNS-01, the cluster's domain gets a wildcard, whose owner is "".
+    With DNS-01, the cluster's domain gets a wildcard, whose owner is "". An alias gets no certificate, but one under an
+    earlier domain of the cluster keeps the one that it has.
     """
     routes = [r for r in routes if is_host_name(r.domain) and (r.kind == "http" or r.tls_mode == "terminate")]
     inline = {route.domain for route in routes if route.certificate}
     owners, cluster_wildcard = {route.domain: route.owner for route in routes}, f"*.{edge.domain}"
+    owners = _earlier_names(routes, edge, records) | owners
     if settings.dns_provider and is_host_name(cluster_wildcard) and not ineligibility(cluster_wildcard, settings):
         owners[cluster_wildcard] = ""
     else:
@@ -56,6 +58,17 @@ def select_names(
         elif wildcard != name and (awaits_wildcard or _is_renewed_wildcard(wildcard, sources[1], owners, settings)):
             skipped[name] = f"covered by {wildcard}"
     return NameSelection({name: owner for name, owner in owners.items() if name not in skipped}, skipped)
+
+
+def _earlier_names(
+    routes: Iterable[Route], edge: EdgeSettings, records: Mapping[str, CertificateRecord]
+) -> dict[str, str]:
+    """Return the owners of the served names under the cluster's earlier domains that have an ACME certificate."""
+    owners = {f"*.{domain}": "" for domain in edge.previous_domains}
+    for route in routes if edge.previous_domains else ():
+        aliases = host_names(route, edge)[1:]
+        owners |= {name: route.owner for name in aliases if name.partition(".")[2] in edge.previous_domains}
+    return {name: owner for name, owner in owners.items() if name in records and records[name].source == "acme"}
 
 
 def _is_renewed_wildcard(wildcard: str, source: str, owners: Mapping[str, str], settings: AcmeSettings) -> bool:

@@ -95,6 +95,18 @@ def test_selection_covers_tls_routes_but_not_own_certificates_or_aliases() -> No
     assert set(select_names(routes, EDGE, WITH_DNS, records).owners) == {"*.apps.org", "db.org"}
 
 
+def test_certificates_under_an_earlier_domain_are_renewed_but_not_ordered() -> None:
+    edge = EdgeSettings(domain="apps.org", alias_domains=("old.org",), previous_domains=("old.org",))
+    routes = [route("web", "a.apps.org"), route("web", "b.apps.org")]
+    records = {name: record(name) for name in ("a.old.org", "deleted.old.org")}
+    assert set(select_names(routes, edge, PUBLIC, records).owners) == {"a.apps.org", "b.apps.org", "a.old.org"}
+    assert set(select_names(routes, edge, WITH_DNS, {"*.old.org": record("*.old.org")}).owners) == {
+        "*.apps.org",
+        "*.old.org",
+    }
+    assert "a.old.org" not in select_names(routes, EDGE, PUBLIC, records).owners
+
+
 def test_own_certificate_is_renewed_until_the_wildcard_exists() -> None:
     routes, records = [route("web", "a.apps.org")], {"a.apps.org": record("a.apps.org")}
     assert "a.apps.org" in select_names(routes, EDGE, WITH_DNS, records).owners
