@@ -45,6 +45,8 @@ PLATFORM_SERVICES = {
     "blobstore": "apps cannot be pushed, or started on a node where they have not run before",
 }
 """The platform's services, each with the consequence of having no instance."""
+ROUTER_STATS_SOCKET = "/tmp/route-stats.sock"
+"""The path, in the router's job, of a Unix socket that sends each client a JSON list of `RouteStats`."""
 APP_VOLUMES_PREFIX = "/controller/desired/volumes/"
 """Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
 DATABASE_MEMBER_PREFIX = "member-"
@@ -530,6 +532,25 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     spawner_memory_bytes: int
     spawner_cpu_s: float
     pressure: dict[str, Pressure] = {}
+
+
+class RouteStats(msgspec.Struct, frozen=True, kw_only=True):
+    """One route's traffic through a host's router, since that router started. `app` is the app's name.
+
+    A connection on a TCP route counts as a request. `response_counts` are by status class, such as `5xx`.
+    `error_counts` are by the stage that failed, `connect` or `response`. `response_time_s` is the moving average of the
+    time until the response's headers, over about 1024 requests.
+    """
+
+    app: str
+    route: str
+    request_count: int
+    active_count: int
+    response_counts: dict[str, int]
+    error_counts: dict[str, int]
+    received_bytes: int
+    sent_bytes: int
+    response_time_s: float | None
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):

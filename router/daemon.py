@@ -31,13 +31,14 @@ from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import HOST_SERVICE, INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, serious_conditions
+from hostd.types import HOST_SERVICE, INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, ROUTER_STATS_SOCKET, serious_conditions
 from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
 from router.errors import InvalidCertificate
 from router.expired import ExpiredInstances, has_expired
 from router.haproxy.config import BUFFER_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.internal import InternalRouter
+from router.metrics import RouteMetrics
 from router.records import EdgeRecords
 from router.sleep.holder import RequestHolder
 from router.sleep.load import LoadReporter
@@ -80,6 +81,7 @@ class RouterDaemon:
         host_ip: str = "",
         ca_file: Path | None = None,
         internal_address: str = INTERNAL_ROUTER_HOST,
+        stats_socket: Path | None = None,
     ) -> None:
         self._ca_file = ca_file
         self._ca_pem = ca_file.read_text(encoding="ascii") if ca_file else ""
@@ -90,6 +92,8 @@ class RouterDaemon:
         self._store = store
         self._services = services
         self._routes: dict[str, Route] = {}
+        self._metrics = RouteMetrics(self._haproxy, self._routes.values())
+        self._stats_socket = stats_socket
         self._certificate_problems: dict[str, str] = {}
         self._published_problems: dict[str, str] = {}
         self._problems_changed = asyncio.Event()
@@ -189,6 +193,8 @@ class RouterDaemon:
             group.create_task(self._probe_hosts())
             group.create_task(LoadReporter(self._haproxy, self._holder, self._store, self._host_ip).run())
             group.create_task(self._publish_problems())
+            if self._stats_socket:
+                group.create_task(self._metrics.serve(self._stats_socket))
             if self._ca_file:
                 group.create_task(self._watch_ca(self._ca_file))
             if self._host_ip:
@@ -347,7 +353,8 @@ class RouterDaemon:
                 old_pid = self._haproxy.pid
                 table = self.desired_table()
                 self._udp.update(table.udp)
-                await self._haproxy.apply(table)
+                async with self._metrics.changing_backends():
+                    await self._haproxy.apply(table)
                 self._udp.set_has_http3(bool(self._haproxy.running_table.http3_hosts))
                 self._ports = self._haproxy.tcp_ports()
                 self._ports_changed.set()
@@ -418,7 +425,8 @@ async def main() -> None:
             async with Store(address) as store, Services(address) as services:
                 tls = TlsFiles.from_environment(os.environ)
                 ca_file = tls.ca_file if tls else None
-                await RouterDaemon(settings, store, services, os.environ.get("HOST_IP", ""), ca_file).run()
+                host_ip, stats_socket = os.environ.get("HOST_IP", ""), Path(ROUTER_STATS_SOCKET)
+                await RouterDaemon(settings, store, services, host_ip, ca_file, stats_socket=stats_socket).run()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Expose the resource usage of the host and its jobs, and job counters, as Prometheus metrics.
+"""Expose the resource usage of the host and its jobs, job counters and the routes' traffic as Prometheus metrics.
 
 The job counters reset when hostd restarts. Values that the kernel counts, such as CPU time and bytes, do not.
 """
@@ -14,7 +14,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from discovery.wire.errors import Unavailable
 from hostd.jobs.records import JobRecords
-from hostd.types import Job, JobEvent, JobStats, NodeStats, Pressure, Stats
+from hostd.types import Job, JobEvent, JobStats, NodeStats, Pressure, RouteStats, Stats
 
 CONTENT_TYPE = CONTENT_TYPE_PLAIN_0_0_4
 _LAUNCH_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
@@ -52,6 +52,13 @@ _NODE_METRICS: list[tuple[str, str, Callable[[NodeStats], float]]] = [
     ("network_pool", "Network namespaces that are ready for a job.", lambda node: node.netns_pool_size),
     ("network_pool_target", "Configured size of the network namespace pool.", lambda node: node.netns_pool_target_size),
 ]
+_ROUTE_METRICS: list[tuple[str, str, Callable[[RouteStats], float | None]]] = [
+    ("requests_total", "Requests, or connections on a TCP route.", lambda route: route.request_count),
+    ("active_requests", "Requests or connections in progress.", lambda route: route.active_count),
+    ("receive_bytes_total", "Bytes received from clients.", lambda route: route.received_bytes),
+    ("transmit_bytes_total", "Bytes sent to clients.", lambda route: route.sent_bytes),
+    ("response_time_seconds", "Mean time to respond, over about 1024 requests.", lambda route: route.response_time_s),
+]
 
 
 class JobCounters:
@@ -88,9 +95,12 @@ class JobCounters:
             self.ended_jobs.labels(job.end_reason or "unknown").inc()
 
 
-def render(stats: Stats, counters: JobCounters) -> bytes:
-    """Return all metrics in the Prometheus text format. Safe to call from any thread."""
-    return generate_latest(_HostCollector(stats, counters))
+def render(stats: Stats, counters: JobCounters, routes: Sequence[RouteStats] | None = None) -> bytes:
+    """Return all metrics in the Prometheus text format. Safe to call from any thread.
+
+    `routes` is `None` if the router did not report.
+    """
+    return generate_latest(_HostCollector(stats, counters, routes))
 
 
 @dataclass(frozen=True)
@@ -99,12 +109,15 @@ class _HostCollector:
 
     stats: Stats
     counters: JobCounters
+    routes: Sequence[RouteStats] | None
 
     def collect(self) -> Iterator[Metric]:
         yield from _node_metrics(self.stats.node)
         yield GaugeMetricFamily("hostd_node_jobs", "Number of active jobs.", len(self.stats.jobs))
         yield from self.counters.registry.collect()
         yield from _job_metrics(self.stats.jobs)
+        yield GaugeMetricFamily("hostd_router_up", "Whether the router reported its routes.", self.routes is not None)
+        yield from _route_metrics(self.routes or ())
 
 
 def _metric_family(name: str, documentation: str, *labels: str) -> CounterMetricFamily | GaugeMetricFamily:
@@ -146,6 +159,23 @@ def _job_metrics(jobs: Sequence[JobStats]) -> Iterator[Metric]:
     for job in jobs:
         _add_pressure(pressure, job.pressure, job.id)
     yield pressure
+
+
+def _route_metrics(routes: Sequence[RouteStats]) -> Iterator[Metric]:
+    for name, documentation, get_value in _ROUTE_METRICS:
+        family = _metric_family(f"route_{name}", documentation, "app", "route")
+        for route in routes:
+            if (value := get_value(route)) is not None:
+                family.add_metric([route.app, route.route], value)
+        yield family
+
+    responses = _metric_family("route_responses_total", "HTTP responses, by status class.", "app", "route", "code")
+    errors = _metric_family("route_errors_total", "Failures to connect or get a response.", "app", "route", "stage")
+    for route in routes:
+        for family, counts in ((responses, route.response_counts), (errors, route.error_counts)):
+            for label, count in counts.items():
+                family.add_metric([route.app, route.route, label], count)
+    yield from (responses, errors)
 
 
 def _add_pressure(

@@ -9,6 +9,7 @@ from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
 from hostd.host.gc import DiskCollector
 from hostd.host.images import ImageService
+from hostd.host.route_stats import fetch_route_stats
 from hostd.host.volumes import VolumeService
 from hostd.jobs.context import HostContext
 from hostd.jobs.jobs import JobManager
@@ -70,10 +71,11 @@ class HostService:
         return await usage.collect_stats(self._context, self._jobs.limit_events, include_pressure=include_pressure)
 
     async def metrics(self) -> bytes:
-        """Return resource usage and job counters in the Prometheus text format."""
+        """Return resource usage, job counters and the routes' traffic in the Prometheus text format."""
         stats = await self.stats(include_pressure=True)
+        routes = await fetch_route_stats(self._jobs.list({}, active_only=True))
         # Hundreds of jobs have thousands of samples, and formatting them would block the event loop.
-        return await asyncio.to_thread(metrics.render, stats, self.counters)
+        return await asyncio.to_thread(metrics.render, stats, self.counters, routes)
 
     def _check_ready(self) -> None:
         if not self.is_ready:

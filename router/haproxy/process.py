@@ -16,7 +16,7 @@ import os
 import pwd
 import signal
 from asyncio.subprocess import Process
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
@@ -65,6 +65,7 @@ class Haproxy:
         self.port_errors: dict[int, str] = {}
         self.is_reload_deferred = False
         """Whether a reload is deferred because too many old processes still have connections."""
+        self.before_reload: Callable[[], Awaitable[None]] | None = None
 
     @property
     def is_alive(self) -> bool:
@@ -114,6 +115,8 @@ class Haproxy:
                     log.warning("deferring the reload until one of %d old processes exits", len(self._old_processes))
                 await self._apply_partially(table)
                 return
+            if self.before_reload:
+                await self.before_reload()
         self._write_config_files(table)
         try:
             await self._start()

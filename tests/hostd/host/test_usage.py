@@ -17,7 +17,7 @@ from hostd.cli.stats import cpu_percentages, format_bytes, render_top
 from hostd.host import metrics
 from hostd.host.usage import cpu_busy_s, link_bytes, process_usage
 from hostd.runtime.cgroup.tree import read_pressure
-from hostd.types import MIB, JobStats, NodeStats, Pressure, Stats, Usage
+from hostd.types import MIB, JobStats, NodeStats, Pressure, RouteStats, Stats, Usage
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node
 
@@ -82,7 +82,21 @@ def test_metrics_are_well_formed_and_values_are_escaped() -> None:
     stats = Stats(
         timestamp=1.0, node=NODE_STATS, jobs=(make_job_stats("a", 1.25, log_bytes=7), make_job_stats("b", 2.5))
     )
-    samples = parse_metrics(metrics.render(stats, counters).decode())
+    route = RouteStats(
+        app="shop",
+        route="shop.test/a'b",
+        request_count=3,
+        active_count=0,
+        response_counts={"5xx": 1},
+        error_counts={"connect": 1},
+        received_bytes=5,
+        sent_bytes=6,
+        response_time_s=None,
+    )
+    assert parse_metrics(metrics.render(stats, counters).decode())["hostd_router_up"] == 0
+    samples = parse_metrics(metrics.render(stats, counters, [route]).decode())
+    assert samples['hostd_route_responses_total{app="shop",code="5xx",route="shop.test/a\'b"}'] == 1
+    assert not [name for name in samples if name.startswith("hostd_route_response_time")]
     assert samples['hostd_job_cpu_seconds_total{job_id="a"}'] == 1.25
     assert samples['hostd_job_log_bytes_total{job_id="a"}'] == 7
     assert samples["hostd_node_jobs"] == 2
