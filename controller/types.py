@@ -567,6 +567,12 @@ class SleepStatus(SleepSettings, frozen=True, kw_only=True):
     obstacle: str = ""
 
 
+class AccessLogSetting(StrictStruct, frozen=True, kw_only=True):
+    """Whether the routers log an app's HTTP requests."""
+
+    is_enabled: bool
+
+
 class SshKey(StrictStruct, frozen=True, kw_only=True):
     """An SSH public key that may push and clone.
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections import deque
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from functools import partial
 from itertools import islice
@@ -176,7 +177,8 @@ class HostApi:
         )
 
     async def log(self, request: RequestContext) -> Response:
-        merged_log = MergedLog(self._jobs, _query_labels(request), _query_line_count(request), _query_stream(request))
+        labels, prefix = _query_labels(request), request.query.get("prefix", "")
+        merged_log = MergedLog(self._jobs, labels, _query_line_count(request), _query_stream(request), prefix)
         if not request.query_flag("follow"):
             return await server.send_events(request, merged_log.read())
         async with asyncio.TaskGroup() as group:
@@ -364,7 +366,7 @@ class HostApi:
             ),
             Endpoint(
                 "GET", "/log", self.log, "Read the merged logs of several jobs", LogLine, kind="sse",
-                query=_LABEL_QUERY | tail_query | stream_query,
+                query=_LABEL_QUERY | tail_query | stream_query | {"prefix": "only lines that start with this text"},
             ),
         ]  # fmt: skip
 
@@ -563,9 +565,12 @@ async def _read_batches(read: Callable[[], T]) -> AsyncIterator[T]:
 
 
 class MergedLog:
-    """The logs of all jobs that have the given labels, merged by time."""
+    """The logs of all jobs that have the given labels, merged by time. Only lines that start with `prefix` count."""
 
-    def __init__(self, jobs: JobManager, labels: dict[str, str], line_count: int | None, stream: int | None) -> None:
+    def __init__(
+        self, jobs: JobManager, labels: dict[str, str], line_count: int | None, stream: int | None, prefix: str = ""
+    ) -> None:
+        self._prefix = prefix
         self._jobs = jobs
         self._labels = labels
         self._line_count = line_count
@@ -576,17 +581,19 @@ class MergedLog:
         self._queue: asyncio.Queue[list[LogLine] | ServiceError] = asyncio.Queue(_QUEUED_BATCHES_MAX)
 
     def _open(self) -> None:
+        # The last matching lines can be anywhere in a log.
+        line_count = None if self._prefix and self._line_count else self._line_count
         for job in self._jobs.list(self._labels):
             if job.status not in TERMINAL_JOB_STATUSES:
                 self._active_ids.add(job.spec.id)
             self._readers[job.spec.id] = self._jobs.logs.reader(
-                job.spec.id, job.spec.labels, lines=self._line_count, stream=self._stream
+                job.spec.id, job.spec.labels, lines=line_count, stream=self._stream
             )
 
-    def _matches_stream(self, line: LogLine) -> bool:
-        return self._stream is None or line.stream == self._stream
+    def _matches(self, line: LogLine) -> bool:
+        return self._stream in (None, line.stream) and line.text.startswith(self._prefix)
 
-    def _merged_lines(self) -> Iterator[LogLine]:
+    async def _stored_lines(self) -> AsyncIterator[list[LogLine]]:
         readers = self._readers.values()
         # A timestamp in the future came from a wrong clock. Sort key 0 emits that line right after its job's previous
         # line.
@@ -595,12 +602,15 @@ class MergedLog:
             *(reader.iterate() for reader in readers),
             key=lambda line: line.timestamp if line.timestamp < max_timestamp_s else 0,
         )
-        matching_lines = filter(self._matches_stream, lines)
-        return (
-            matching_lines
-            if self._line_count is None
-            else iter(list(matching_lines)[-self._line_count :] if self._line_count else [])
-        )
+        tail: deque[LogLine] = deque(maxlen=self._line_count)
+        async for batch in _read_batches(lambda: list(islice(lines, _LINES_PER_BATCH))):
+            tail.extend(filter(self._matches, batch))
+            if self._line_count is None:
+                yield list(tail)
+                tail.clear()
+        remaining_lines = iter(tail)
+        async for batch in _read_batches(lambda: list(islice(remaining_lines, _LINES_PER_BATCH))):
+            yield batch
 
     async def read(self, *, follow: bool = False) -> AsyncIterator[list[LogLine]]:
         """Yield the existing lines in batches, then new ones if `follow`.
@@ -609,8 +619,7 @@ class MergedLog:
         """
         try:
             self._open()
-            merged_lines = self._merged_lines()
-            async for batch in _read_batches(lambda: list(islice(merged_lines, _LINES_PER_BATCH))):
+            async for batch in self._stored_lines():
                 yield batch
             self._backlog_sent.set()
             while follow:
@@ -644,5 +653,5 @@ class MergedLog:
     async def _forward(self, reader: LogReader) -> None:
         with closing(reader):
             async for lines in _follow_job(self._jobs, reader.job_id, reader.read):
-                if matching_lines := [line for line in lines if self._matches_stream(line)]:
+                if matching_lines := [line for line in lines if self._matches(line)]:
                     await self._queue.put(matching_lines)

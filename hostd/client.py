@@ -149,10 +149,19 @@ class HostClient:
         return self._http.events(_path(_job_path(job_id) + "/log", _log_query(follow, lines)), LogLine)
 
     def logs(
-        self, labels: Mapping[str, str] | None = None, *, follow: bool = False, lines: int | None = None
+        self,
+        labels: Mapping[str, str] | None = None,
+        *,
+        follow: bool = False,
+        lines: int | None = None,
+        prefix: str = "",
     ) -> AsyncIterator[LogLine]:
-        """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs."""
-        return self._http.events(_path("/log", labels_query(labels), _log_query(follow, lines)), LogLine)
+        """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs.
+
+        Lines that do not start with `prefix` are skipped, except by hostd 0.2.0.
+        """
+        prefix_query = urlencode({"prefix": prefix}) if prefix else ""
+        return self._http.events(_path("/log", labels_query(labels), _log_query(follow, lines), prefix_query), LogLine)
 
     def events(self, labels: Mapping[str, str] | None = None) -> AsyncIterator[JobEvent]:
         """Yield a `snapshot` event for each job, then `current`, then every change."""

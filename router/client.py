@@ -624,6 +624,11 @@ class Certificates:
                 return True
 
 
+def access_log_prefix(app_id: str) -> str:
+    """Return the start of each line of an app's access log, which routers write to their standard output."""
+    return f"access {app_id} "
+
+
 def basic_auth_digest(route_id: str, username: str, password: str) -> str:
     """Return the SHA-256 (hex) of the route's ID followed by the credentials as the `Authorization` header has them.
 

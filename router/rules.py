@@ -18,6 +18,9 @@ import msgspec
 from router.client import covering_names, host_names, is_host_name
 from router.types import AppPolicy, EdgeSettings, Route
 
+_APP_ID_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
+"""The owners that are safe to write to the route map and the access log."""
+
 
 class RouteFlag(StrEnum):
     """A property of a route that HAProxy's frontend tests. Requests for a route without flags skip those tests."""
@@ -53,6 +56,7 @@ class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
     allowed_networks: tuple[str, ...] = ()
     digests: tuple[str, ...] = ()
     has_auto_redirect: bool = False
+    owner: str = ""
 
     @property
     def host(self) -> str:
@@ -72,7 +76,7 @@ def http_rules(
     """
     backends = list(backends)
     domains_by_name = {route.domain.lower(): route.domain.lower() for route, _ in backends}
-    flags_by_owner = {owner: _policy_flags(policy) for owner, policy in policies.items()}
+    flags_by_owner = {owner: _policy_flags(owner, policy) for owner, policy in policies.items()}
     rules: dict[str, HttpRule] = {}
     rules_by_owner: dict[str, list[HttpRule]] = {}
     for route, backend in backends:
@@ -88,10 +92,10 @@ def http_rules(
     return tuple(rules.values())
 
 
-def _policy_flags(policy: AppPolicy) -> tuple[RouteFlag, ...]:
+def _policy_flags(owner: str, policy: AppPolicy) -> tuple[RouteFlag, ...]:
     is_set = {
         RouteFlag.MAINTENANCE: policy.is_in_maintenance,
-        RouteFlag.ACCESS_LOG: policy.has_access_log,
+        RouteFlag.ACCESS_LOG: policy.has_access_log and bool(_APP_ID_PATTERN.fullmatch(owner)),
         RouteFlag.CAN_SLEEP: policy.sleep_after_s > 0,
     }
     return tuple(flag for flag in is_set if is_set[flag])
@@ -114,6 +118,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         backend=backend,
         flags=(*policy_flags, *[flag for flag, is_set in options if is_set]),
         route_id=route.id,
+        owner=route.owner,
         hsts_max_age_s=route.hsts_max_age_s,
         redirect_host=route.redirect_host,
         allowed_networks=route.allowed_networks,

@@ -24,7 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.edge import autoscaling, certificates, maintenance, routes, sleep
+from controller.api.endpoints.edge import access_log, autoscaling, certificates, maintenance, routes, sleep
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -61,6 +61,7 @@ _RESOURCE_ENDPOINTS = (
     *jobs.endpoints,
     *schedules.endpoints,
     *logs.endpoints,
+    *access_log.endpoints,
     *routes.endpoints,
     *certificates.endpoints,
     *maintenance.endpoints,

@@ -49,15 +49,18 @@ def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
     return [line for _, line in sorted(sortable_lines, key=lambda pair: pair[0])]
 
 
-async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None) -> list[LogLine]:
-    """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first."""
+async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "") -> list[LogLine]:
+    """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first.
+
+    `prefix` is that of `hostd.client.HostClient.logs`.
+    """
     missing_nodes = hosts.down_nodes()
 
     async def read(host: TrackedHost) -> tuple[float, list[LogLine]] | None:
         try:
             # This also detects a dead host before its lease expires.
             time_s = await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)
-            return time_s, [line async for line in host.client.logs(labels, lines=lines)]
+            return time_s, [line async for line in host.client.logs(labels, lines=lines, prefix=prefix)]
         except ServiceError as error:
             log.warning("failed to read the log from host %s: %s", host.id, error.message)
             missing_nodes.append(host.id)
@@ -70,12 +73,12 @@ async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | No
 
 @asynccontextmanager
 async def follow(
-    hosts: HostTracker, labels: Mapping[str, str], lines: int | None
+    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = ""
 ) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
     queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUED_LINES_MAX)
     async with asyncio.TaskGroup() as group:
-        follower = group.create_task(_follow_hosts(hosts, labels, lines, queue, group))
+        follower = group.create_task(_follow_hosts(hosts, labels, lines, prefix, queue, group))
         try:
             yield _drain(queue)
         finally:
@@ -91,6 +94,7 @@ async def _follow_hosts(
     hosts: HostTracker,
     labels: Mapping[str, str],
     lines: int | None,
+    prefix: str,
     queue: asyncio.Queue[LogLine],
     group: asyncio.TaskGroup,
 ) -> None:
@@ -106,7 +110,8 @@ async def _follow_hosts(
                     await queue.put(missing_node_warning(id))
             for id, host in hosts.by_id.items():
                 if id not in tasks or tasks[id].done():
-                    tasks[id] = group.create_task(_follow_host(host, labels, lines if id not in tasks else 0, queue))
+                    stream = host.client.logs(labels, follow=True, lines=0 if id in tasks else lines, prefix=prefix)
+                    tasks[id] = group.create_task(_follow_host(host, stream, queue))
             await hosts.notifier.wait(version, _HOST_POLL_INTERVAL_S)
             await asyncio.sleep(0.5)
     finally:
@@ -114,11 +119,9 @@ async def _follow_hosts(
             task.cancel()
 
 
-async def _follow_host(
-    host: TrackedHost, labels: Mapping[str, str], lines: int | None, queue: asyncio.Queue[LogLine]
-) -> None:
+async def _follow_host(host: TrackedHost, stream: AsyncIterator[LogLine], queue: asyncio.Queue[LogLine]) -> None:
     try:
-        async for line in host.client.logs(labels, follow=True, lines=lines):
+        async for line in stream:
             await queue.put(line)
     except ServiceError as error:
         log.warning("failed to follow the log of host %s: %s", host.id, error.message)

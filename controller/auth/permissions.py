@@ -58,6 +58,7 @@ class Permission(StrEnum):
     SSH_KEY_WRITE = auto()
 
     # Permissions that apply to one app.
+    ACCESS_LOG_READ = auto()
     APP_READ = auto()
     APP_UPDATE = auto()
     APP_DELETE = auto()
@@ -124,6 +125,7 @@ _PUSH_PERMISSIONS = frozenset(
 
 _SYSTEM_APP_PERMISSIONS = frozenset(
     {
+        Permission.ACCESS_LOG_READ,
         Permission.APP_READ,
         Permission.DEPLOYMENT_READ,
         Permission.DEPLOYMENT_WATCH,

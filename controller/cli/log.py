@@ -14,9 +14,10 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.types import AccessLogSetting
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, WholeNumber
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import LogLine
 
 DEFAULT_FOLLOW_LINES = 20
@@ -24,6 +25,7 @@ STDERR_STREAM = 2
 
 
 @click.command("log", cls=CliCommand, example="flynn log -f -t web")
+@click.option("--access", "is_access", is_flag=True, help="Show HTTP requests instead. See `flynn access-log`.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")
 @click.option("-j", "--job", metavar="JOB", shell_complete=completion.jobs, help="Only this job.")
 @click.option(
@@ -41,6 +43,7 @@ STDERR_STREAM = 2
 def log(
     session: Session,
     *,
+    is_access: bool,
     follow: bool,
     job: str | None,
     lines: int | None,
@@ -53,6 +56,11 @@ def log(
 
     Times are in UTC. --json prints one object per line.
     """
+    if is_access:
+        if job or process_type is not None:
+            raise Invalid("--access cannot be combined with --job or --type", hint="it shows the whole app's requests")
+        if not session.request("GET", session.app_path("access-log"), AccessLogSetting).is_enabled:
+            output.print_notice(f"the access log of {session.app} is off; turn it on with `flynn access-log on`")
     query = {"job": job} if job else {}
     if process_type is not None:
         query["type"] = "" if process_type == "run" else process_type  # One-off jobs have no type.
@@ -62,11 +70,12 @@ def log(
         query["lines"] = str(DEFAULT_FOLLOW_LINES if lines is None else lines)
     if follow:
         query["follow"] = "1"
-    for line in _read_lines(session, query):
+    path = session.app_path("access-log", "lines") if is_access else session.app_path("log")
+    for line in _read_lines(session, path, query):
         if is_json:
             text = msgspec.json.encode(line).decode()
         else:
-            text = line.text if is_raw else f"{_prefix(line)} {line.text}"
+            text = line.text if is_raw else f"{_prefix(line, is_access=is_access)} {line.text}"
         print(text, file=sys.stderr if split_stderr and line.stream == STDERR_STREAM else sys.stdout, flush=follow)
 
 
@@ -81,13 +90,13 @@ def _warn_if_unknown(session: Session, process_type: str) -> None:
         )
 
 
-def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
+def _read_lines(session: Session, path: str, query: dict[str, str]) -> Iterator[LogLine]:
     """Yield log lines. When following, resume after a controller restart without losing or repeating a line."""
     last_sequence: dict[str, int] = {}
     deadline_s = math.inf  # Set at the first failure, because a log can be quiet for any length of time.
     while True:
         try:
-            for line in session.client.events(session.app_path("log"), LogLine, query):
+            for line in session.client.events(path, LogLine, query):
                 deadline_s = math.inf
                 if not line.job_id:  # A notice from the controller.
                     output.print_notice(line.text)
@@ -103,8 +112,10 @@ def _read_lines(session: Session, query: dict[str, str]) -> Iterator[LogLine]:
             query.pop("lines", None)  # Request the whole log. Lines that were already printed are skipped above.
 
 
-def _prefix(line: LogLine) -> str:
+def _prefix(line: LogLine, *, is_access: bool) -> str:
     """Return `2026-11-23T08:18:38.123Z app[web.ID]:`. Messages from the platform have `flynn` instead of `app`."""
+    if is_access:
+        return f"{output.format_utc(line.timestamp)} router[{line.labels['node']}]:"
     source = "app" if line.stream else "flynn"
     process_type = line.labels.get("type")
     job = line.job_id if process_type is None else f"{process_type or 'run'}.{line.job_id}"

@@ -27,6 +27,7 @@ COMMANDS = {
     "run": "controller.cli.job:run",
     "cron": "controller.cli.cron:group",
     "log": "controller.cli.log:log",
+    "access-log": "controller.cli.edge.access_log:group",
     "env": "controller.cli.env:group",
     "limit": "controller.cli.limit:group",
     "healthcheck": "controller.cli.healthcheck:group",

@@ -119,7 +119,7 @@ def global_section(settings: HaproxySettings, descriptors: Descriptors) -> list[
     user_lines = [f"    user {settings.user}", f"    group {settings.user}"] if settings.user else []
     return [
         "global",
-        "    log stdout format raw local0 warning",
+        "    log stdout len 2048 format raw local0 warning",
         f"    stats socket {settings.socket} mode 600 level admin",
         "    stats timeout 1m",
         # Inherited descriptors must be below HAProxy's computed descriptor limit. This setting raises that limit.

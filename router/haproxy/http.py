@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from router.haproxy import hold, options
+from router.haproxy import access_log, hold, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
 from router.haproxy.ports import Descriptors, bind_line
 from router.table import UNAVAILABLE_BACKEND, RoutingTable
@@ -44,11 +44,13 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         "frontend http",
         *_listeners(settings, descriptors),
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
+        *access_log.log_options(),
         *_connection_rules(settings, table.trusted_proxies),
         *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
         *_header_rules(has_proxies=bool(table.trusted_proxies)),
         *options.challenge_rules(settings),
         *options.lookup_rules(settings),
+        *access_log.access_log_rules(),
         *options.option_rules(settings),
         *hold.hold_rules(),
         "    use_backend %[var(txn.backend)]",

@@ -34,6 +34,7 @@ class RouteField(IntEnum):
     NETWORK_LIST = 7
     ROUTE_ID = 8
     HEX_ROUTE_ID = 9
+    OWNER = 10
 
 
 @dataclass(frozen=True)
@@ -59,6 +60,7 @@ def route_value(rule: HttpRule, backend: str) -> str:
         _network_list_id(rule) if rule.allowed_networks else "",
         rule.route_id if rule.digests else "",
         rule.route_id.encode().hex() if RouteFlag.CAN_SLEEP in rule.flags else "",
+        rule.owner if RouteFlag.ACCESS_LOG in rule.flags else "",
     )
     return "|" + "|".join(fields).rstrip("|")
 

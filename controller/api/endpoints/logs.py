@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
 
 from starlette.responses import Response
 
@@ -12,12 +13,8 @@ from controller.auth.permissions import Permission
 from discovery.wire.http.server import send_events
 from hostd.types import LogLine
 
-_LOG_QUERY = {
-    "follow": "keep streaming new lines",
-    "lines": "start with at most this many of the most recent lines",
-    "type": "show only this process type",
-    "job": "show only this job",
-}
+LINES_QUERY = {"follow": "keep streaming new lines", "lines": "start with at most this many of the most recent lines"}
+_LOG_QUERY = LINES_QUERY | {"type": "show only this process type", "job": "show only this job"}
 
 endpoints = EndpointGroup()
 
@@ -25,21 +22,34 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/log", Permission.LOG_READ, query=_LOG_QUERY, event_type=LogLine)
 async def stream_log(request: ApiRequest[None]) -> Response:
     """Stream an app's log."""
-    http, hosts = request.http, request.backend.hosts
-    is_following = http.query_flag("follow")
-    line_count = http.query_int("lines", -1, low=-1, high=1_000_000)
-    max_lines = None if line_count < 0 else line_count
+    http, max_lines = request.http, _max_lines(request)
     if job_id := http.query.get("job"):
         job = await request.backend.jobs.find(request.app, job_id)
-        client = hosts.host_of(job.spec.id).client
-        return await send_events(http, client.log(job.spec.id, follow=is_following, lines=max_lines))
+        client = request.backend.hosts.host_of(job.spec.id).client
+        return await send_events(http, client.log(job.spec.id, follow=http.query_flag("follow"), lines=max_lines))
     labels = {"app": request.app.id}
     if "type" in http.query:
         labels["type"] = http.query["type"]
-    if is_following:
-        async with logs.follow(hosts, labels, max_lines) as stream:
-            return await send_events(http, stream)
-    return await send_events(http, _iterate(await logs.history(hosts, labels, max_lines)))
+    async with open_log(request, labels) as lines:
+        return await send_events(http, lines)
+
+
+@asynccontextmanager
+async def open_log(
+    request: ApiRequest[None], labels: Mapping[str, str], *, prefix: str = ""
+) -> AsyncIterator[AsyncIterator[LogLine]]:
+    """Open the merged log of the jobs with these labels, as the request's `LINES_QUERY` parameters select."""
+    hosts, max_lines = request.backend.hosts, _max_lines(request)
+    if request.http.query_flag("follow"):
+        async with logs.follow(hosts, labels, max_lines, prefix) as stream:
+            yield stream
+    else:
+        yield _iterate(await logs.history(hosts, labels, max_lines, prefix))
+
+
+def _max_lines(request: ApiRequest[None]) -> int | None:
+    line_count = request.http.query_int("lines", -1, low=-1, high=1_000_000)
+    return None if line_count < 0 else line_count
 
 
 async def _iterate(lines: list[LogLine]) -> AsyncIterator[LogLine]:

@@ -23,6 +23,7 @@ from tests.controller.conftest import KEY, PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
 
 REQUEST_BODIES = {
+    "AccessLogSetting": {"is_enabled": False},
     "Maintenance": {"is_enabled": False},
     "SleepSettings": {"after_s": 0},
     "MoveVolume": {"host_id": "one"},

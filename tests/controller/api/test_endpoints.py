@@ -43,6 +43,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import iter_frames
+from hostd.types import LogLine
 from router.errors import RouteExists, RouteNotFound
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
@@ -307,6 +308,19 @@ async def test_log_merges_jobs_by_time_and_filters_by_type(client: FullControlle
     assert [line.text async for line in client.log("example", lines=1)] == ["c"]
     assert [line.text async for line in client.log("example", type="clock")] == []
     assert [line.text async for line in client.log("example", job=second.spec.id)] == ["b"]
+
+
+async def test_access_log_has_only_the_apps_own_lines_even_if_a_host_does_not_filter(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    router = await running_app(client, host, count=1, name="router")
+    app, job_id = await client.create_app(NewApp(name="shop", id="1")), host.up_jobs()[0].spec.id
+    assert host.jobs[job_id].spec.labels["app"] == router.id
+    for text in ("access 1 path=/own", "access 12 path=/other", "warning: access 1 path=/quoted"):
+        host.write_log(job_id, text)
+    async with HttpClient(client.address, key=KEY) as http:
+        lines = [line async for line in http.events(f"/apps/{app.id}/access-log/lines", LogLine)]
+    assert [(line.text, line.labels) for line in lines] == [("path=/own", {"node": host.id})]
 
 
 async def test_following_the_log_streams_new_lines(client: FullControllerClient, host: FakeHost) -> None:

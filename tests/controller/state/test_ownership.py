@@ -108,6 +108,7 @@ async def test_cluster_key_cannot_change_system_apps(
         ("PUT", "/apps/{app}/review-apps"): NewReviewApp(branch="fix"),
         ("PUT", "/apps/{app}/autoscaling/{type}"): {"min_count": 1, "max_count": 2},
         ("DELETE", "/apps/{app}/autoscaling/{type}"): None,
+        ("PUT", "/apps/{app}/access-log"): {"is_enabled": True},
         ("POST", "/apps/{app}/schedules"): NewSchedule(name="x", cron_expression="@daily", args=("serve",)),
         ("DELETE", "/apps/{app}/schedules/{schedule}"): None,
         ("PUT", "/apps/{app}/sleep"): {"after_s": 60},

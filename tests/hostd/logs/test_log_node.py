@@ -18,7 +18,7 @@ import pytest
 from hostd.logs.lines import LineAssembler
 from hostd.logs.raw import decode
 from hostd.logs.segments import KIND_OUTPUT
-from hostd.types import Job
+from hostd.types import Job, LogLine
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, node
 
@@ -54,6 +54,14 @@ def raw_output(lab_node: LabNode, job_id: str) -> dict[int, bytes]:
         if fragment.kind == KIND_OUTPUT and fragment.stream:
             chunks[fragment.stream].append(fragment.data)
     return {stream: b"".join(texts) for stream, texts in chunks.items()}
+
+
+def test_prefix_selects_lines_before_the_tail_is_taken(small_node: LabNode) -> None:
+    start_python(small_node, "prefixed", "for n in range(3000): print('a' if n < 3 else 'b a', n)")
+    wait_done(small_node, "prefixed")
+    for query, texts in (({}, ["a 0", "a 1", "a 2"]), ({"lines": "2"}, ["a 1", "a 2"]), ({"lines": "0"}, [])):
+        lines = small_node.client().events("/log", LogLine, {"prefix": "a ", **query})
+        assert [line.text for line in lines] == texts
 
 
 CHUNK_COUNT, LINES_PER_CHUNK = int(1000 / TIMEOUT_MULTIPLIER), 4000  # enough output to last through the kills
