@@ -185,7 +185,6 @@ class ControllerDaemon:
                     ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"
                 ),
                 group.create_task(VolumeBackupManager(self.store, self.desired, self.hosts).run(), name="backups"),
-                group.create_task(load.run(), name="router load"),
                 group.create_task(Autoscaler(self.store, self.desired, self.hosts, load).run(), name="autoscaler"),
                 group.create_task(
                     manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)), name="acme"

@@ -22,11 +22,16 @@ class AutoscaleGroup(CliGroup):
     """A group in which `TYPE MIN..MAX` is short for `set TYPE MIN..MAX`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse `args`, inserting `set` if they start with a process type or contain a range."""
-        if args and args[0] not in self.commands and not ctx.resilient_parsing:
-            is_rule = not args[0].startswith("-") or any(_RANGE_PATTERN.fullmatch(arg) for arg in args)
-            args = ["set", *args] if is_rule else args
+        """Parse `args`, inserting `set` instead of the default command if options precede a range."""
+        if args and args[0].startswith("-") and any(map(_RANGE_PATTERN.fullmatch, args)):
+            args = ["set", *args]
         return super().parse_args(ctx, args)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Resolve a name that is not a command as the process type of `set`."""
+        return super().resolve_command(ctx, args if args[0] in self.commands else ["set", *args])
 
 
 group = AutoscaleGroup(

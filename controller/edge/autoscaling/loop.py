@@ -18,18 +18,19 @@ from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.state import validation
 from controller.state.store import ControllerStore
-from controller.types import AutoscaleRule
+from controller.types import AutoscaleRule, is_web
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
 from router.client import POLICIES_PREFIX, update_policy
 from router.types import AppPolicy
 
 log = logging.getLogger(__name__)
+ASLEEP_REASON = "the app is asleep"
 POLICY_CHECK_INTERVAL_S = 60.0
 """How often `reports_load` is checked although no rule has changed, because a restore can replace an app's policy."""
 
 
-def pause_reason(target: AutoscaledType, *, is_deploying: bool) -> str:
+def pause_reason(target: AutoscaledType, *, is_deploying: bool, is_asleep: bool) -> str:
     """Return why a rule is not being applied, or an empty string if it is."""
     type = target.rule.type
     if is_deploying:
@@ -38,7 +39,7 @@ def pause_reason(target: AutoscaledType, *, is_deploying: bool) -> str:
         return reason
     if not target.formation.processes.get(type):
         return f"it is scaled to 0; resume with `flynn scale {type}={target.rule.min_count}`"
-    return ""
+    return ASLEEP_REASON if is_asleep and is_web(type) else ""
 
 
 class Autoscaler:
@@ -97,21 +98,31 @@ class Autoscaler:
     async def _evaluate(self, rules: Sequence[AutoscaleRule]) -> None:
         self._histories = {rule: self._histories[rule] for rule in rules if rule in self._histories}
         deploying_ids = {deployment.app_id for deployment in self._desired.active_deployments()}
-        targets = [
-            target
-            for rule in rules
-            if (target := await self._resolve(rule))
-            and not pause_reason(target, is_deploying=rule.app_id in deploying_ids)
-        ]
+        targets = []
+        for rule in rules:
+            if (target := await self._resolve(rule)) is None:
+                continue
+            is_asleep = rule.app_id in self._desired.asleep_app_ids
+            reason = pause_reason(target, is_deploying=rule.app_id in deploying_ids, is_asleep=is_asleep)
+            if not reason:
+                targets.append(target)
+            elif reason == ASLEEP_REASON:  # An app that is never awake for a whole window must scale down too.
+                await self._scale(target, rule.min_count, reason)
         await self._sampler.read_cpu(targets)
         for target in targets:
             rule, sample = target.rule, self._sampler.sample(target, self._load.reports.values())
             count, reason, history = decide(rule, self._histories.get(rule, ScalingHistory()), sample)
-            if count != sample.count:
-                if not await self._rules.apply(rule, target.release.id, sample.count, count, reason):
-                    continue
-                log.info("scaled %s of %s from %d to %d: %s", rule.type, target.app.name, sample.count, count, reason)
-            self._histories[rule] = history
+            if await self._scale(target, count, reason):
+                self._histories[rule] = history
+
+    async def _scale(self, target: AutoscaledType, count: int, reason: str) -> bool:
+        """Ensure a count. Return `False` if a concurrent change has made the decision obsolete."""
+        rule, old_count = target.rule, target.formation.processes[target.rule.type]
+        if count != old_count:
+            if not await self._rules.apply(rule, target.release.id, old_count, count, reason):
+                return False
+            log.info("scaled %s of %s from %d to %d: %s", rule.type, target.app.name, old_count, count, reason)
+        return True
 
     async def _resolve(self, rule: AutoscaleRule) -> AutoscaledType | None:
         app = self._desired.apps.get(rule.app_id)

@@ -18,7 +18,7 @@ from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
@@ -233,3 +233,21 @@ async def test_env_set_succeeds_repeatedly_while_the_app_is_crashing(
     )
     await flynn("env", "set", "B=1")
     assert (await flynn("env")).out == "A=1\nB=1\n"
+
+
+async def test_autoscale_sets_shows_and_removes_a_rule(
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
+) -> None:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+        await running_app(client, host, count=1)
+    assert "is not MIN..MAX" in (await flynn("autoscale", "web", "1-3", code=64)).err
+    assert (
+        "cannot be combined" in (await flynn("autoscale", "--cpu", "5", "--requests", "5", "web", "1..3", code=64)).err
+    )
+    assert (await flynn("autoscale", "web", "2..3")).out == "web runs 2 to 3 jobs, aiming at 70% CPU each\n"
+    await async_wait_until("the minimum is reached", lambda: len(host.up_jobs()) == 2)
+    lines = [" ".join(line.split()) for line in (await flynn("autoscale")).out.splitlines()]
+    assert lines[1] == "web 2..3 2 0% CPU 70% CPU 300 s"
+    assert lines[-1].endswith("web 1=>2 the range is 2..3")
+    await flynn("autoscale", "off", "web")
+    assert "is not autoscaled" in (await flynn("autoscale", "off", "web", code=66)).err

@@ -13,6 +13,7 @@ from controller.edge.autoscaling.sampling import AutoscaledType, LoadSampler
 from controller.state import keyspace
 from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
 from router.client import read_load
+from router.types import SleepState
 
 CPU_MEASUREMENT_S = 1.0
 
@@ -29,7 +30,10 @@ async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatu
     release, formation = await current_release(store, app), await store.formation(app.id, app.release_id)
     is_deploying = await store.raw.get(keyspace.deployment_lock(app.id)) is not None
     targets = [AutoscaledType(rule, app, release, formation) for rule in rules]
-    active_targets = [target for target in targets if not pause_reason(target, is_deploying=is_deploying)]
+    sleep_state, _ = await store.get(keyspace.sleep_state(app.id), SleepState) or (None, 0)
+    is_asleep = sleep_state is not None and sleep_state.phase == "asleep"
+    reasons = {target.rule: pause_reason(target, is_deploying=is_deploying, is_asleep=is_asleep) for target in targets}
+    active_targets = [target for target in targets if not reasons[target.rule]]
     if any(target.rule.metric == "cpu" for target in active_targets):
         await sampler.read_cpu(active_targets)
         await asyncio.sleep(CPU_MEASUREMENT_S)
@@ -42,7 +46,7 @@ async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatu
             rule=target.rule,
             count=formation.processes.get(target.rule.type, 0),
             load_per_job=loads.get(target.rule),
-            pause_reason=pause_reason(target, is_deploying=is_deploying),
+            pause_reason=reasons[target.rule],
             wait_reason=waiting_reasons.get(target.rule.type, ""),
             changes=await records.changes(target.rule),
         )

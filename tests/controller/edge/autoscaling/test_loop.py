@@ -20,7 +20,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount
 from router.client import LOAD_PREFIX, POLICIES_PREFIX, read_policy
-from router.types import LoadReport, ServiceLoad
+from router.types import LoadReport, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -137,6 +137,26 @@ async def test_manual_scale_is_limited_to_the_range_and_zero_pauses(
     await wait_for_jobs(host, 0)
     assert "scaled to 0" in (await web_status(http)).pause_reason
     await autoscale(http, min_count=2)
+    await wait_for_jobs(host, 2)
+
+
+async def test_sleeping_app_returns_to_its_minimum_without_being_woken(
+    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App, store: ControllerStore
+) -> None:
+    await autoscale(http, min_count=2, down_after_s=3600)
+    await client.scale(app.id, Scale(processes={"web": 4}))
+    await wait_for_jobs(host, 4)
+    await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
+    await store.raw.put(keyspace.sleep_state(app.id), msgspec.json.encode(SleepState(phase="asleep")))
+
+    async def is_at_minimum() -> bool:
+        return (await web_status(http)).count == 2
+
+    await async_wait_until("the count is at the minimum", is_at_minimum)
+    await wait_for_jobs(host, 0)
+    status = await web_status(http)
+    assert status.pause_reason == status.changes[0].reason == "the app is asleep"
+    await store.wake(app.id)
     await wait_for_jobs(host, 2)
 
 
