@@ -21,6 +21,8 @@ class AppRequestHandler(BaseHTTPRequestHandler):
         else:
             if self.path == "/slow":
                 time.sleep(0.3)
+            while self.path == "/busy" and time.thread_time() < 0.05:  # Each connection has its own thread.
+                pass
             with open("pushed") as file:
                 self.respond(f"{os.environ.get('VERSION', '0')} {file.read().strip()}")
 
