@@ -94,7 +94,7 @@ async def exchange(port: int, source: str = "127.0.0.1", *, sni: str = "", ca_fi
     return await asyncio.to_thread(run)
 
 
-@pytest.mark.parametrize(("source", "family"), [("127.0.0.3", "TCP4")])
+@pytest.mark.parametrize(("source", "family"), [("127.0.0.3", "TCP4"), ("::1", "TCP6")])
 async def test_proxy_header_has_the_address_of_the_client(
     harness: RouterHarness, tmp_path: Path, source: str, family: str
 ) -> None:
@@ -169,7 +169,7 @@ async def test_only_allowed_networks_can_connect(harness: RouterHarness, tmp_pat
         await harness.add(sni_route(sni_port, "db.a.test", "terminate", allowed_networks=networks), server_port)
         await harness.add(sni_route(sni_port, "*.a.test", "terminate"), server_port)
         await async_wait_until("the open route answers", lambda: exchange(sni_port, sni="x.a.test", ca_file=open_ca))
-        for source, expected in (("127.0.0.3", b"ok"), ("127.0.0.4", b"")):
+        for source, expected in (("127.0.0.3", b"ok"), ("::1", b"ok"), ("127.0.0.4", b"")):
             assert await exchange(plain.port, source) == expected, source
             assert await exchange(sni_port, source, sni="db.a.test", ca_file=private_ca) == expected, source
 
