@@ -327,7 +327,7 @@ async def test_old_processes_are_limited_and_keep_their_connections(
     monkeypatch.setattr(haproxy_module, "OLD_PROCESS_GRACE_S", 0)
     oldest, second_oldest = haproxy._old_processes
     await haproxy.apply(build_table(routes, {"stalled": [stalled_instance]}))
-    assert oldest.returncode is None
+    assert [process.returncode for process in haproxy._old_processes] == [None, None]
     await haproxy.apply(build_table([*routes, tcp_route(free_port())], {"stalled": [stalled_instance]}))
     assert (oldest.returncode, second_oldest.returncode, haproxy.is_reload_deferred) == (-signal.SIGKILL, None, False)
     for writer in writers:
