@@ -90,12 +90,13 @@ def _read_text(file: str) -> str:
 def _read_base64_secret(file: str) -> bytes:
     """Read a key in base64 or base64url, with or without padding. Raises `Invalid`."""
     text, hint = _read_text(file).strip().rstrip("="), "the file must contain only the key"
+    source = "stdin" if file == "-" else file
     try:
         secret = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
     except (binascii.Error, ValueError) as error:
-        raise Invalid(f"the key in {file} is not base64", hint=hint) from error
+        raise Invalid(f"the key in {source} is not base64", hint=hint) from error
     if not secret:
-        raise Invalid(f"{file} is empty", hint=hint)
+        raise Invalid(f"{source} is empty", hint=hint)
     return secret
 
 
@@ -287,7 +288,10 @@ def use_rfc2136(run_dir: Path, /, server: str, key_name: str, key_file: str, alg
 @_dns_options
 @click.pass_obj
 def use_hook(run_dir: Path, /, script: str, env_file: str | None, **options: Any) -> None:
-    """Publish challenges with a script, which is run as `SCRIPT present|cleanup RECORD VALUE`."""
+    """Publish challenges with a script.
+
+    It is run as `SCRIPT present|cleanup RECORD VALUE`.
+    """
     if not (text := _read_text(script)).startswith("#!"):
         raise Invalid(f"{script} does not start with #!", hint="start it with #!/bin/sh or #!/usr/bin/python3")
     env = {}
