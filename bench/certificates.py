@@ -34,7 +34,7 @@ IDLE_CPU_S, IDLE_INTERVAL_S = 0.01, 0.2
 
 
 class CertificateBench:
-    """A router in this process, whose store has routes for `name_count` names."""
+    """A router in this process, and the two arms that are measured on it."""
 
     def __init__(self, settings: HaproxySettings, store: Store, services: Services) -> None:
         self._settings = settings
@@ -86,6 +86,7 @@ class CertificateBench:
         raise TimeoutError(f"the certificate for {record.name} was not served")
 
     async def add_ms(self) -> float:
+        await self.wait_idle()
         total_s, pid = 0.0, self.router._haproxy.pid
         for record in [self._next_record() for _ in range(ADDITIONS_PER_ROUND)]:
             await self.wait_idle()

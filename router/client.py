@@ -71,7 +71,7 @@ ACME_ORDERS_PREFIX = ACME_WORK_PREFIX + "orders/"
 ACME_REQUEST_PATH = "/run/secrets/acme.json"
 """The file with the job's `AcmeJobRequest`."""
 CERTIFICATE_PEM_MAX_BYTES = 15_000
-"""The limit for a chain and its key together. A runtime API command must fit into HAProxy's buffer of 16 KiB."""
+"""The limit for a chain and its key. A runtime API command must fit into HAProxy's buffer, 16 KiB by default."""
 PROBLEMS_PREFIX = "/router/problems/"
 """Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 CERTIFICATE_PROBLEM_PREFIX = "certificate/"
