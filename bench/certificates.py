@@ -11,6 +11,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import Executor, ProcessPoolExecutor
+from multiprocessing import get_context
 from pathlib import Path
 
 import msgspec
@@ -33,17 +35,30 @@ TIMEOUT_S = 120.0
 IDLE_CPU_S, IDLE_INTERVAL_S = 0.01, 0.2
 
 
+def wait_served(port: int, name: str, certificate: str) -> float:
+    """Return the monotonic time of the first handshake that presents the certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as tcp_socket:
+            with context.wrap_socket(tcp_socket, server_hostname=name) as tls_socket:
+                if certificate.startswith(ssl.DER_cert_to_PEM_cert(tls_socket.getpeercert(True) or b"")):
+                    return time.monotonic()
+        time.sleep(0.001)
+    raise TimeoutError(f"the certificate for {name} was not served")
+
+
 class CertificateBench:
     """A router in this process, and the two arms that are measured on it."""
 
-    def __init__(self, settings: HaproxySettings, store: Store, services: Services) -> None:
+    def __init__(self, settings: HaproxySettings, store: Store, services: Services, client: Executor) -> None:
+        self._client = client
         self._settings = settings
         self._store = store
         self.router = RouterDaemon(settings, store, services)
         self._ca = certificates.create_ca("Benchmark CA")
         self._numbers = itertools.count()
-        self._context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
 
     def _next_record(self) -> CertificateRecord:
         name = f"app{next(self._numbers)}.test"
@@ -74,25 +89,15 @@ class CertificateBench:
                 if self.router._haproxy.is_alive and time.process_time() - cpu_s < IDLE_CPU_S:
                     return
 
-    def _wait_served(self, record: CertificateRecord) -> float:
-        """Return the time of the first handshake that presents the record's certificate."""
-        deadline_s = time.perf_counter() + TIMEOUT_S
-        while time.perf_counter() < deadline_s:
-            with socket.create_connection(("127.0.0.1", self._settings.https_port), TIMEOUT_S) as tcp_socket:
-                with self._context.wrap_socket(tcp_socket, server_hostname=record.name) as tls_socket:
-                    if record.certificate.startswith(ssl.DER_cert_to_PEM_cert(tls_socket.getpeercert(True) or b"")):
-                        return time.perf_counter()
-            time.sleep(0.001)
-        raise TimeoutError(f"the certificate for {record.name} was not served")
-
     async def add_ms(self) -> float:
         await self.wait_idle()
         total_s, pid = 0.0, self.router._haproxy.pid
         for record in [self._next_record() for _ in range(ADDITIONS_PER_ROUND)]:
             await self.wait_idle()
-            started_s = time.perf_counter()
+            started_s = time.monotonic()
             await self._store.put(CERTIFICATES_PREFIX + record.name, msgspec.json.encode(record))
-            total_s += await asyncio.to_thread(self._wait_served, record) - started_s
+            served = self._client.submit(wait_served, self._settings.https_port, record.name, record.certificate)
+            total_s += await asyncio.wrap_future(served) - started_s
         assert self.router._haproxy.pid == pid, "adding a certificate caused a reload"
         return total_s * 1000 / ADDITIONS_PER_ROUND
 
@@ -114,7 +119,7 @@ async def _wait_ready(store: Store) -> None:
                 await asyncio.sleep(0.1)
 
 
-async def _measure(directory: Path, rounds: int) -> list[Row]:
+async def _measure(directory: Path, client: Executor, rounds: int) -> list[Row]:
     http_port, https_port = free_ports(2)
     settings = HaproxySettings(
         directory=directory, http_port=http_port, https_port=https_port, bind_address="127.0.0.1"
@@ -122,7 +127,7 @@ async def _measure(directory: Path, rounds: int) -> list[Row]:
     address, loop = f"unix://{directory}/d.sock", asyncio.get_running_loop()
     async with Store(address) as store, Services(address) as services, asyncio.TaskGroup() as group:
         await _wait_ready(store)
-        bench = CertificateBench(settings, store, services)
+        bench = CertificateBench(settings, store, services, client)
         await bench.populate(CERTIFICATE_COUNT + ADDITIONS_PER_ROUND * (rounds + 1))
         router_task = group.create_task(bench.router.run())
         arms = {
@@ -137,8 +142,9 @@ async def _measure(directory: Path, rounds: int) -> list[Row]:
 def measure(rounds: int) -> list[Row]:
     with tempfile.TemporaryDirectory(prefix=f"hostd-bench-{os.getpid()}-") as name:
         command = [sys.executable, "-m", "discovery.daemon", f"--state-dir={name}/state", f"--socket={name}/d.sock"]
-        with subprocess.Popen(command) as discovery:
+        # The client has its own process, so that it does not wait for the router's interpreter lock.
+        with subprocess.Popen(command) as discovery, ProcessPoolExecutor(1, get_context("spawn")) as client:
             try:
-                return asyncio.run(_measure(Path(name), rounds))
+                return asyncio.run(_measure(Path(name), client, rounds))
             finally:
                 discovery.kill()
