@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import time
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -77,7 +78,8 @@ class WakeRun:
         await asyncio.sleep(delay_s)
         requests = (request_status(self.addresses[index % len(self.addresses)], app) for index in range(count))
         for status in await asyncio.gather(*requests):
-            self.statuses[status if status == "200" else f"{app.name}, {disturbance}: {status}"] += 1
+            context = f"{time.strftime('%T', time.gmtime())} {app.name}, {disturbance}"
+            self.statuses[status if status == "200" else f"{context}: {status}"] += 1
 
     async def reload_routers(self) -> None:
         """Add a route with a new port, or remove it again. Both need a reload."""
@@ -120,8 +122,10 @@ def test_wakes_lose_no_request(lab: Lab, node: Machine) -> None:
     second_node = lab.add_node()
     wait_until("the second node serves", lambda: is_serving(second_node), 120)
     run = asyncio.run(run_wakes(lab))
-    reload_count = node.run("flynn", "-a", "router", "log").count(" serves ")
+    router_log = node.run("flynn", "-a", "router", "log")
+    reload_count = router_log.count(" serves ")
+    warnings = [line for line in router_log.splitlines() if " WARNING " in line or " ERROR " in line]
     print(f"seed {SEED}: {run.wake_count} wakes, {run.burst_count} of them with {BURST_REQUESTS} requests")
     print(f"rounds: {dict(run.rounds)}; HAProxy starts: {reload_count}; responses: {dict(run.statuses)}")
-    assert run.statuses.keys() == {"200"}, node.run("flynn", "-a", "router", "log")
+    assert run.statuses.keys() == {"200"}, "\n".join(warnings)
     assert reload_count > run.rounds["reload"]
