@@ -37,6 +37,11 @@ class RouteFlag(StrEnum):
     BASIC_AUTH = "auth"
     GUARDED = "guarded"
     H2C = "h2c"
+    STICKY_PATH = "path"
+    """The sticky cookie is limited to the route's path, so that it does not replace that of another route.
+
+    A cookie's path cannot contain a semicolon, so a route with such a path keeps the cookie for `/`.
+    """
     ADDRESS = "address"
     """The domain may be an IPv4 address, under which the router also answers its health check."""
 
@@ -111,6 +116,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         (RouteFlag.ALLOW_LIST, route.allowed_networks),
         (RouteFlag.BASIC_AUTH, route.basic_auth),
         (RouteFlag.H2C, route.backend_protocol == "h2c"),
+        (RouteFlag.STICKY_PATH, route.is_sticky and route.path != "/" and ";" not in route.path),
         (RouteFlag.ADDRESS, route.domain[-1:].isdigit()),
     )
     return HttpRule(

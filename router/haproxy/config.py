@@ -45,6 +45,11 @@ CURVES = "X25519:prime256v1:secp384r1"
 
 ALGORITHMS = {"round_robin": "roundrobin", "least_connections": "leastconn", "random": "random"}
 
+H2C_SERVER_OPTIONS = "proto h2 ws h1"
+"""WebSockets use HTTP/1.1, because few servers accept them over HTTP/2 (RFC 8441)."""
+
+STICKY_COOKIE = "_backend"
+
 PROXY_HEADER_OPTIONS = {
     "off": "",
     "v1": " send-proxy",
@@ -221,7 +226,7 @@ def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     """Return a server's options, for the configuration file or the runtime API."""
     proxy = PROXY_HEADER_OPTIONS[server.proxy_header]
     tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
-    return SERVER_OPTIONS + proxy + tls + (" proto h2" if server.protocol == "h2c" else "")
+    return SERVER_OPTIONS + proxy + tls + (f" {H2C_SERVER_OPTIONS}" if server.protocol == "h2c" else "")
 
 
 def cluster_ca_backend(settings: HaproxySettings) -> list[str]:
@@ -236,13 +241,15 @@ def backend_section(backend: Backend, settings: HaproxySettings) -> list[str]:
     if backend.mode == "http":
         # Otherwise every reload would log a line for each route and spare. Requests are logged by the frontend.
         lines += ["    http-reuse safe", "    no log"]
+    else:
+        lines += ["    no option abortonclose"]  # A TCP client that has finished sending may still expect a reply.
     if backend.mode == "tcp" or backend.protocol == "h2c":  # A gRPC stream may be quiet for a long time.
         lines += ["    timeout server 1h"]
     if backend.is_sticky:
         # The cookie is derived from the server's address, so it is the same for all routes and routers.
         lines += [
             "    dynamic-cookie-key sticky",
-            "    cookie _backend insert indirect nocache httponly dynamic",
+            f"    cookie {STICKY_COOKIE} insert indirect nocache httponly dynamic",
         ]
     lines += [f"    server {s.name} {s.host}:{s.port} {server_options(s, settings)}" for s in backend.servers]
     return [*lines, ""]

@@ -16,7 +16,7 @@ Source: HAProxy Lua API, classes Core, TXN and Socket; configuration manual, `st
 
 from __future__ import annotations
 
-from router.haproxy.config import HaproxySettings
+from router.haproxy.config import H2C_SERVER_OPTIONS, HaproxySettings
 from router.haproxy.maps import RouteField
 from router.haproxy.options import has_flag, text_response
 from router.rules import RouteFlag
@@ -74,5 +74,5 @@ def direct_backends() -> list[str]:
     server = "    server instance 0.0.0.0:0"
     return [
         *("backend direct-http1", "    http-reuse never", server, ""),
-        *("backend direct-h2c", "    http-reuse never", "    timeout server 1h", f"{server} proto h2", ""),
+        *("backend direct-h2c", "    http-reuse never", "    timeout server 1h", f"{server} {H2C_SERVER_OPTIONS}", ""),
     ]

@@ -20,6 +20,7 @@ PROXY_HEADERS = "|".join(
     (
         # A client could list the router's headers here, and a proxy inside the app would then strip them.
         "connection$",
+        "http2-settings$",  # It belongs to `Upgrade: h2c`, which is not forwarded.
         "forwarded$|x[-_]forwarded[-_]|x[-_]real[-_]ip$|x[-_]client[-_]ip$|true[-_]client[-_]ip$|x[-_]request[-_]start$",
         "proxy$",  # CGI programs would read it as HTTP_PROXY.
     )
@@ -126,13 +127,17 @@ def _proxied_client_rules(settings: HaproxySettings) -> list[str]:
     lines = [
         # With an unbalanced quote, a client could hide the address that the proxy appends.
         options.text_response(400, "The X-Forwarded-For header is invalid.")
-        + f""" if {is_proxied} {{ req.fhdr(x-forwarded-for) -m sub '"' }}"""
+        + f""" if {is_proxied} {{ req.fhdr(x-forwarded-for) -m sub '"' }}""",
+        # HAProxy accepts a port after an IPv4 address, but not after an IPv6 address in brackets.
+        rf"    http-request replace-value x-forwarded-for '^\[(.*)\](:[0-9]+)?$' '\1' if {is_proxied}",
     ]
     for hop in range(1, TRUSTED_HOPS_MAX + 1):
         trusts_nearer_hops = " ".join(f"trusts_hop_{nearer_hop}" for nearer_hop in range(1, hop))
         lines.append(f"    http-request set-src {_hop(hop)} if {is_proxied} {trusts_nearer_hops}")
     return [
         *lines,
+        # A proxy with a dual-stack socket may report an IPv4 client as ::ffff:a.b.c.d. `ipmask` converts that to IPv4.
+        f"    http-request set-src src,ipmask(32) if {is_proxied} {{ src ::ffff:0:0/96 }}",
         "    http-request set-var(txn.scheme) ssl_fc,iif(https,http)",
         "    http-request set-var(txn.port) dst_port",
         *(
@@ -155,6 +160,9 @@ def _header_rules(*, has_proxies: bool) -> list[str]:
     return [
         f"{options.text_response(431, message)} if {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
         f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
+        "    .if version_before(3.0)",  # Requests after this upgrade would bypass all rules. Later versions remove it.
+        "    http-request del-header Upgrade if { req.hdr(upgrade) -i h2c }",
+        "    .endif",
         "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
         f"    http-request add-header X-Forwarded-For %[{client}]",
         "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",

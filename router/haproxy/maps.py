@@ -54,7 +54,7 @@ def route_value(rule: HttpRule, backend: str) -> str:
     fields = (
         backend,
         f",{','.join(rule.flags)},",
-        rule.key if RouteFlag.GUARDED in rule.flags else "",
+        rule.key if RouteFlag.GUARDED in rule.flags or RouteFlag.STICKY_PATH in rule.flags else "",
         str(rule.hsts_max_age_s or ""),
         rule.redirect_host,
         _network_list_id(rule) if rule.allowed_networks else "",

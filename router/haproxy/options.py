@@ -7,7 +7,7 @@ Source: HAProxy configuration manual, sections 4.2 and 7; RFC 3986, section 6.2;
 
 from __future__ import annotations
 
-from router.haproxy.config import HaproxySettings
+from router.haproxy.config import STICKY_COOKIE, HaproxySettings
 from router.haproxy.maps import RouteField
 from router.rules import RouteFlag
 
@@ -100,9 +100,20 @@ def option_rules(settings: HaproxySettings) -> list[str]:
         text_response(503, "This site is down for maintenance. Please try again later.", "Retry-After 60")
         + f" if {has_flag(RouteFlag.MAINTENANCE)}",
         *_basic_auth_rules(settings),
+        *_sticky_path_rules(),
         "    .if version_atleast(2.9)",  # The client of a gRPC stream may be quiet for a long time.
         f"    http-request set-timeout client 1h if {has_flag(RouteFlag.H2C)}",
         "    .endif",
+    ]
+
+
+def _sticky_path_rules() -> list[str]:
+    """Replace the sticky cookie's path, which HAProxy always sets to `/`."""
+    path = _quote(f"{_field(RouteField.KEY)},regsub('^[^/]*',),rtrim(/)")
+    return [
+        f"    http-request set-var(txn.cookie_path) {path} if {has_flag(RouteFlag.STICKY_PATH)}",
+        f"    http-after-response replace-header Set-Cookie '^({STICKY_COOKIE}=[^;]*; path=)/(;.*)' "
+        r"'\1%[var(txn.cookie_path)]\2' if { var(txn.cookie_path) -m found }",
     ]
 
 

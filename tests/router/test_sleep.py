@@ -7,7 +7,7 @@ import dataclasses
 import os
 import tempfile
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -203,6 +203,30 @@ async def test_request_in_progress_keeps_the_app_awake_until_it_ends(app: Sleepi
         await app.set_phase("draining")
         await app.wait_for_load(None)
         assert not await app.is_awake()
+
+
+async def test_held_upload_arrives_whole_and_its_streamed_response_keeps_the_app_awake(app: SleepingApp) -> None:
+    """See knative/serving#1292 and sablierapp/sablier#576."""
+    body = os.urandom(1_000_000)
+
+    async def echo_without_end(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            head = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % (2 * len(body))
+            writer.write(head + await reader.readexactly(len(body)))
+            await reader.read()
+
+    async with await asyncio.start_server(echo_without_end, "127.0.0.1", 0) as server, app.connect() as streams:
+        reader, writer = streams
+        writer.write(b"POST / HTTP/1.1\r\nHost: a.test\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+        await async_wait_until("the app is woken", app.is_awake)
+        await app.register(Instance(id="1", service="web", host="127.0.0.1", port=server.sockets[0].getsockname()[1]))
+        await reader.readuntil(b"\r\n\r\n")
+        assert await reader.readexactly(len(body)) == body
+        await asyncio.sleep(0.5)  # Let the router's request counter settle.
+        await app.wait_for_load(1)
+        await app.set_phase("draining")
+        await async_wait_until("the router objects", app.is_awake)
 
 
 async def test_held_requests_are_bounded_and_refused_once_the_app_is_known_to_fail(app: SleepingApp) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import select
 import shutil
 import signal
 import socket
@@ -185,6 +186,57 @@ async def test_least_connections_avoids_the_busy_instance(harness: RouterHarness
 
         with socket.create_connection(("127.0.0.1", balanced.port)):
             await async_wait_until("new connections go to the idle instance", avoids_one_instance)
+
+
+async def test_client_that_stops_sending_before_the_app_accepts_gets_its_reply(harness: RouterHarness) -> None:
+    """See traefik/traefik#5366. A full accept queue delays the router's connection, as a network would."""
+    port = free_port()
+
+    def talk(listener: socket.socket) -> None:
+        with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as client:
+            client.sendall(b"question")
+            client.shutdown(socket.SHUT_WR)
+            select.select([client], [], [], 0.3)  # The router would close the connection within this time.
+            listener.accept()[0].close()
+            with listener.accept()[0] as app, app.makefile("rb") as request:
+                app.sendall(request.read().upper())
+            assert client.recv(100) == b"QUESTION"
+
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listener:
+        listener.settimeout(TIMEOUT_S)
+        await harness.add(port_route("tcp", port), listener.getsockname()[1])
+        async with echo_server(b"ok") as server_port:
+            await harness.add(later := port_route("tcp", free_port(), "later"), server_port)
+            await async_wait_until("the routes are served", lambda: exchange(later.port))
+        with socket.create_connection(listener.getsockname()):
+            await asyncio.to_thread(talk, listener)
+
+
+async def test_large_client_hello_in_small_segments_selects_its_route(harness: RouterHarness, tmp_path: Path) -> None:
+    """See kubernetes/ingress-nginx#11424. Unknown ALPN names are ignored, see traefik/traefik#8376."""
+    port, ca_file = free_port(), await add_certificate(harness, tmp_path, "a.test")
+    context, incoming, outgoing = ssl.create_default_context(cafile=ca_file), ssl.MemoryBIO(), ssl.MemoryBIO()
+    context.set_alpn_protocols(["h2", "mqtt", *(str(number) * 100 for number in range(50))])
+    tls = context.wrap_bio(incoming, outgoing, server_hostname="a.test")
+
+    def is_established() -> bool:
+        with contextlib.suppress(ssl.SSLWantReadError):
+            tls.do_handshake()
+            return True
+        return False
+
+    async with echo_server(b"ok") as server_port:
+        await harness.add(sni_route(port, "a.test", "terminate"), server_port)
+        await async_wait_until("the route answers", lambda: exchange(port, sni="a.test", ca_file=ca_file))
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        with contextlib.closing(writer):
+            assert not is_established()
+            for size_bytes in (1, 1, 5, 100, 1400, -1):
+                writer.write(outgoing.read(size_bytes))
+                await asyncio.sleep(0.02)  # Separate the segments.
+            while not is_established():
+                assert incoming.write(await asyncio.wait_for(reader.read(65536), TIMEOUT_S))
+    assert tls.selected_alpn_protocol() is None
 
 
 def test_older_route_decides_whether_a_port_uses_sni() -> None:

@@ -96,6 +96,7 @@ def nginx_pids() -> list[int]:
 
 @pytest.mark.skipif(shutil.which("knotd") is None, reason="needs knot and knot-dnsutils (Debian packages)")
 async def test_dns_client_gets_replies_from_the_address_that_it_asked(harness: RouterHarness, tmp_path: Path) -> None:
+    """See traefik/traefik#7430."""
     server_port, port = free_port(), free_port()
     (tmp_path / "zone").write_text(ZONE)
     (tmp_path / "knot.conf").write_text(KNOT_CONFIG.format(directory=tmp_path, port=server_port))
@@ -226,3 +227,18 @@ async def test_sessions_are_limited_per_client_and_per_route(
 
 def test_all_routes_together_stay_within_the_session_limit() -> None:
     assert all(count * udp.sessions_per_route(count) <= udp.SESSIONS_MAX for count in range(udp.ROUTES_MAX + 1))
+
+
+async def test_burst_of_datagrams_up_to_16_kib_arrives_unchanged(harness: RouterHarness) -> None:
+    """See traefik/traefik#6796 and traefik/traefik#8547."""
+    port, loop = free_port(), asyncio.get_running_loop()
+    datagrams = [os.urandom(size_bytes) for size_bytes in (15, 5, 8195, 1, 16 * 1024)]
+    with socket.socket(type=socket.SOCK_DGRAM) as server, client(port) as sock:
+        server.bind(("127.0.0.1", 0))
+        server.setblocking(False)
+        await harness.add(port_route("udp", port), server.getsockname()[1])
+        await async_wait_until("nginx is started", nginx_pids)
+        for datagram in datagrams:
+            sock.send(datagram)
+        async with asyncio.timeout(30):
+            assert [await loop.sock_recv(server, 65536) for _ in datagrams] == datagrams

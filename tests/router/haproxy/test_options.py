@@ -9,8 +9,9 @@ import json
 import socket
 import subprocess
 from collections.abc import AsyncIterator
-from contextlib import closing, suppress
+from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -222,6 +223,7 @@ async def test_allow_list_matches_exactly_its_networks(edge: EdgeUnderTest) -> N
 
 
 async def test_challenges_are_answered_before_every_option(edge: EdgeUnderTest) -> None:
+    """A CDN may forward a challenge over HTTPS. See coollabsio/coolify#6271."""
     locked = with_password("a.test", allowed_networks=("192.0.2.0/24",), https_redirect="on", owner="app")
     policies = {"app": AppPolicy(is_in_maintenance=True)}
     await edge.serve(locked, route("web", "b.test", owner="app"), policies=policies)
@@ -230,14 +232,15 @@ async def test_challenges_are_answered_before_every_option(edge: EdgeUnderTest) 
     response = await edge.send("b.test")
     assert (response.status, "maintenance" in response.text) == (503, True)
     await edge.serve(locked, route("web", "b.test"), policies=policies, settings=EdgeSettings(acme_thumbprint="Th-_1"))
-    for host in ("a.test", "b.test", "unrouted.test"):
-        response = await edge.send(host, CHALLENGE + "To-k_3n")
+    for host, is_tls in (("a.test", False), ("b.test", False), ("b.test", True), ("unrouted.test", False)):
+        response = await edge.send(host, CHALLENGE + "To-k_3n", is_tls=is_tls)
         assert (response.text, response.headers["content-type"]) == ("To-k_3n.Th-_1", "text/plain")
     assert {await edge.status("a.test", CHALLENGE + token) for token in ("", "<b>", "a/b", "a.b", "%41")} == {403}
     assert edge.haproxy.pid == pid
 
 
 async def test_only_the_rightmost_untrusted_hop_is_believed(edge: EdgeUnderTest) -> None:
+    """See kubernetes/ingress-nginx#1000, and the redirect loop in caprover/caprover#546."""
     settings = EdgeSettings(trusted_proxies=("127.0.0.2/32", "10.0.0.0/8", "fd00::/8", "not\na network"))
     office = route("web", "office.test", allowed_networks=("192.0.2.0/24", "2001:db8::/33"))
     await edge.serve(route("web", "a.test"), route("web", "s.test", https_redirect="on"), office, settings=settings)
@@ -261,6 +264,74 @@ async def test_only_the_rightmost_untrusted_hop_is_believed(edge: EdgeUnderTest)
     assert (await via_proxy("s.test", "X-Forwarded-Proto: http")).status == 308
     forged = "X-Forwarded-For: 192.0.2.1", "X-Forwarded-Proto: https"
     assert [await edge.status(host, "/", *forged) for host in ("office.test", "s.test")] == [403, 308]
+
+
+async def test_proxies_may_write_ports_brackets_and_mapped_addresses(edge: EdgeUnderTest) -> None:
+    """See traefik/traefik#11508 and traefik/traefik#6384."""
+    clients = dict.fromkeys(("192.0.2.1:4711", "::ffff:192.0.2.1", "[::ffff:c000:201]"), "192.0.2.1")
+    clients |= dict.fromkeys(("[2001:db8::1]", "[2001:db8::1]:4711", "[2001:db8::1]:1, [fd00::1]:2"), "2001:db8::1")
+    clients["2002:c000:201::1"] = "2002:c000:201::1"
+    office = route("web", "a.test", allowed_networks=("192.0.2.0/24", "2001:db8::/32", "2002::/16", "127.0.0.0/8"))
+    await edge.serve(office, settings=EdgeSettings(trusted_proxies=("127.0.0.1/32", "fd00::/8")))
+    for hops, client in clients.items():
+        response = await edge.send("a.test", "/", f"X-Forwarded-For: 6.6.6.6, {hops}")
+        assert response.forwarded["x-forwarded-for"] == client, hops
+    assert await edge.status("a.test", "/", "X-Forwarded-For: [2001:db9::1]:4711") == 403
+
+
+async def test_redirects_keep_an_ipv6_host_and_secure_a_name_before_leaving_it(edge: EdgeUnderTest) -> None:
+    """See traefik/traefik#5197 and kubernetes/ingress-nginx#11591."""
+    apex = route("web", "a.test", https_redirect="on", redirect_host="www.a.test")
+    await edge.serve(apex, route("web", "[2001:db8::1]", https_redirect="on"))
+    for host in ("a.test", "[2001:db8::1]"):
+        location = (await edge.send(f"{host}:80", "/p")).headers["location"]
+        assert location == f"https://{host}:{edge.haproxy.settings.https_port}/p"
+
+
+async def test_offer_to_upgrade_to_h2c_does_not_reach_the_app(edge: EdgeUnderTest) -> None:
+    """After such an upgrade, the router would not see further requests. See traefik/traefik#13797."""
+    await edge.serve(route("web", "a.test"))
+    offer = "Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABk"
+    assert not {"upgrade", "http2-settings"} & (await edge.send("a.test", "/", *offer)).forwarded.keys()
+
+
+async def test_websocket_reaches_an_h2c_app_over_http1(edge: EdgeUnderTest) -> None:
+    """Few servers accept WebSockets over HTTP/2. See traefik/traefik#7465."""
+    await edge.serve()
+    await edge.serve(route("web", "a.test", backend_protocol="h2c"))
+    handshake = "Connection: keep-alive, Upgrade", "Upgrade: websocket", "Sec-WebSocket-Key: " + "A" * 22 + "=="
+    assert (await edge.send("a.test", "/", *handshake)).forwarded["upgrade"] == "websocket"
+
+
+async def test_sticky_routes_of_one_host_keep_separate_cookies(edge: EdgeUnderTest, tmp_path: Path) -> None:
+    """See traefik/traefik#6023."""
+    paths = "/", "/a/", "/a/b/"
+    async with AsyncExitStack() as stack:
+        instances = {
+            f"s{number}": [await stack.enter_async_context(backend(f"{number}{letter}")) for letter in "xy"]
+            for number in range(len(paths))
+        }
+        routes = [route(f"s{number}", "a.test", path, is_sticky=True) for number, path in enumerate(paths)]
+        await edge.haproxy.apply(build_table(routes, instances))
+        urls = [f"http://127.0.0.1:{edge.haproxy.settings.http_port}{path}" for path in ("/", "/a", "/a/b/x")] * 4
+        command = ["curl", "-sS", "--noproxy", "*", "-HHost: a.test", "-c", str(tmp_path / "jar"), "-w", r"\n", *urls]
+        texts = (await asyncio.to_thread(subprocess.check_output, command, text=True)).splitlines()
+    assert sorted(text[0] for text in set(texts)) == ["0", "1", "2"]
+
+
+async def test_event_stream_with_large_headers_is_not_buffered(haproxy: Haproxy, settings: HaproxySettings) -> None:
+    """See basecamp/kamal-proxy#54 and basecamp/kamal-proxy#186."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.settimeout(20)
+        instance = Instance(id="s", service="web", host="127.0.0.1", port=listener.getsockname()[1])
+        await haproxy.apply(build_table([route("web", "a.test")], {"web": [instance]}))
+        with closing(http.client.HTTPConnection("127.0.0.1", settings.http_port, timeout=20)) as client:
+            client.request("GET", "/", headers={"Host": "a.test"})
+            with listener.accept()[0] as app:
+                app.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream; charset=utf-8\r\n")
+                app.sendall(b"Set-Cookie: a=%b\r\n\r\ndata: 1\n\n" % (b"x" * 30_000))
+                with client.getresponse() as response:
+                    assert response.readline() == b"data: 1\n"
 
 
 async def test_limits_apply_to_the_clients_of_a_trusted_proxy(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
@@ -348,6 +419,8 @@ async def test_balance_algorithm_changes_without_a_reload(edge: EdgeUnderTest, b
 
 
 async def test_grpc_streams_and_trailers_pass_through_an_h2c_route(haproxy: Haproxy, settings: HaproxySettings) -> None:
+    """The second call's response consists only of trailers. See traefik/traefik#4181."""
+
     async def echo(requests: AsyncIterator[bytes], context: Any) -> AsyncIterator[bytes]:
         async for request in requests:
             yield request.upper()
@@ -369,6 +442,8 @@ async def test_grpc_streams_and_trailers_pass_through_an_h2c_route(haproxy: Hapr
                 await call.write(message)
                 assert await call.read() == message.upper()
             await call.done_writing()
+            assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, "the end")
+            call = channel.stream_stream("/test/Echo")(iter(()), timeout=30)
             assert (await call.code(), await call.details()) == (grpc.StatusCode.NOT_FOUND, "the end")
     finally:
         await server.stop(None)

@@ -269,6 +269,7 @@ async def test_fallback_ca_with_external_account_and_retry_after(cluster: AcmeCl
 
 
 async def test_wildcards_by_rfc2136_and_by_delegation_through_a_hook(cluster: AcmeCluster) -> None:
+    """A wildcard CNAME record is not a delegation. See cert-manager/cert-manager#3534."""
     ca, knot, store = cluster.start_ca(), cluster.knot, cluster.store
     await client.update_settings(store, lambda edge: msgspec.structs.replace(edge, domain="apps.test"))
     knot.set("lb.test", "A", ROUTER_ADDRESS)
