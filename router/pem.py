@@ -93,7 +93,7 @@ def _read_key(pem: str) -> rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey:
             hint="use the certificate's key file, which contains a line such as `-----BEGIN PRIVATE KEY-----`",
         )
     try:
-        # Validating a huge RSA key takes minutes. The key is only serialized here, and never used.
+        # Validating a huge RSA key takes minutes. `_check_rsa_key` bounds the cost of using it instead.
         key = serialization.load_pem_private_key(
             pem.encode(errors="replace"), password=None, unsafe_skip_rsa_key_validation=True
         )
@@ -103,13 +103,24 @@ def _read_key(pem: str) -> rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey:
     except (ValueError, UnsupportedAlgorithm) as error:
         raise InvalidCertificate("the private key is malformed or of an unknown type", hint=_KEY_HINT) from error
     if isinstance(key, rsa.RSAPrivateKey):
-        if not RSA_KEY_BITS_MIN <= key.key_size <= RSA_KEY_BITS_MAX:
-            verdict = "too weak" if key.key_size < RSA_KEY_BITS_MIN else "too slow to serve"
-            raise InvalidCertificate(f"an RSA key of {key.key_size} bits is {verdict}", hint=_KEY_HINT)
+        _check_rsa_key(key)
         return key
     if isinstance(key, ec.EllipticCurvePrivateKey) and isinstance(key.curve, _CURVES):
         return key
     raise InvalidCertificate("browsers do not support the private key's type", hint=_KEY_HINT)
+
+
+def _check_rsa_key(key: rsa.RSAPrivateKey) -> None:
+    """Bound the time of a signature. It depends on the sizes of the private numbers, whatever the modulus is."""
+    if not RSA_KEY_BITS_MIN <= key.key_size <= RSA_KEY_BITS_MAX:
+        verdict = "too weak" if key.key_size < RSA_KEY_BITS_MIN else "too slow to serve"
+        raise InvalidCertificate(f"an RSA key of {key.key_size} bits is {verdict}", hint=_KEY_HINT)
+    numbers = key.private_numbers()
+    modulus, public_exponent = numbers.public_numbers.n, numbers.public_numbers.e
+    crt_bits = max(numbers.p, numbers.q, numbers.dmp1, numbers.dmq1, numbers.iqmp).bit_length()
+    is_oversized = crt_bits > key.key_size // 2 + 64 or numbers.d >= modulus or public_exponent.bit_length() > 64
+    if is_oversized or numbers.p * numbers.q != modulus:
+        raise InvalidCertificate("the RSA key is malformed, or has more than two primes", hint="generate a new key")
 
 
 def _check_order(chain: Sequence[x509.Certificate]) -> None:

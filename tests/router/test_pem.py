@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -10,6 +11,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from discovery.client import Store
 from discovery.wire.tls import certificates as x509
@@ -61,6 +64,25 @@ def test_invalid_certificates_are_refused_with_a_reason(tmp_path: Path) -> None:
     for reason, (bad_certificate, bad_key) in cases:
         with pytest.raises(InvalidCertificate, match=reason):
             custom_record("a.test", bad_certificate, bad_key)
+
+
+@pytest.mark.parametrize("field", ["d", "p", "q", "dmp1", "dmq1", "iqmp"])
+def test_rsa_key_with_an_oversized_parameter_is_refused(tmp_path: Path, field: str) -> None:
+    """With such a key, each handshake would occupy one of HAProxy's threads for seconds."""
+    options = (*RSA_KEY_OPTIONS, "-nodes", "-addext", "subjectAltName=DNS:a.test")
+    certificate, key_pem = create_certificate_and_key(tmp_path, *options)
+    certificate_record("a.test", "custom", certificate, key_pem, now_s=None)
+    key = load_pem_private_key(key_pem.encode(), None)
+    assert isinstance(key, RSAPrivateKey)
+    numbers = key.private_numbers()
+    values = {"version": 0, "n": numbers.public_numbers.n, "e": numbers.public_numbers.e}  # RFC 8017, appendix A.1.2
+    values |= {name: getattr(numbers, name) for name in ("d", "p", "q", "dmp1", "dmq1", "iqmp")} | {field: 2**24000 + 1}
+    lines = ["asn1=SEQUENCE:key", "[key]", *(f"{name}=INTEGER:{value:#x}" for name, value in values.items())]
+    (tmp_path / "conf").write_text("\n".join(lines))
+    subprocess.run(["openssl", "asn1parse", "-genconf", "conf", "-noout", "-out", "der"], cwd=tmp_path, check=True)
+    key_pem = ssl.DER_cert_to_PEM_cert((tmp_path / "der").read_bytes()).replace("CERTIFICATE", "RSA PRIVATE KEY")
+    with pytest.raises(InvalidCertificate, match="malformed"):
+        certificate_record("a.test", "custom", certificate, key_pem, now_s=None)
 
 
 def test_line_endings_and_surrounding_text_are_removed() -> None:
