@@ -17,6 +17,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from ipaddress import IPv6Address, IPv6Network
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -101,12 +102,20 @@ class ConnectionLimit:
             connection.shut_down()
 
 
+def _source_of(address: str) -> str:
+    """Return a client's IPv4 address or its IPv6 network, because an IPv6 client can use any address in its /64."""
+    with suppress(ValueError):
+        ipv6_address = IPv6Address(address)
+        return str(ipv6_address.ipv4_mapped or IPv6Network((int(ipv6_address), 64), strict=False))
+    return address
+
+
 class _ConnectionState:
     """The socket of a transport, its source address, and the sequence number of its last state change."""
 
     def __init__(self, transport: Any) -> None:
         peer = transport.get_extra_info("peername")
-        self.source = str(peer[0]) if peer else ""
+        self.source = _source_of(str(peer[0])) if peer else ""
         self.is_busy = self.awaits_first_request = False
         self.sequence_number = 0
         self._socket = transport.get_extra_info("socket")

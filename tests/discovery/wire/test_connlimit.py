@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import resource
+import select
 import socket
 import ssl
 from collections.abc import AsyncIterator, Iterator
@@ -63,6 +65,22 @@ async def test_flood_of_idle_connections_only_evicts_its_own(monkeypatch: pytest
             with suppress(ConnectionError):
                 assert flood_sockets[0].recv(1) == b""  # This connection was idle the longest.
         legitimate_client[1].close()
+
+
+async def test_addresses_of_one_ipv6_network_count_as_one_source() -> None:
+    class ProxiedTransport:
+        def __init__(self, address: str, sock: socket.socket) -> None:
+            self.get_extra_info = {"peername": (address,), "socket": sock}.get
+
+    addresses = ["2001:db8:1::1", "::ffff:192.0.2.1", "::ffff:192.0.2.2", "2001:db8:2::1", "2001:db8:2::2"]
+    with ExitStack() as stack:
+        pairs = [tuple(map(stack.enter_context, socket.socketpair())) for _ in addresses]
+        transports = [ProxiedTransport(address, pair[0]) for address, pair in zip(addresses, pairs, strict=True)]
+        limit = ConnectionLimit(len(addresses) - 1, TIMEOUT_S)
+        limit.count_connections = itertools.count(1).__next__
+        for transport in transports:
+            limit.on_opened(transport)
+        assert select.select([client for _, client in pairs], [], [], 0)[0] == [pairs[3][1]]
 
 
 async def test_connection_is_reusable_after_a_file_response(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
