@@ -116,6 +116,7 @@ _DEFAULT_ROUTE = Route(id="", kind="http", service="")
 _LABEL_PATTERN = r"(?!-)[a-z0-9-]{1,63}(?<!-)"
 _DOMAIN_PATTERN = re.compile(rf"(\*\.)?{_LABEL_PATTERN}(\.{_LABEL_PATTERN})*")
 _SSLIP_SUFFIX_PATTERN = re.compile(r"\.((?:\d{1,3}[.-]){3}\d{1,3}\.sslip\.io)$")
+_SSLIP_PARENT_PATTERN = re.compile(r"\*\.((\d{1,3}\.){0,3}sslip\.)?io")
 _TOKEN_PATTERN = re.compile(r"[0-9a-f]*")
 _PATH_PATTERN = re.compile(r"/([A-Za-z0-9._~!$&'()*+,;=:@%-]+/)*")
 
@@ -170,8 +171,8 @@ def _validate_domain(text: str) -> str:
     return domain
 
 
-def _validate_host(text: str) -> str:
-    """Like `_validate_domain`, but also accept an IPv6 address in brackets."""
+def normalize_host(text: str) -> str:
+    """Return a host name, wildcard or bracketed IPv6 address in the form that routes store. Raises `InvalidRoute`."""
     if re.fullmatch(r"\[[0-9A-Fa-f:.]+\]", text):
         with contextlib.suppress(ValueError):
             return f"[{ipaddress.IPv6Address(text[1:-1])}]"
@@ -192,7 +193,7 @@ def _validate_http_options(route: Route) -> Route:
             raise InvalidRoute(f"the login of {user.username!r} is malformed", hint="set the password again")
     if not route.redirect_host:
         return route
-    target = _validate_host(route.redirect_host)
+    target = normalize_host(route.redirect_host)
     if target.startswith("*.") or target == route.domain:
         hint = "redirect to another host name, without a wildcard"
         raise InvalidRoute(f"{route.domain} cannot redirect to {target}", hint=hint)
@@ -223,7 +224,7 @@ def _validate_port_route(route: Route) -> Route:
 
 
 def _validate_http_route(route: Route) -> Route:
-    domain = _validate_host(route.domain)
+    domain = normalize_host(route.domain)
     path = "/" + route.path.strip("/") + "/" if route.path.strip("/") else "/"
     if len(path) > 500 or not _PATH_PATTERN.fullmatch(path):
         raise InvalidRoute(
@@ -492,6 +493,13 @@ def cluster_suffix(name: str, settings: EdgeSettings) -> str:
     """
     suffixes = {settings.domain, "localhost", *settings.previous_domains, *_SSLIP_SUFFIX_PATTERN.findall(name)}
     return max((suffix for suffix in suffixes if name.endswith(f".{suffix}")), key=len, default="")
+
+
+def covers_alias_domain(name: str, settings: EdgeSettings) -> bool:
+    """Return whether `name` is a wildcard for a parent of an alias domain, and so matches the aliases of all apps."""
+    return bool(_SSLIP_PARENT_PATTERN.fullmatch(name)) or (
+        name.startswith("*.") and any(_covers(name, domain) for domain in settings.previous_domains)
+    )
 
 
 def canonical_name(name: str, settings: EdgeSettings) -> str:

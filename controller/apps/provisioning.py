@@ -10,7 +10,7 @@ from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewRoute
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists
-from router.client import Routes, canonical_name, read_settings
+from router.client import Routes, canonical_name, covers_alias_domain, read_settings
 from router.errors import RouteExists
 from router.types import EdgeSettings, Route
 
@@ -58,9 +58,12 @@ class AppProvisioner:
             raise RouteExists(f"{error.message}, to {name}", hint=error.hint, app=name) from error
 
     async def check_domain(self, app: App, domain: str) -> None:
-        """Raise `RouteExists` if the domain is another app's default domain, an alias of it, or a subdomain."""
+        """Raise `RouteExists` if a normalized domain claims another app's default domain, an alias or a subdomain."""
         settings = await self.edge_settings()
-        canonical_domain = canonical_name(domain.lower().rstrip("."), settings)
+        if covers_alias_domain(domain, settings):
+            hint = "choose a wildcard outside the domains that `hostd domain` lists"
+            raise RouteExists(f"{domain} matches the names of other apps", hint=hint)
+        canonical_domain = canonical_name(domain, settings)
         subdomain, _, suffix = f".{canonical_domain}".rpartition(f".{settings.domain}")
         name = subdomain.rpartition(".")[2]
         if not suffix and name not in ("", app.name) and (owner := await self._find_app(name)) and owner.name == name:

@@ -83,3 +83,22 @@ async def test_aliases_belong_to_their_app(client: FullControllerClient, raw_sto
     await client.add_route("thief", NewRoute(domain="later.localhost"))
     with pytest.raises(RouteExists, match=r"later\.localhost is already routed, to thief"):
         await client.create_app(NewApp(name="later"))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *(f"login.%73hop.{DOMAIN}", f"login.\uff53hop.{DOMAIN}", f"*.shop\u3002{DOMAIN}", "login.shop.%6cocalhost"),
+        *("*.io", "*.sslip.io", "*.9.9.sslip.io", "*.example"),
+    ],
+)
+async def test_other_spellings_and_broader_wildcards_do_not_claim_an_apps_names(
+    client: FullControllerClient, raw_store: Store, name: str
+) -> None:
+    await wait_for_aliases(raw_store)
+    await update_settings(raw_store, lambda settings: replace(settings, previous_domains=("old.example",)))
+    for app_name in ("shop", "thief"):
+        await client.create_app(NewApp(name=app_name))
+    for route in (NewRoute(domain=name), NewRoute(kind="tcp", domain=name, tls_mode="terminate")):
+        with pytest.raises(RouteExists):
+            await client.add_route("thief", route)

@@ -20,6 +20,7 @@ from controller.types import (
     RouteUrl,
 )
 from hostd.client import NodeRecords
+from router.client import normalize_host
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
 from router.types import CertificateRecord, Route, RouteStatus
 
@@ -59,7 +60,9 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     await backend.store.check_services(app, {new.service} - {""})
     if new.kind != "http" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
         raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
-    await backend.provisioner.check_domain(app, new.domain)
+    if new.domain:
+        new = replace(new, domain=normalize_host(new.domain))
+        await backend.provisioner.check_domain(app, new.domain)
     record = None
     if new.certificate or new.private_key:
         record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
@@ -110,8 +113,7 @@ async def _validate_certificate(
     if route.kind != "http" and route.tls_mode != "terminate":
         raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="use `--tls terminate`")
     new = NewCertificate(certificate=certificate, private_key=private_key)
-    name = route.domain.lower().rstrip(".")
-    return await backend.certificates.validate(app.id, name, new, await backend.routes.list(app.id))
+    return await backend.certificates.validate(app.id, route.domain, new, await backend.routes.list(app.id))
 
 
 async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:
