@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
 
 from discovery.client import Store
-from router.client import Routes, find_conflict, route_key, validate_route
+from router.client import Routes, decode_route, encode_route, find_conflict, route_key, validate_route
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists
 from router.types import BasicAuthUser, EdgeSettings, Route
 from tests.router.helpers import (
@@ -176,3 +177,17 @@ def test_unusable_certificate_is_rejected_with_a_reason(tmp_path: Path) -> None:
         validate_route(
             Route(id="1", kind="http", service="web", domain="a.test", certificate=certificate, private_key=private_key)
         )
+
+
+def test_version_0_2_0_reads_a_route_unless_it_has_a_newer_option() -> None:
+    """That version refuses unknown fields. It must not serve a protected route without the protection."""
+    old_fields = {"id", "kind", "service", "owner", "domain", "path", "port", "is_sticky", "created_at"}
+    old_fields |= {"certificate", "private_key", "proxy_token"}
+    routes = (
+        replace(http_route("a.test", "/x/"), owner="app", is_sticky=True),
+        port_route("tcp", 3000, proxy_token="ab"),
+    )
+    for route in routes:
+        assert json.loads(encode_route(route)).keys() <= old_fields
+        assert json.loads(encode_route(replace(route, allowed_networks=("::1/128",)))).keys() - old_fields
+        assert decode_route(json.dumps({name: getattr(route, name) for name in old_fields}).encode()) == route
