@@ -58,7 +58,7 @@ CA_POLL_INTERVAL_S = 1.0
 PROBE_TIMEOUT_S = 1.5
 """This exceeds TCP's initial retransmission timeout of one second, so that one lost packet is tolerated."""
 RELOAD_DEFERRED_MESSAGE = (
-    "not served yet: waiting up to 15 minutes for connections from before earlier reloads to close"
+    "not applied yet: waiting up to 15 minutes for connections from before earlier reloads to close"
 )
 RESERVED_FDS = 1000
 MEMORY_PER_CONNECTION_BYTES = 3 * BUFFER_BYTES + 16 * 1024

@@ -102,9 +102,9 @@ class RoutingTable:
     """The addresses on which to serve HTTP/3. `Haproxy` fills them in."""
 
     @functools.cached_property
-    def route_ids(self) -> frozenset[str]:
-        """The routes that have a backend, and for TCP also a frontend."""
-        used_names = {rule.backend for rule in self.http} | {rule.backend for rule in self.tcp}
+    def http_route_ids(self) -> frozenset[str]:
+        """The HTTP routes that have a backend."""
+        used_names = {rule.backend for rule in self.http}
         return frozenset(backend.route_id for backend in self.backends if backend.name in used_names)
 
     @property

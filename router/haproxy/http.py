@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from router.haproxy import access_log, hold, options
 from router.haproxy.config import CLIENT_KEY, HEADERS_MAX_BYTES, HaproxySettings, connection_limit_rules
+from router.haproxy.maps import REQUEST_DEADLINE_KEY
 from router.haproxy.ports import Descriptors, bind_line
 from router.table import UNAVAILABLE_BACKEND, RoutingTable
 
@@ -47,6 +48,7 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
         *access_log.log_options(),
         *_connection_rules(settings, table.trusted_proxies),
+        *_stopping_rules(settings),
         *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
         *_header_rules(has_proxies=bool(table.trusted_proxies)),
         *options.challenge_rules(settings),
@@ -101,6 +103,15 @@ def _connection_rules(settings: HaproxySettings, trusted_proxies: Sequence[str])
             "    tcp-request connection accept if is_proxy",
         ]
     return [*lines, *connection_limit_rules(settings, settings.connections_max * 3 // 4)]
+
+
+def _stopping_rules(settings: HaproxySettings) -> list[str]:
+    """Close a connection instead of routing its request, if this process is stopping and its deadline has passed."""
+    deadline = f"str({REQUEST_DEADLINE_KEY}),map_str({settings.map_file('settings')})"
+    return [
+        f"    http-request reject if {{ stopping }} {{ {deadline},set-var(txn.deadline) -m found }} "
+        "{ date,sub(txn.deadline) ge 0 }"
+    ]
 
 
 def _hop(number: int) -> str:

@@ -5,7 +5,7 @@
     networks    `LIST:DIGITS:PREFIX`, a prefix of an allowed address in hexadecimal. `DIGITS` is its full length.
     users       `ROUTE:DIGEST` for each login.
     certified   The names with a public certificate, if a wildcard route needs them.
-    settings    `thumbprint` to the ACME account key's thumbprint.
+    settings    `thumbprint` to the ACME account key's thumbprint, and `REQUEST_DEADLINE_KEY`.
 
 HAProxy indexes all of them in trees, so a lookup does not get slower with the number of routes.
 """
@@ -21,6 +21,10 @@ from ipaddress import ip_network
 
 from router.rules import HttpRule, RouteFlag, canonical_path
 from router.table import RoutingTable
+
+REQUEST_DEADLINE_KEY = "request_deadline"
+"""The Unix time until which a stopping process routes requests. It is set just before the process is replaced."""
+_NO_DEADLINE = str(2**62)
 
 
 class RouteField(IntEnum):
@@ -93,6 +97,7 @@ def _option_maps(table: RoutingTable) -> dict[str, dict[str, str]]:
     maps["users"] = {f"{rule.route_id}:{digest.upper()}": "1" for rule in flagged_rules for digest in rule.digests}
     if any(RouteFlag.HTTPS_IF_CERTIFIED in rule.flags for rule in flagged_rules):
         maps["certified"] = dict.fromkeys(table.certified_names, "1")
+    maps["settings"][REQUEST_DEADLINE_KEY] = _NO_DEADLINE
     if re.fullmatch(r"[A-Za-z0-9_-]{1,100}", table.settings.acme_thumbprint):
         maps["settings"]["thumbprint"] = table.settings.acme_thumbprint
     return maps

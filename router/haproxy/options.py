@@ -57,8 +57,9 @@ def lookup_rules(settings: HaproxySettings) -> list[str]:
     only_redirects = f"{{ var(txn.backend) -m end |,{RouteFlag.HTTPS_ONLY}, }}"
     host = r"req.fhdr(host),regsub(':[0-9]*$',),url_dec,lower,regsub('\.$',)"
     return [
-        # Most requests match as they were sent.
-        f"    http-request set-var(txn.backend) base,concat(/),map_beg({settings.map_file('routes')})",
+        # Most requests match as they were sent. `base` would misread a host with a slash or a comma.
+        f"    http-request set-var(txn.backend) base,concat(/),map_beg({settings.map_file('routes')}) "
+        "unless { req.fhdr(host) -m sub / , }",
         f"    http-request allow if {is_resolved}",
         f"    http-request set-var(txn.backend) var(txn.backend),word(1,|) if is_https {only_redirects}",
         f"    http-request allow if {is_resolved}",

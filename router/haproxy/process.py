@@ -20,19 +20,19 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from discovery.wire.clock import monotonic_s
+from discovery.wire.clock import monotonic_s, now_s
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.files import write_private
 from router.certs.loader import CertificateLoader
 from router.haproxy import config
 from router.haproxy.hold import render_script
-from router.haproxy.maps import map_changes, render_maps
+from router.haproxy.maps import REQUEST_DEADLINE_KEY, MapChange, map_changes, render_maps
 from router.haproxy.ports import TLS_TERMINATOR_PORT, ListeningSockets, all_descriptors, bindable_udp_hosts
 from router.haproxy.render import render
 from router.haproxy.runtime_api import RuntimeApi
 from router.haproxy.spares import BackendPool
 from router.haproxy.tcp import POSTGRES_SCRIPT
-from router.table import Backend, RoutingTable, server_changes, without_reload
+from router.table import Backend, RoutingTable, backend_name, server_changes, without_reload
 from router.types import Route
 
 log = logging.getLogger(__name__)
@@ -47,6 +47,12 @@ That costs as much CPU as serving the connection (measured).
 """
 OLD_PROCESS_GRACE_S = 900.0
 """An old process lives until its last connection ends. Only to make room for a reload is it stopped after this long."""
+OLD_PROCESS_REQUEST_WINDOW_S = 120
+"""How long an old process routes new requests, counted from the start of its successor.
+
+Its table no longer changes, and an HTTP/2 client can ignore GOAWAY. Without a limit, such a client would be exempt from
+later passwords and allow lists. The window covers the successor's start and the keep-alive timeout.
+"""
 
 
 class Haproxy:
@@ -168,8 +174,11 @@ class Haproxy:
         return True
 
     def serves(self, route: Route) -> bool:
-        """Return whether a route is being served, possibly with an outdated certificate."""
-        return route.id in self.running_table.route_ids
+        """Return whether a route is being served with its access rules, possibly with an outdated certificate."""
+        if route.kind == "tcp":
+            desired = backend_name(route), route.allowed_networks
+            return any((rule.backend, rule.allowed_networks) == desired for rule in self.running_table.tcp)
+        return route.id in self.running_table.http_route_ids
 
     def _served_ports(self) -> set[int]:
         return self._own_ports() | {rule.port for rule in self.running_table.tcp}
@@ -221,6 +230,7 @@ class Haproxy:
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, and wait up to `timeout_s` for open connections to finish."""
         self._sockets.close_except(())
+        await self._set_request_deadline()  # A failed reload may have left an earlier one.
         processes = [
             process for process in [*self._old_processes, *filter(None, [self._process])] if process.returncode is None
         ]
@@ -232,6 +242,15 @@ class Haproxy:
                     await process.wait()
         except TimeoutError:
             log.warning("connections were still open after %g s", timeout_s)
+
+    async def _set_request_deadline(self) -> None:
+        """Tell the current process until when it may route requests if it is stopping. It cannot be reached later."""
+        if self.is_alive:
+            deadline = int(now_s()) + OLD_PROCESS_REQUEST_WINDOW_S
+            try:
+                await self._api.change_maps([MapChange("set", "settings", REQUEST_DEADLINE_KEY, str(deadline))])
+            except (Internal, Unavailable) as error:
+                log.warning("failed to set the request deadline of HAProxy process %d: %s", self.pid, error)
 
     def _soft_stop(self, process: Process) -> None:
         """Ask a process to stop listening and to exit after its last connection."""
@@ -281,6 +300,7 @@ class Haproxy:
         if old_process is None:
             self.settings.socket.unlink(missing_ok=True)
         async with self.certificates.starting() as certificate_count:
+            await self._set_request_deadline()
             timeout_s = START_TIMEOUT_S + certificate_count * START_TIMEOUT_PER_CERTIFICATE_S
             self._process = await start_process(self.settings, all_descriptors(self._sockets.descriptors()), timeout_s)
         if old_process is not None:

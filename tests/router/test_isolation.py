@@ -8,7 +8,7 @@ import signal
 import socket
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import replace
 
 import pytest
@@ -296,6 +296,33 @@ async def test_old_process_exits_with_its_last_client(
     assert old_process.returncode is None
     writer.close()
     await asyncio.wait_for(old_process.wait(), RECOVERY_TIMEOUT_S)
+
+
+async def h2_is_answered(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, stream: int) -> bool:
+    """Send a request regardless of any GOAWAY frame, and return whether it gets a response."""
+    writer.write(h2_request(stream, END_HEADERS | END_STREAM))
+    with suppress(asyncio.IncompleteReadError, ConnectionError):
+        while header := await asyncio.wait_for(reader.readexactly(9), 30):
+            await reader.readexactly(int.from_bytes(header[:3]))
+            if int.from_bytes(header[5:]) == stream:
+                return header[3] == 1  # HEADERS
+    return False
+
+
+@pytest.mark.parametrize("window_s", [600, -5])
+async def test_old_process_serves_its_outdated_routes_only_for_a_while(
+    haproxy: Haproxy, settings: HaproxySettings, monkeypatch: pytest.MonkeyPatch, window_s: int
+) -> None:
+    """Otherwise a client that keeps its connection could ignore every later password or allow list."""
+    monkeypatch.setattr(haproxy_module, "OLD_PROCESS_REQUEST_WINDOW_S", window_s)
+    async with backend("web") as instance:
+        await haproxy.apply(build_table([route("web", "stalled.test")], {"web": [instance]}))
+        reader, writer = await asyncio.open_connection("127.0.0.1", settings.http_port)
+        with closing(writer):
+            writer.write(H2_PREFACE)
+            assert await h2_is_answered(reader, writer, 1)
+            await haproxy.apply(build_table([tcp_route(free_port())], {}))
+            assert await h2_is_answered(reader, writer, 3) == (window_s > 0)
 
 
 async def test_old_processes_are_limited_and_keep_their_connections(

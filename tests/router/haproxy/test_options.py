@@ -16,6 +16,7 @@ from typing import Any
 
 import grpc
 import pytest
+from msgspec.structs import replace as replace_fields
 
 from buildpack.receive import proxyheader
 from discovery.types import Instance
@@ -25,7 +26,7 @@ from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import AppPolicy, BasicAuthUser, CertificateRecord, CertificateSource, EdgeSettings, Route
-from tests.router.helpers import backend, needs_haproxy, route
+from tests.router.helpers import backend, needs_haproxy, port_route, route
 from tests.support.ports import free_port
 from tests.support.web import INSECURE_TLS
 
@@ -121,6 +122,7 @@ async def test_host_names_are_compared_as_in_rfc_3986(edge: EdgeUnderTest) -> No
     expected |= {"xn--bcher-kva.test": 200, "[2001:DB8::1]:80": 200, "[2001:db8::1]": 200}
     expected |= {"a.test..": 404, "w.test": 404, "[2001:db8::2]": 404}
     expected |= dict.fromkeys(("evil.test/x.w.test", "a.test%2fx", "a.test%3a80", "a.test:x", "%zz.w.test"), 400)
+    expected |= dict.fromkeys(("a.test, evil.test", "a.test/evil.test"), 400)
     assert {host: await edge.status(host) for host in expected} == expected
     assert [await edge.status("A.test:80", url) for url in ("http://A.test:80/x", "http://A.test:80")] == [200, 200]
 
@@ -468,3 +470,16 @@ async def test_protected_route_stays_closed_while_its_backend_waits_for_a_reload
     assert edge.haproxy.is_reload_deferred
     assert [await edge.status("a.test", path) for path in ("/old/", "/new/")] == [401, 401]
     assert [await edge.status("a.test", path, LOGIN) for path in ("/old/", "/new/")] == [200, 503]
+
+
+@pytest.mark.usefixtures("no_room_for_a_reload")
+async def test_tcp_route_is_reported_while_its_change_waits_for_a_reload(edge: EdgeUnderTest) -> None:
+    served = port_route("tcp", free_port())
+    for changed in (
+        replace_fields(served, allowed_networks=("192.0.2.0/24",)),
+        replace_fields(served, balance="random"),
+    ):
+        await edge.serve(served)
+        assert edge.haproxy.serves(served)
+        await edge.serve(changed)
+        assert not edge.haproxy.serves(changed)
