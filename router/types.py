@@ -132,6 +132,7 @@ class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     """The certificate that routers serve for one host name, which may be a wildcard.
 
     `certificate` is the PEM chain, starting with the leaf. `owner` is the ID of the app that added a `custom` one.
+    `directory` is the URL of the CA that issued an `acme` one.
     """
 
     name: str
@@ -142,6 +143,7 @@ class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     issued_at: float
     expires_at: float
     owner: str = ""
+    directory: str = ""
 
     @property
     def pem(self) -> str:
@@ -152,8 +154,8 @@ class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 class AcmeStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The outcome of the last attempt to obtain or renew one name's certificate. It contains no secrets.
 
-    `owner` is the ID of the app that routes the name. `error` is empty after a success. `directory` identifies the CA
-    that issued the current certificate. `renew_at` is on that CA's clock, and all other times are on the controller's.
+    `owner` is the ID of the app that routes the name. `error` is empty after a success. `renew_at` is on the CA's
+    clock, and all other times are on the controller's.
     """
 
     name: str
@@ -164,7 +166,6 @@ class AcmeStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attempted_at: float = 0
     next_attempt_at: float = 0
     renew_at: float = 0
-    directory: str = ""
     ordered_at: tuple[float, ...] = ()
     """The times of recent orders, which count against the CA's rate limits."""
     blocked_until: dict[str, float] = {}
@@ -245,8 +246,8 @@ class AcmeJobRequest(msgspec.Struct, frozen=True, kw_only=True):
 class AcmeTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to the job: obtain a certificate for `name`, unless `certificate` (PEM) needs no renewal yet.
 
-    `directory`, `renew_at` and `failure_count` are those of the `AcmeStatus`. `blocked_directories` must not be
-    contacted. `dns_domains` is `AcmeSettings.dns_domains` with its default applied.
+    `directory` identifies its CA. `renew_at` and `failure_count` are those of the `AcmeStatus`. `blocked_directories`
+    must not be contacted. `cluster_domains` is the default of `AcmeSettings.dns_domains`.
     """
 
     name: str
@@ -255,11 +256,11 @@ class AcmeTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     renew_at: float = 0
     failure_count: int = 0
     blocked_directories: tuple[str, ...] = ()
-    dns_domains: tuple[str, ...] = ()
+    cluster_domains: tuple[str, ...] = ()
 
 
 class AcmeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The job's answer to an `AcmeTask`. `record` is a new certificate from the CA at `directory`.
+    """The job's answer to an `AcmeTask`. `record` is a new certificate.
 
     `wait_s` is the time until the next check after a success. `retry_after_s` has each CA's `Retry-After`, by directory
     URL. Both are durations, because the clocks of the job and the controller may differ.
@@ -267,7 +268,6 @@ class AcmeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     settings_serial: int
     record: CertificateRecord | None = None
-    directory: str = ""
     renew_at: float = 0
     wait_s: float = 0
     has_ordered: bool = False

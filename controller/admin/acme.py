@@ -215,10 +215,11 @@ def enable(run_dir: Path, /, email: str, accept_terms: bool, resolver: str, no_p
 
 
 @acme_command.command("disable", example="hostd acme disable")
+@click.option("--forget-account", is_flag=True, help="Delete the account key too. `enable` then creates a new account.")
 @click.pass_obj
-def disable(run_dir: Path) -> None:
+def disable(run_dir: Path, forget_account: bool) -> None:
     """Stop ordering and renewing certificates, and delete the DNS credentials."""
-    _change_settings(run_dir, lambda old: AcmeSettings(account_key=old.account_key))
+    _change_settings(run_dir, lambda old: AcmeSettings(account_key="" if forget_account else old.account_key))
     print_line("ACME is disabled. The existing certificates are still served, but are no longer renewed.")
 
 

@@ -76,7 +76,8 @@ The previous cluster key, pin and SSH host key are no longer valid. Certificates
 tokens are revoked. The cluster CA for apps is new: remove the old one from browsers, and see `flynn cert ca`.
 Not replaced: app variables, certificates from ACME or `flynn cert add`, S3 and registry credentials, the credentials
 of databases and their backups, and users' SSH keys (review them with `flynn key`). Older backups hold the old keys:
-restore them with --new-keys."""
+restore them with --new-keys. The ACME account key and DNS credentials are not replaced either: run
+`hostd acme disable --forget-account`, and set up ACME again."""
 _EXTERNAL_STORE_WARNING = """\
 Warning: this command cannot replace the client certificate of an external store (`store_cert`).
 A removed node that still has a valid one can read the new keys. Revoke it at the store, and then rotate."""

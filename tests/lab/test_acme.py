@@ -214,7 +214,8 @@ def check_wildcard(acme: AcmeLab) -> None:
 def check_hook(acme: AcmeLab) -> None:
     (acme.node.root / "root/hook").write_text(HOOK_SCRIPT)
     variables = f"PYTHONPATH=/opt/hostd/deps\nSERVER={acme.knot.address}\nSECRET={acme.knot.secret}\n"
-    acme.node.run("hostd", "acme", "dns", "hook", "hook", "--env-file=-", "--domain=hooked.test", stdin=variables)
+    domains = ("--domain=flynn.test", "--domain=hooked.test")
+    acme.node.run("hostd", "acme", "dns", "hook", "hook", "--env-file=-", *domains, stdin=variables)
     acme.add_route("*.hooked.test")
     acme.wait_until_served("any.hooked.test", acme.ca)
     assert acme.ca.order_count("*.hooked.test") == 1

@@ -142,7 +142,7 @@ class PebbleCa:
     """Pebble behind an HTTPS proxy that records the orders and injects faults. Pebble forgets all when it stops.
 
     `before` may answer a request in pebble's place. `after` runs when pebble has processed a request and the client
-    has not received the response yet.
+    has not received the response yet. `rewrite` may change the JSON body and the headers of a successful response.
     """
 
     def __init__(self, directory: Path, address: str) -> None:
@@ -151,6 +151,7 @@ class PebbleCa:
         self.is_down = False
         self.before: Callable[[CaExchange], CannedResponse | None] = lambda _: None
         self.after: Callable[[CaExchange], None] = lambda _: None
+        self.rewrite: Callable[[str, dict[str, Any], dict[str, str]], None] = lambda path, body, headers: None
         self.address, self.files = address, directory
         self.port, self.pebble_port, self.management_port = free_ports(3)
         self.directory_url = f"https://{address}:{self.port}/dir"
@@ -213,6 +214,9 @@ class PebbleCa:
             self.orders.append(exchange.payload)
         if response[0] < 300:
             self.after(exchange)
+            if response[2].startswith(b"{"):
+                self.rewrite(path, document := json.loads(response[2]), response[1])
+                return response[0], response[1], json.dumps(document).encode()
         return response
 
 
@@ -243,7 +247,13 @@ class _CaProxyServer(ThreadingHTTPServer):
 
 @contextmanager
 def running_pebble(
-    directory: Path, knot: KnotServer, *, http_port: int = 80, bad_nonce_percent: int = 5, **config: object
+    directory: Path,
+    knot: KnotServer,
+    *,
+    http_port: int = 80,
+    bad_nonce_percent: int = 5,
+    reuses_authorizations: bool = False,
+    **config: object,
 ) -> Iterator[PebbleCa]:
     """Run a CA at Knot's address. `config` has further keys of pebble's configuration file."""
     ca = PebbleCa(directory, knot.address)
@@ -255,7 +265,8 @@ def running_pebble(
         "httpPort": http_port,
     }
     (directory / "config").write_text(json.dumps({"pebble": {"retryAfter": {"authz": 1, "order": 1}} | config}))
-    env = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_AUTHZREUSE": "0", "PEBBLE_WFE_NONCEREJECT": str(bad_nonce_percent)}
+    env = {"PEBBLE_VA_NOSLEEP": "1", "PEBBLE_WFE_NONCEREJECT": str(bad_nonce_percent)}
+    env["PEBBLE_AUTHZREUSE"] = "100" if reuses_authorizations else "0"
     command = [pebble_program(), "-config", directory / "config", "-dnsserver", f"{knot.address}:{knot.port}"]
     with ExitStack() as stack:
         stack.enter_context(_running(command, directory / "log", env))

@@ -478,8 +478,8 @@ class AppRestore:
         policy_key = router.POLICIES_PREFIX + app.id
         policy = saved_app.values.get(policy_key)
         await self._store.txn(guards, [Put(policy_key, policy) if policy else Delete(policy_key)])
+        await self._set_certificates()  # ACME orders a certificate for a route that has none.
         await self._set_routes()
-        await self._set_certificates()
         history = saved_app.history()
         for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
             for item in (await self._store.range(prefix)).items:

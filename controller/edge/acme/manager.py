@@ -157,22 +157,21 @@ class AcmeManager:
         if status := self._mirror.statuses.get(name):  # The job may only answer for names that it was given.
             if result.record:
                 await Certificates(self._store).put(replace(result.record, name=name, source="acme", owner=""))
-                log.info("installed a certificate for %s from %s", name, result.directory)
+                log.info("installed a certificate for %s from %s", name, result.record.directory)
             writes.append(_put_status(planning.apply_result(status, result, clock.now_s())))
         await self._write(writes, unchanged_key=ACME_RESULTS_PREFIX + name)
 
     async def _dispatch(self, snapshot: AcmeSnapshot, name: str) -> None:
-        status, record = snapshot.status(name), await Certificates(self._store).get(name)
-        certificate = record.certificate if record and record.source == "acme" else ""
-        edge = self._mirror.edge
+        status, edge, record = snapshot.status(name), self._mirror.edge, await Certificates(self._store).get(name)
+        record = record if record and record.source == "acme" else None
         task = AcmeTask(
             name=name,
-            certificate=certificate,
-            directory=status.directory,
-            renew_at=status.renew_at if certificate else 0,
+            certificate=record.certificate if record else "",
+            directory=record.directory if record else "",
+            renew_at=status.renew_at if record else 0,
             failure_count=status.failure_count if status.error_kind == "unavailable" else 0,
             blocked_directories=tuple(planning.blocked_directories(status, snapshot.now_s)),
-            dns_domains=snapshot.settings.dns_domains or tuple(filter(None, [edge.domain, *edge.previous_domains])),
+            cluster_domains=tuple(filter(None, [edge.domain, *edge.previous_domains])),
         )
         writes = [Put(ACME_TASKS_PREFIX + name, msgspec.json.encode(task)), _put_status(status)]
         await self._write(writes, unchanged_key=ACME_STATUS_PREFIX + name)

@@ -33,14 +33,15 @@ def select_names(
 ) -> NameSelection:
     """Select among the names of HTTP routes and TLS-terminating TCP routes.
 
-    With DNS-01, the cluster's domain gets a wildcard, whose owner is "". An alias gets no certificate, but one under an
-    earlier domain of the cluster keeps the one that it has.
+    If DNS-01 may write the record of the cluster's domain, that domain gets a wildcard, whose owner is "". An alias
+    gets no certificate, but one under an earlier domain of the cluster keeps the one that it has.
     """
     routes = [r for r in routes if is_host_name(r.domain) and (r.kind == "http" or r.tls_mode == "terminate")]
-    inline = {route.domain for route in routes if route.certificate}
+    inline = {(route.domain, route.owner) for route in routes if route.certificate}
     owners, cluster_wildcard = {route.domain: route.owner for route in routes}, f"*.{edge.domain}"
     owners = _earlier_names(routes, edge, records) | owners
-    if settings.dns_provider and is_host_name(cluster_wildcard) and not ineligibility(cluster_wildcard, settings):
+    is_writable = not settings.dns_domains or edge.domain in settings.dns_domains
+    if is_writable and is_host_name(cluster_wildcard) and not ineligibility(cluster_wildcard, settings):
         owners[cluster_wildcard] = ""
     else:
         cluster_wildcard = ""
@@ -51,12 +52,12 @@ def select_names(
         sources = [record.source if record and record.owner in ("", owner) else "" for record in own_records]
         # A name keeps renewing its own certificate until the wildcard has been issued.
         awaits_wildcard = wildcard == cluster_wildcard and sources[0] != "acme"
-        if "custom" in sources or name in inline:
+        if "custom" in sources or {(name, owner), (wildcard, owner)} & inline:
             skipped[name] = "has its own certificate"
         elif reason := ineligibility(name, settings):
             skipped[name] = reason
         elif wildcard != name and (awaits_wildcard or _is_renewed_wildcard(wildcard, sources[1], owners, settings)):
-            skipped[name] = f"covered by {wildcard}"
+            skipped[name] = f"covered by {wildcard}" if sources[1] == "acme" else f"waiting for {wildcard}"
     return NameSelection({name: owner for name, owner in owners.items() if name not in skipped}, skipped)
 
 

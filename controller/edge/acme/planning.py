@@ -151,7 +151,6 @@ def apply_result(status: AcmeStatus, result: AcmeResult, now_s: float) -> AcmeSt
         attempted_at=now_s,
         next_attempt_at=next_attempt_at,
         renew_at=result.renew_at or status.renew_at,
-        directory=result.directory or status.directory,
         ordered_at=recent_orders(status, now_s) + (now_s,) * result.has_ordered,
         blocked_until=blocked_directories(status, now_s) | newly_blocked,
         dns_answers=result.dns_answers if result.error_kind == "precheck" else (),
@@ -185,7 +184,7 @@ def obsolete_statuses(snapshot: AcmeSnapshot) -> Iterator[tuple[str, AcmeStatus 
 
 
 def find_problems(snapshot: AcmeSnapshot) -> list[Condition]:
-    """Report overdue renewals, and a failing wildcard for the cluster's domain.
+    """Report overdue renewals, expired certificates, and a failing wildcard for the cluster's domain.
 
     A renewal is overdue after a twentieth of the certificate's lifetime, or a day at most.
     """
@@ -201,6 +200,9 @@ def find_problems(snapshot: AcmeSnapshot) -> list[Condition]:
                 expiry = f"It {verb} at {format_time(record.expires_at)}."
                 message = f"The renewal of the certificate for {name} is overdue. {expiry}{cause}"
                 problems.append(Condition("certificate-overdue", message, hint))
+        elif cause and 0 < status.renew_at < snapshot.now_s:  # The cluster CA has replaced the expired certificate.
+            message = f"The certificate for {name} has expired and was not renewed.{cause}"
+            problems.append(Condition("certificate-overdue", message, hint))
         elif cause and not snapshot.owners[name]:
             problems.append(Condition("certificate-missing", f"There is no certificate for {name} yet.{cause}", hint))
     if (omitted_count := len(problems) - PROBLEMS_MAX) > 0:

@@ -93,7 +93,8 @@ class CertificateManager:
             owners = plan.name_owners(await router.Routes(self._store).list(), settings)
         served, removals = plan.served_records(records, owners), self._removable_records(owners, records, now_s)
         await self._publish_problems(served, now_s)
-        needed = plan.needed_names(owners, settings, {n: record for n, record in served.items() if n not in removals})
+        remaining = {name: record for name, record in served.items() if name not in removals}
+        needed = plan.needed_names(plan.without_inline_wildcards(owners, self._routes.values()), settings, remaining)
         if needed:
             await self._issue(needed, records, now_s)
         # Removal comes last, so that a name always has a certificate.

@@ -72,6 +72,16 @@ def needed_names(
     return needed
 
 
+def without_inline_wildcards(owners: Mapping[str, str], routes: Iterable[Route]) -> dict[str, str]:
+    """Omit the names that a certificate in their app's wildcard route covers. Version 0.2.0 stored them there."""
+    inline = {(route.domain, route.owner) for route in routes if route.certificate}
+    return {
+        name: owner
+        for name, owner in owners.items()
+        if not any((wildcard, owner) in inline for wildcard in covering_names(name)[1:])
+    }
+
+
 def is_due(record: CertificateRecord | None, ca_name: str, now_s: float) -> bool:
     """Return whether the cluster CA must issue a certificate in place of `record`."""
     if record is None or record.source != "cluster_ca" or record.issuer != ca_name:

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 
+from controller.edge.acme.names import ineligibility
+from controller.edge.acme.planning import AcmeSnapshot, due_at
 from controller.edge.certificates import plan
 from controller.types import App, CertificateInfo, NewCertificate
 from discovery.client import Store
 from discovery.wire import clock
 from router import client as router
 from router.errors import CertificateNotFound, InvalidCertificate
-from router.types import AcmeStatus, CertificateRecord, Route
+from router.types import CertificateRecord, Route
 
 _LISTED_NAMES_MAX = 5
 
@@ -45,8 +47,15 @@ class CertificateService:
         for route in reversed(routes):
             if route.certificate and route.owner in app_names and (record := router.inline_record(route)):
                 records[route.domain] = record
-        statuses, problems = await router.read_acme_statuses(self._store), await router.read_problems(self._store)
-        infos = (_info(name, app_names.get(owner, ""), records, statuses, problems) for name, owner in owners.items())
+        acme = AcmeSnapshot(
+            now_s=clock.now_s(),
+            settings=await router.read_acme_settings(self._store),
+            owners=owners,
+            records=records,
+            statuses=await router.read_acme_statuses(self._store),
+        )
+        problems = await router.read_problems(self._store)
+        infos = (_info(name, app_names.get(owner, ""), acme, problems) for name, owner in owners.items())
         return sorted(infos, key=lambda info: info.app)
 
     async def add(self, app: App | None, new: NewCertificate) -> list[str]:
@@ -133,18 +142,15 @@ def _choose_names(new: NewCertificate, allowed_names: Collection[str], app: App 
     return names
 
 
-def _info(
-    name: str,
-    app_name: str,
-    records: Mapping[str, CertificateRecord],
-    statuses: Mapping[str, AcmeStatus],
-    problems: Mapping[str, str],
-) -> CertificateInfo:
-    record, names = router.covering_record(name, records), router.covering_names(name)
+def _info(name: str, app_name: str, acme: AcmeSnapshot, problems: Mapping[str, str]) -> CertificateInfo:
+    record, names, statuses = router.covering_record(name, acme.records), router.covering_names(name), acme.statuses
     if record and record.source != "cluster_ca":
         status = statuses.get(record.name) if record.source == "acme" else None
     else:
         status = next((statuses[candidate] for candidate in names if candidate in statuses), None)
+    error = status.error if status else ""
+    if acme.settings.cas and app_name and name.startswith("*.") and not (record and record.source == "custom"):
+        error = error or ineligibility(name, acme.settings)
     served_names = (name, record.name) if record else (name,)
     router_problems = (problems.get(router.CERTIFICATE_PROBLEM_PREFIX + served_name) for served_name in served_names)
     return CertificateInfo(
@@ -154,7 +160,7 @@ def _info(
         source=record.source if record else "",
         issuer=record.issuer if record else "",
         expires_at=record.expires_at if record else 0,
-        error=next(filter(None, router_problems), status.error if status else ""),
-        next_attempt_at=status.next_attempt_at if status and status.error else 0,
+        error=next(filter(None, router_problems), error),
+        next_attempt_at=due_at(acme, status.name) if status and status.error else 0,
         renew_at=status.renew_at if status and record and record.source == "acme" else 0,
     )

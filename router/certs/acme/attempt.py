@@ -29,7 +29,8 @@ from router.types import AcmeCa, AcmeErrorKind, AcmeJobRequest, AcmeResult, Acme
 log = logging.getLogger(__name__)
 POLL_TIMEOUT_S = 90.0
 """How long an attempt waits for a validation or a certificate. The next attempt resumes the order."""
-POLL_INTERVAL_S = 1.0
+POLL_INTERVAL_S, POLL_INTERVAL_MAX_S = 1.0, 10.0
+"""The default and the limit for a poll's `Retry-After`. Some CAs send a whole day for an order that takes seconds."""
 RESUME_ATTEMPTS = 3
 """How often an order at an unavailable CA is resumed before the other CA is tried."""
 PolledT = TypeVar("PolledT", messages.Order, messages.Authorization)
@@ -132,7 +133,7 @@ class CertificateAttempt:
         elif settings.dns_provider is None:
             raise NameNotReady("a wildcard needs DNS-01", hint="the operator can set it up with `hostd acme dns`")
         else:
-            self._txt_record = dns01.writable_record(name, answers, self._task.dns_domains)
+            self._txt_record = dns01.writable_record(name, answers, settings.dns_domains or self._task.cluster_domains)
 
     async def _order_from_any_ca(self) -> None:
         resumed = self._order.directory if self._order else ""
@@ -151,7 +152,7 @@ class CertificateAttempt:
                     return
             else:
                 self._order = None
-                self._result = replace(self._result, record=record, directory=ca.directory, error="", error_kind="")
+                self._result = replace(self._result, record=record, error="", error_kind="")
                 leaf = x509.load_pem_x509_certificate(record.certificate.encode())
                 await self._plan_renewal(leaf, ca.directory, is_new=True)
                 return
@@ -194,7 +195,8 @@ class CertificateAttempt:
         if order.status != messages.STATUS_VALID:
             raise CaRefused(f"{session.host} did not issue the certificate: {describe_problem(order.error)}")
         chain = await asyncio.to_thread(session.download, order)
-        return certificate_record(name, "acme", chain, pending.private_key, now_s=None)
+        record = certificate_record(name, "acme", chain, pending.private_key, now_s=None)
+        return replace(record, directory=session.ca.directory)
 
     async def _authorize(self, session: CaSession, url: str) -> None:
         authorization = await asyncio.to_thread(session.authorization, url)
@@ -208,10 +210,12 @@ class CertificateAttempt:
             else:
                 authorization = await self._validate(session, url, challenge)
         elif challenge and self._txt_record:  # An attempt that crashed may have left its record.
-            await self._dns.withdraw(self._txt_record, challenge.chall.validation(session.key))
+            async with self._dns.lock:
+                await self._dns.withdraw(self._txt_record, challenge.chall.validation(session.key))
         if authorization.status != messages.STATUS_VALID:
             problem = next((item.error for item in authorization.challenges if item.error), None)
-            raise CaRefused(f"{session.host} failed to validate the name: {describe_problem(problem)}")
+            reason = describe_problem(problem) if problem else f"the authorization is {authorization.status.name}"
+            raise CaRefused(f"{session.host} failed to validate the name: {reason}")
 
     async def _validate_by_dns(
         self, session: CaSession, url: str, challenge: messages.ChallengeBody
@@ -245,7 +249,7 @@ class CertificateAttempt:
             resource = await asyncio.to_thread(fetch, url)
             if resource.status not in (messages.STATUS_PENDING, messages.STATUS_PROCESSING):
                 return resource
-            delay_s = session.retry_after_s or POLL_INTERVAL_S
+            delay_s = min(session.retry_after_s or POLL_INTERVAL_S, POLL_INTERVAL_MAX_S)
             if clock.monotonic_s() + delay_s > deadline_s:
-                raise CaUnavailable(f"{session.host} is still processing the order", retry_after_s=delay_s)
+                raise CaUnavailable(f"{session.host} is still processing the order")
             await asyncio.sleep(delay_s)

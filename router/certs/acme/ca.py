@@ -27,7 +27,10 @@ NONCE_ATTEMPTS = 20
 RATE_LIMIT_DEFAULT_S = 3600.0
 RETRY_AFTER_MAX_S = 7 * 86400.0
 _SEARCHED_ORDERS_MAX = 50
-_MESSAGE_LENGTH_MAX = 400
+_MESSAGE_LENGTH_MAX = 1000
+"""Let's Encrypt's message for a paused account contains a long URL, which must stay whole."""
+STATUS_EXPIRED = messages.Status("expired")
+"""RFC 8555, section 7.1.4 has this status, but the library decodes only those that have been instantiated."""
 T = TypeVar("T")
 
 
@@ -104,7 +107,7 @@ class CaSession:
             yield
         except OSError as error:  # includes the errors of `requests`
             raise CaUnavailable(f"cannot reach {self.host}: {_root_cause(error)}", status=0) from error
-        except (errors.Error, josepy.Error, ValueError, KeyError) as error:
+        except (errors.Error, josepy.Error, ValueError, KeyError, TypeError) as error:
             is_problem = isinstance(error, messages.Error)
             reason = describe_problem(error) if isinstance(error, messages.Error) else f"HTTP status {self._status}"
             if self._status == 429:

@@ -57,7 +57,7 @@ def writable_record(wildcard: str, aliases: Sequence[str], domains: Sequence[str
 
 
 class ChallengeRecords:
-    """The operator's DNS provider. Hold `lock` while a record is published, because some providers keep one value."""
+    """The operator's DNS provider. Hold `lock` from `publish` to `withdraw`, because some providers keep one value."""
 
     def __init__(self, request: AcmeJobRequest) -> None:
         self.lock = asyncio.Lock()

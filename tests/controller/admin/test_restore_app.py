@@ -216,3 +216,5 @@ async def test_route_options_policy_and_certificates_are_restored(
     assert await router.Routes(raw_store).list() == saved_routes
     assert (await router.read_policy(raw_store, app_id)).is_in_maintenance
     assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]
+    revisions = {item.key: item.mod_revision for item in (await raw_store.range("/router/")).items}
+    assert revisions[router.CERTIFICATES_PREFIX + "shop.example"] < revisions[router.route_key(route)]

@@ -22,9 +22,9 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.tls import certificates
 from hostd.types import Condition
-from router.client import ACME_STATUS_PREFIX, Certificates, Routes
+from router.client import ACME_STATUS_PREFIX, Certificates, Routes, update_acme_settings
 from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
-from router.types import AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
+from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
 from tests.support.waiting import async_wait_until
@@ -223,6 +223,33 @@ async def test_inline_certificate_is_listed_warned_about_replaced_and_removed(
     await wait_for_warnings("a.test expires in 10 days")
     await client.add_certificate("shop", new_certificate("a.test"))
     await wait_for_warnings()
+
+
+async def test_cluster_ca_does_not_hide_the_inline_wildcard_of_an_updated_cluster(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    await client.create_app(NewApp(name="shop"))
+    route, new = await client.add_route("shop", NewRoute(domain="*.shop.test")), new_certificate("*.shop.test")
+    await Routes(raw_store).update(route.id, certificate=new.certificate, private_key=new.private_key)
+    for name in ("www.shop.test", "other.test"):
+        await client.add_route("shop", NewRoute(domain=name))
+    await wait_for_names(raw_store, f"*.{DOMAIN}", "shop.localhost", "*.shop.test", "other.test")
+    assert (await client.certificates("shop"))["www.shop.test"].issuer == "Public CA"
+
+
+async def test_listing_shows_the_end_of_a_rate_limit_and_why_a_wildcard_is_not_ordered(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    await client.create_app(NewApp(name="shop"))
+    for name in ("shop.org", "*.shop.org"):
+        await client.add_route("shop", NewRoute(domain=name))
+    end_s = clock.now_s() + DAY_S
+    status = AcmeStatus(name="shop.org", error="rate limited", next_attempt_at=5, blocked_until={"https://ca": end_s})
+    await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
+    await update_acme_settings(raw_store, lambda _: AcmeSettings(cas=(AcmeCa(directory="https://ca"),)))
+    infos = await client.certificates("shop")
+    assert infos["shop.org"].next_attempt_at == end_s
+    assert "needs DNS-01" in infos["*.shop.org"].error
 
 
 async def test_listing_shows_the_last_acme_error(client: FullControllerClient, raw_store: Store) -> None:

@@ -28,7 +28,7 @@ from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
 from tests.router.helpers import needs_haproxy, route, running_discovery
-from tests.support.acme import CaExchange, KnotServer, PebbleCa, problem, running_knot, running_pebble
+from tests.support.acme import CaExchange, CannedResponse, KnotServer, PebbleCa, problem, running_knot, running_pebble
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -307,6 +307,90 @@ async def test_wildcards_by_rfc2136_and_by_delegation_through_a_hook(cluster: Ac
         "*.tenant.test",
     ]
     assert knot.secret not in await cluster.command("status", "--json")
+
+
+async def test_reused_authorization_does_not_remove_the_record_during_another_validation(cluster: AcmeCluster) -> None:
+    ca, knot, calls = cluster.start_ca(reuses_authorizations=True), cluster.knot, cluster.directory / "calls"
+    await cluster.enable(ca)
+    (cluster.directory / "hook").write_text(f"{KNSUPDATE_HOOK}echo $1 $3 >>{calls}\n")
+    env = f"SERVER={knot.address} {knot.port}\nSECRET={knot.secret}\n"
+    await cluster.command("dns", "hook", cluster.directory / "hook", "--env-file=-", "--domain=a.test", stdin=env)
+    await cluster.add_route("*.a.test", address="")
+    first, is_held, may_continue = await cluster.certificate("*.a.test"), threading.Event(), threading.Event()
+
+    def hold_validation(exchange: CaExchange) -> None:
+        if exchange.path.startswith("/chalZ/"):
+            is_held.set()
+            may_continue.wait(8)  # The other order can finish first only by ignoring this validation.
+        elif exchange.path.startswith("/finalize-order/"):
+            may_continue.set()
+
+    ca.before = hold_validation
+    knot.set("_acme-challenge.b.test", "CNAME", "_acme-challenge.a.test.")
+    await cluster.add_route("*.b.test", address="")
+    await async_wait_until("the second record is published", is_held.is_set, TIMEOUT_S)
+    await client.Certificates(cluster.store).remove(first)
+    await cluster.certificate("*.a.test")
+    await cluster.certificate("*.b.test")
+    lines = calls.read_text().splitlines()
+    assert lines[3] == lines[2].replace("present", "cleanup")
+
+
+async def test_unusual_responses_of_other_cas_neither_stall_nor_repeat_an_order(cluster: AcmeCluster) -> None:
+    ca, slow_paths = cluster.start_ca(), set[str]()
+
+    def rewrite(path: str, body: dict[str, Any], headers: dict[str, str]) -> None:
+        if "suggestedWindow" in body:
+            body["suggestedWindow"] = None
+        elif body.get("certificate") and path not in slow_paths:
+            slow_paths.add(path)
+            body["status"], headers["Retry-After"] = "processing", "86400"
+
+    ca.rewrite = rewrite
+    await cluster.enable(ca)
+    await cluster.add_route("shop.test")
+    await cluster.certificate("shop.test")
+    assert (ca.logged_order_count(), len(slow_paths)) == (1, 1)
+
+
+async def test_order_with_an_expired_authorization_is_abandoned(cluster: AcmeCluster) -> None:
+    ca = cluster.start_ca()
+    ca.rewrite = lambda path, body, _: body.update(status="expired") if path.startswith("/authZ/") else None
+    await cluster.enable(ca)
+    await cluster.add_route("shop.test")
+    await cluster.failure("shop.test", "the authorization is expired")
+    assert await cluster.store.get(client.ACME_ORDERS_PREFIX + "shop.test") is None
+
+
+async def test_certificate_without_its_status_is_renewed_by_ari_despite_already_replaced(cluster: AcmeCluster) -> None:
+    ca, refusals = cluster.start_ca(reuses_authorizations=True), list[CaExchange]()
+
+    def refuse_replacement(exchange: CaExchange) -> CannedResponse | None:
+        if "replaces" not in exchange.payload:
+            return None
+        refusals.append(exchange)
+        return problem(409, "alreadyReplaced", "this certificate already has a replacement order")
+
+    ca.before = refuse_replacement
+    await cluster.enable(ca)
+    name = f"{'a' * 63}.{'b' * 63}.test"  # too long for a common name
+    await cluster.add_route(name)
+    first, settings = await cluster.certificate(name), await client.read_acme_settings(cluster.store)
+    await asyncio.to_thread(ca.revoke, first.certificate, settings.account_key, settings.cas[0].account_url)
+    await cluster.store.delete(client.ACME_STATUS_PREFIX + name)  # as after `hostd restore --app`
+    await cluster.certificate(name, other_than=first)
+    assert (len(refusals), ca.logged_order_count()) == (1, 2)
+
+
+async def test_forgotten_account_is_replaced_and_routers_stop_answering_for_it(cluster: AcmeCluster) -> None:
+    ca = cluster.start_ca()
+    await cluster.enable(ca)
+    old = await client.read_acme_settings(cluster.store)
+    await cluster.command("disable", "--forget-account")
+    await cluster.enable(ca)
+    await cluster.add_route("shop.test")
+    await cluster.certificate("shop.test")
+    assert (await client.read_settings(cluster.store)).acme_thumbprint not in ("", old.thumbprint)
 
 
 async def test_wrong_clock_causes_no_order_and_is_forgotten(

@@ -107,6 +107,23 @@ def test_certificates_under_an_earlier_domain_are_renewed_but_not_ordered() -> N
     assert "a.old.org" not in select_names(routes, EDGE, PUBLIC, records).owners
 
 
+def test_default_routes_do_not_wait_for_a_wildcard_that_dns_01_may_not_validate() -> None:
+    routes = [route("web", "a.apps.org")]
+    for domains, name in ((("other.org",), "a.apps.org"), (("other.org", "apps.org"), "*.apps.org")):
+        assert list(select_names(routes, EDGE, replace(WITH_DNS, dns_domains=domains), {}).owners) == [name]
+
+
+def test_doctor_still_warns_after_the_cluster_ca_has_replaced_an_expired_certificate() -> None:
+    expired = AcmeStatus(name="a.org", error="broken", renew_at=NOW_S - 40 * DAY_S)
+    records = {"a.org": record("a.org", "cluster_ca")}
+    state = snapshot(
+        {"a.org": "app", "new.org": "app"}, expired, AcmeStatus(name="new.org", error="x"), records=records
+    )
+    assert [problem.message for problem in planning.find_problems(state)] == [
+        "The certificate for a.org has expired and was not renewed. Last error: broken."
+    ]
+
+
 def test_own_certificate_is_renewed_until_the_wildcard_exists() -> None:
     routes, records = [route("web", "a.apps.org")], {"a.apps.org": record("a.apps.org")}
     assert "a.apps.org" in select_names(routes, EDGE, WITH_DNS, records).owners
