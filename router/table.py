@@ -90,8 +90,6 @@ class RoutingTable:
     settings: EdgeSettings = field(default_factory=EdgeSettings)
     policies: Mapping[str, AppPolicy] = field(default_factory=dict)
     """The policies by app ID."""
-    certificate_records: Mapping[str, CertificateRecord] = field(default_factory=dict)
-    """The certificate records by host name."""
     udp: tuple[UdpRule, ...] = ()
     """The UDP routes, oldest first. HAProxy does not serve them."""
     certified_names: frozenset[str] = frozenset()
@@ -153,7 +151,7 @@ def build_table(
     by app ID, and `certificates` by host name.
     """
     routes = tuple(sorted(routes, key=lambda r: (r.created_at, r.id)))
-    settings, policies, certificates = settings or EdgeSettings(), dict(policies or {}), dict(certificates or {})
+    settings, policies, certificates = settings or EdgeSettings(), dict(policies or {}), certificates or {}
     certified_names = frozenset(name for name, record in certificates.items() if record.source != "cluster_ca")
     usable_instances = {service: _usable_instances(instances[service], unreachable_hosts) for service in instances}
     backends = [
@@ -168,7 +166,6 @@ def build_table(
         ca_pem=ca_pem,
         settings=settings,
         policies=policies,
-        certificate_records=certificates,
         certified_names=certified_names,
         trusted_proxies=_valid_networks(settings.trusted_proxies),
         udp=tuple(_udp_rule(r, instances.get(r.service, ()), unreachable_hosts) for r in routes if r.kind == "udp"),
