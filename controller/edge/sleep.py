@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
@@ -30,11 +30,11 @@ from controller.state import keyspace
 from controller.state.store import ControllerStore, encode, event_put
 from controller.types import is_web
 from discovery.client import Services, compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Compare, Delete, Put
+from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from router.client import POLICIES_PREFIX, Routes, decode_route
-from router.types import AppPolicy, LoadReport, ServiceLoad, SleepState
+from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +45,8 @@ FAILING_CRASHES_MIN = 3
 """After this many crashes per desired job, requests are refused instead of held."""
 FAILING_WINDOW_S = 60.0
 """How long a crash counts. It exceeds the scheduler's longest restart delay."""
+START_GRACE_S = 600.0
+"""How long a starting job keeps its app awake. Sleep then stops a job that hangs, so that a wake replaces it."""
 DRAINING, ASLEEP, FAILING = SleepState(phase="draining"), SleepState(phase="asleep"), SleepState(phase="failing")
 
 AppLoad = dict[tuple[str, str, str], ServiceLoad]
@@ -58,6 +60,11 @@ def loads_by_app(reports: Mapping[str, LoadReport]) -> dict[str, AppLoad]:
         for service, load in report.services.items():
             loads[load.app_id][key, report.host_ip, service] = load
     return dict(loads)
+
+
+def wakeable_app_ids(routes: Collection[Route]) -> set[str]:
+    """Return the apps that have HTTP routes and no others. Routers hold only HTTP requests."""
+    return {route.owner for route in routes} - {route.owner for route in routes if route.kind != "http"}
 
 
 def is_quiet(load: AppLoad, router_ips: set[str]) -> bool:
@@ -88,7 +95,9 @@ class SleepManager:
         self._current_watches: set[str] = set()
         self._policies: dict[str, tuple[float, int]] = {}
         """The `sleep_after_s` of each app that can sleep, and the revision of its policy."""
-        self._port_route_owners: dict[str, str] = {}
+        self._routes: dict[str, Route] = {}
+        self._wakeable_app_ids: set[str] | None = None
+        """The cached result of `wakeable_app_ids` for `_routes`."""
         self._router_ips: dict[str, str] = {}
         self._idle_since_s: dict[str, tuple[object, float]] = {}
         """By app ID, the activity that was last observed, and when it was first observed."""
@@ -124,14 +133,15 @@ class SleepManager:
 
     async def _watch_routes(self) -> None:
         async for event in Routes(self._store).watch():
-            self._port_route_owners.pop(event.key, None)
+            self._routes.pop(event.key, None)
             try:
                 if event.is_current:
                     self._current_watches.add("routes")
-                elif event.value is not None and (route := decode_route(event.value)).kind != "http":
-                    self._port_route_owners[event.key] = route.owner
+                elif event.value is not None:
+                    self._routes[event.key] = decode_route(event.value)
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 log.error("failed to decode %s: %s", event.key, error)
+            self._wakeable_app_ids = None
 
     async def _watch_routers(self) -> None:
         async for event in self._services.watch(ROUTER_SERVICE):
@@ -144,21 +154,18 @@ class SleepManager:
 
     async def _reconcile(self) -> None:
         desired = self._desired
-        # Routers hold only HTTP requests, so nothing would wake an app for its TCP or UDP routes.
-        can_sleep = self._policies.keys() - self._port_route_owners.values()
-        for app_id in desired.sleep_states.keys() - can_sleep:
-            if state := desired.sleep_states.get(app_id):
-                await self._replace(app_id, state, None)
+        if self._wakeable_app_ids is None:
+            self._wakeable_app_ids = wakeable_app_ids(self._routes.values())
+        can_sleep = self._policies.keys() & self._wakeable_app_ids
         awake_app_ids = (can_sleep - desired.asleep_app_ids) & desired.apps.keys()
         self._idle_since_s = {id: idle for id, idle in self._idle_since_s.items() if id in awake_app_ids}
         loads = loads_by_app(self._load.reports)
         # Decide before the first write, so that all decisions use the same observations.
         changes = [(id, desired.sleep_states.get(id), self._next_state(id, loads.get(id, {}))) for id in awake_app_ids]
+        changes += [(id, desired.sleep_states[id], None) for id in desired.sleep_states.keys() - can_sleep]
         for app_id, before, after in changes:
-            if after != before and app_id in self._policies:
-                guards = [compare_revision(POLICIES_PREFIX + app_id, self._policies[app_id][1])]
-                guards += [compare_exists(keyspace.app(app_id)), compare_missing(keyspace.deployment_lock(app_id))]
-                await self._replace(app_id, before, after, *(guards if after else ()))
+            if after != before:
+                await self._replace(app_id, before, after)
 
     def _next_state(self, app_id: str, load: AppLoad) -> SleepState | None:
         """Return the state that an app should have, unless it is already asleep. Tracks its idle time."""
@@ -169,7 +176,12 @@ class SleepManager:
         is_deploying = any(deployment.app_id == app_id for deployment in self._desired.active_deployments())
         jobs = [job for job in self._hosts.fleet.jobs_of(app_id) if is_web(job.group.type)]
         is_failing = not is_deploying and all(job.state != "up" for job in jobs) and self._cannot_start(app_id, now_s)
-        is_starting = not is_failing and any(job.state in ("pending", "starting") for job in jobs)
+        is_starting = any(
+            job.state in ("pending", "starting")
+            and now_s - job.created_at < START_GRACE_S
+            and self._crashes(job.group).count < FAILING_CRASHES_MIN
+            for job in jobs
+        )
         activity = load, self._desired.counts(app_id)
         last_activity, since_s = self._idle_since_s.get(app_id, (None, now_s))
         if activity != last_activity or is_deploying or is_starting or not is_quiet(load, {*self._router_ips.values()}):
@@ -189,13 +201,20 @@ class SleepManager:
             for group, history in histories.items()
         )
 
-    async def _replace(
-        self, app_id: str, before: SleepState | None, after: SleepState | None, *guards: Compare
-    ) -> None:
+    async def _replace(self, app_id: str, before: SleepState | None, after: SleepState | None) -> None:
+        """Change an app's state, unless it has changed meanwhile. A new state also needs the policy to be current."""
         key = keyspace.sleep_state(app_id)
-        unchanged = compare_value(key, encode(before)) if before else compare_missing(key)
+        guards = [compare_value(key, encode(before)) if before else compare_missing(key)]
+        if after:
+            if app_id not in self._policies:
+                return
+            guards += [
+                compare_revision(POLICIES_PREFIX + app_id, self._policies[app_id][1]),
+                compare_exists(keyspace.app(app_id)),
+                compare_missing(keyspace.deployment_lock(app_id)),
+            ]
         writes = [Put(key, encode(after)) if after else Delete(key)]
         if after == ASLEEP:
             writes.append(event_put("sleep", app_id, app_id, after))
-        if (await self._store.txn([unchanged, *guards], writes)).succeeded and after == ASLEEP:
+        if (await self._store.txn(guards, writes)).succeeded and after == ASLEEP:
             log.info("app %s is asleep", app_id)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import msgspec
 import pytest
@@ -26,8 +27,8 @@ from controller.types import (
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
-from router.client import LOAD_PREFIX, Routes, read_policy
-from router.types import LoadReport, Route, ServiceLoad
+from router.client import LOAD_PREFIX, Routes, read_policy, update_policy
+from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -62,13 +63,15 @@ async def wait_for_phase(store: Store, app: App, expected: str) -> None:
     await async_wait_until(f"the app is {expected}", has_phase)
 
 
-async def put_to_sleep(client: FullControllerClient, store: Store, host: FakeHost, app: App) -> None:
+async def put_to_sleep(
+    client: FullControllerClient, store: Store, host: FakeHost, app: App, remaining_count: int = 0
+) -> None:
     await set_sleep(client, app, 1)
     await report(store, app)
     await wait_for_phase(store, app, "draining")
     await store.delete(LOAD_PREFIX + "10.0.0.1")
     await wait_for_phase(store, app, "asleep")
-    await async_wait_until("the web jobs have stopped", lambda: not host.running_jobs())
+    await async_wait_until("the web jobs have stopped", lambda: len(host.running_jobs()) == remaining_count)
 
 
 async def deploy(client: FullControllerClient, app: App, release: Release) -> str:
@@ -138,7 +141,7 @@ async def test_deployment_of_a_sleeping_app_checks_the_new_release_without_start
     assert [spec.labels["release"] for spec in host.starts].count(app.release_id) == 1
 
 
-@pytest.mark.parametrize("action", ["scale", "disable", "add TCP route"])
+@pytest.mark.parametrize("action", ["scale", "disable", "add TCP route", "remove the last route"])
 async def test_changes_that_need_running_jobs_wake_an_app(
     client: FullControllerClient, host: FakeHost, raw_store: Store, action: str
 ) -> None:
@@ -148,12 +151,63 @@ async def test_changes_that_need_running_jobs_wake_an_app(
         await client.scale(app.id, Scale(processes={"web": 2}))
     elif action == "disable":
         await set_sleep(client, app, 0)
+    elif action == "remove the last route":
+        (route,) = await Routes(raw_store).list(app.id)
+        await Routes(raw_store).remove(route.id)
     else:
         await Routes(raw_store).add(Route(id="1", kind="tcp", owner=app.id, service="example-web"))
         with pytest.raises(Conflict, match="cannot sleep: it has a route on TCP port 3000"):
             await set_sleep(client, app, 60)
     await async_wait_until("a web job is up", host.up_jobs)
     assert await phase(raw_store, app) == "awake"
+
+
+async def test_disabling_ends_the_drain_before_the_routers_stop_holding_requests(
+    client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = await running_app(client, host, 1)
+    await report(raw_store, app)
+    await set_sleep(client, app, 1)
+    await wait_for_phase(raw_store, app, "draining")
+    monkeypatch.setattr(sleep, "POLL_INTERVAL_S", 600)
+    await asyncio.sleep(0.5)  # Let the last poll pass.
+    await set_sleep(client, app, 0)
+    assert await phase(raw_store, app) == "awake"
+
+
+async def test_job_that_hangs_while_starting_keeps_its_app_awake_only_for_a_while(
+    client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    await deploy(client, app, await new_release(client, app, "never-up"))
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    await async_wait_until("the job runs", host.running_jobs)
+    await report(raw_store, app)
+    await set_sleep(client, app, 1)
+    await asyncio.sleep(LONGER_THAN_IDLE_S)
+    assert await phase(raw_store, app) == "awake"
+    monkeypatch.setattr(sleep, "START_GRACE_S", 0)
+    await wait_for_phase(raw_store, app, "draining")
+
+
+async def test_policy_that_is_removed_during_another_apps_write_does_not_stop_the_leader(
+    client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = [await running_app(client, host, 1, name) for name in ("first", "second")]
+    await set_sleep(client, second, 60)
+    replace_state = sleep.SleepManager._replace
+
+    async def slow_replace(manager: sleep.SleepManager, *args: Any) -> None:
+        await update_policy(raw_store, second.id, lambda _: AppPolicy())
+        await async_wait_until("the leader sees the removal", lambda: second.id not in manager._policies)
+        await replace_state(manager, *args)
+        monkeypatch.setattr(sleep.SleepManager, "_replace", replace_state)
+
+    await asyncio.sleep(0.5)  # Let the leader load the policy.
+    monkeypatch.setattr(sleep.SleepManager, "_replace", slow_replace)
+    await raw_store.put(keyspace.sleep_state(first.id), msgspec.json.encode(sleep.FAILING))
+    await wait_for_phase(raw_store, first, "awake")
+    await put_to_sleep(client, raw_store, host, first, remaining_count=1)
 
 
 async def test_crash_loop_and_missing_web_process_are_published_until_they_end(

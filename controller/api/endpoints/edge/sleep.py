@@ -33,16 +33,21 @@ async def set_sleep(request: ApiRequest[SleepSettings]) -> SleepStatus:
         raise Invalid(f"an idle time of {after_s:g} s is out of range", hint="use 1 second to 30 days")
     if after_s and (obstacle := await _obstacle(backend, app)):
         raise Conflict(f"{app.name} cannot sleep: {obstacle}", hint="see its routes with `flynn route`")
-    if not after_s and (await _status(backend, app)).is_asleep:
-        # Wake the app first, because routers hold its requests only while sleep is enabled.
-        await backend.store.wake(app.id)
+    if not after_s and (await read_policy(backend.store.raw, app.id)).sleep_after_s:
+        await _wake(backend, app)  # Routers hold the app's requests only while sleep is enabled.
+    await update_policy(backend.store.raw, app.id, lambda policy: replace(policy, sleep_after_s=after_s))
+    await backend.store.add_events([event_put("sleep_settings", app.id, app.id, request.body)])
+    return await _status(backend, app)
+
+
+async def _wake(backend: ApiBackend, app: App) -> None:
+    """Wake an app in any phase, and wait up to `WAKE_TIMEOUT_S` for a web job if it is scaled to have one."""
+    await backend.store.wake(app.id)
+    if any(is_web(type) for formation in await backend.store.formations(app.id) for type in formation.processes):
         await backend.hosts.notifier.wait_until(
             lambda: any(is_web(job.group.type) and job.state == "up" for job in backend.hosts.fleet.jobs_of(app.id)),
             WAKE_TIMEOUT_S,
         )
-    await update_policy(backend.store.raw, app.id, lambda policy: replace(policy, sleep_after_s=after_s))
-    await backend.store.add_events([event_put("sleep_settings", app.id, app.id, request.body)])
-    return await _status(backend, app)
 
 
 async def _status(backend: ApiBackend, app: App) -> SleepStatus:
