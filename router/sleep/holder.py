@@ -34,6 +34,8 @@ STOP_TIMEOUT_S = 5.0
 
 They are almost certainly being stopped. One that is still registered after this time was spared by the early wake.
 """
+HELD_PER_APP_MIN = 16
+"""An app may hold this many requests even if the router is at its limit, so that other apps cannot lock it out."""
 UNKNOWN_ROUTE_TIMEOUT_S = 5.0
 """How long a request waits for its route to appear. A new HAProxy process serves before `update` is called."""
 
@@ -172,7 +174,8 @@ class RequestHolder:
                 return
             async with asyncio.TaskGroup() as group:
                 hold = group.create_task(self._hold(backend, writer))
-                await reader.read()  # The connection ends after the reply, or when the client disconnects.
+                with contextlib.suppress(OSError):
+                    await reader.read()  # The connection ends after the reply, or when the client disconnects.
                 hold.cancel()
 
     async def _hold(self, backend: Backend, writer: asyncio.StreamWriter) -> None:
@@ -192,7 +195,8 @@ class RequestHolder:
 
     async def _wait_for_reply(self, route_id: str, app_id: str) -> str:
         limit = self._settings.connections_max
-        is_busy = self._held_by_app[app_id] > limit // 8 or self._held_by_app.total() > limit // 2
+        is_full = self._held_by_app.total() > limit // 2
+        is_busy = self._held_by_app[app_id] > (HELD_PER_APP_MIN if is_full else limit // 8)
         while backend := self._backends_by_route.get(route_id):
             self.wake(app_id)
             if backend.servers and not self.is_paused(app_id):

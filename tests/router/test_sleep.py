@@ -71,8 +71,8 @@ class SleepingApp:
         await Routes(self.store).add(Route(id=str(pid), kind="tcp", service="other", port=free_port()))
         await async_wait_until("HAProxy is reloaded", lambda: self.router._haproxy.pid != pid)
 
-    def send(self, count: int = 1) -> asyncio.Future[list[tuple[int, str]]]:
-        return asyncio.gather(*(get(self.settings, "a.test") for _ in range(count)))
+    def send(self, count: int = 1, host: str = "a.test") -> asyncio.Future[list[tuple[int, str]]]:
+        return asyncio.gather(*(get(self.settings, host) for _ in range(count)))
 
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
@@ -236,6 +236,39 @@ async def test_held_requests_are_bounded_and_refused_once_the_app_is_known_to_fa
     assert (status, "too many requests" in text) == (503, True)
     await app.set_phase("failing")
     assert {(status, text[:23]) for status, text in await responses} == {(503, "The app failed to start")}
+
+
+async def test_other_apps_held_requests_do_not_take_an_apps_last_slots(app: SleepingApp) -> None:
+    for number in range(4):  # Together, these apps reach the router's limit.
+        name = f"other-{number}"
+        await update_policy(app.store, name, lambda _: AppPolicy(sleep_after_s=60))
+        await Routes(app.store).add(Route(id=name, kind="http", service=name, owner=name, domain=f"{name}.test"))
+    haproxy = app.router._haproxy
+    await async_wait_until(
+        "the routes are served",
+        lambda: len(haproxy.running_table.route_ids) == len(haproxy.running_table.policies) == 5,
+    )
+    held = asyncio.gather(*(app.send(HELD_PER_APP_MAX, f"other-{number}.test") for number in range(4)))
+    await async_wait_until("they are held", lambda: app.router._holder.held_by_service.total() == 4 * HELD_PER_APP_MAX)
+    responses = app.send(3)
+    await async_wait_until("the app is woken", app.is_awake)
+    async with backend("web") as instance:
+        await app.register(instance)
+        assert await responses == [(200, "web http")] * 3
+    for number in range(4):
+        await Routes(app.store).remove(f"other-{number}")
+    assert {status for responses in await held for status, _ in responses} == {503}
+
+
+async def test_connection_that_haproxy_resets_does_not_stop_the_router(app: SleepingApp) -> None:
+    reader = asyncio.StreamReader()
+    reader.feed_data(b"1".hex().encode() + b" 0\n")
+    _, writer = await asyncio.open_unix_connection(app.settings.hold_socket)
+    async with asyncio.TaskGroup() as group:
+        group.create_task(app.router._holder._serve(reader, writer))
+        await app.wait_for_load(1)
+        reader.set_exception(BrokenPipeError())
+    await app.wait_for_load(0)
 
 
 async def test_held_request_times_out(app: SleepingApp, monkeypatch: pytest.MonkeyPatch) -> None:
