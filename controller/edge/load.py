@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from controller.scheduler.notifier import ChangeNotifier
 from discovery.client import Store
 from router.client import watch_load
 from router.types import LoadReport
@@ -16,15 +15,8 @@ class LoadTracker:
         self.reports: dict[str, LoadReport] = {}
         """By store key. A host has two routers while one replaces the other."""
         self.is_current = False
-        self.notifier = ChangeNotifier()
-
-    def concurrent_requests(self, service: str) -> int | None:
-        """Return a service's requests in progress on all routers, or `None` if no router reports the service."""
-        loads = [report.services[service] for report in self.reports.values() if service in report.services]
-        return sum(load.concurrent_requests for load in loads) if loads else None
 
     async def run(self) -> None:
         """Follow the reports until cancelled."""
         async for reports in watch_load(self._store):
             self.reports, self.is_current = reports, True
-            self.notifier.notify()

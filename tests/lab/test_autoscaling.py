@@ -67,7 +67,7 @@ def test_jobs_follow_the_load_without_flapping(
     def changes() -> list[dict[str, Any]]:
         return list(reversed(json.loads(flynn(node, "autoscale", "--json"))[0]["changes"]))
 
-    print(flynn(node, "autoscale", "web", "1..3", *options, "--down-after", "30"))
+    print(flynn(node, "autoscale", "web", "1..3", *options, "--down-after", "30s"))
     earlier_count = len(changes())
     addresses = [machine.address for machine in nodes]
     with http_load("page", addresses[:1]) as probes:

@@ -28,7 +28,7 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     store, app, scale = request.backend.store, request.app, request.body
     release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
     if release.id == app.release_id:
-        await AutoscaleRules(store).check_manual_scale(app, scale.processes)
+        await AutoscaleRules(store).check_manual_scale(app, release, scale.processes)
     formation = await store.set_formation(
         app.id, release.id, lambda counts: validation.validate_scale(scale, release, app, counts)
     )

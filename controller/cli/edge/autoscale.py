@@ -8,10 +8,10 @@ import re
 import click
 
 from controller.cli import output
-from controller.cli.options import json_option, with_app
+from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
 from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule, parse_process_type
-from discovery.wire.cli import CliGroup, WholeNumber
+from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid
 
 _RANGE_PATTERN = re.compile(r"([0-9]{1,6})\.\.([0-9]{1,6})")
@@ -79,8 +79,8 @@ def show(session: Session, is_json: bool) -> None:
 def _status_row(status: AutoscaleStatus) -> tuple[str, ...]:
     rule = status.rule
     load = "unknown" if status.load_per_job is None else rule.format_load(status.load_per_job)
-    count_range = f"{rule.min_count}..{rule.max_count}"
-    return rule.type, count_range, str(status.count), load, rule.format_load(rule.target), f"{rule.down_after_s:g} s"
+    count_range, down_after = f"{rule.min_count}..{rule.max_count}", output.format_duration(rule.down_after_s)
+    return rule.type, count_range, str(status.count), load, rule.format_load(rule.target), down_after
 
 
 @group.command("set", example="flynn autoscale web 1..10 --requests 8")
@@ -95,15 +95,14 @@ def _status_row(status: AutoscaleStatus) -> tuple[str, ...]:
 @click.option("--requests", metavar="N", type=float, help="Target concurrent requests per job, instead of CPU use.")
 @click.option(
     "--down-after",
-    "down_after_s",
-    metavar="SECONDS",
-    type=WholeNumber(0),
-    default=int(_DEFAULTS.down_after_s),
-    help=f"How long the load must stay low before jobs are stopped. Default: {_DEFAULTS.down_after_s:g}.",
+    metavar="DURATION",
+    default=output.format_duration(_DEFAULTS.down_after_s),
+    show_default=True,
+    help="How long the load must stay low before jobs are stopped, from 30s to 1h.",
 )
 @with_app
 def set_rule(
-    session: Session, process_type: str, count_range: str, cpu: float | None, requests: float | None, down_after_s: int
+    session: Session, process_type: str, count_range: str, cpu: float | None, requests: float | None, down_after: str
 ) -> None:
     """Autoscale a process type. The word `set` can be omitted.
 
@@ -122,7 +121,7 @@ def set_rule(
         max_count=int(match[2]),
         metric="cpu" if requests is None else "requests",
         target=target,
-        down_after_s=down_after_s,
+        down_after_s=parse_duration_s(down_after) or 0,
     )
     path = session.app_path("autoscaling", parse_process_type(process_type))
     rule = session.request("PUT", path, AutoscaleRule, body)

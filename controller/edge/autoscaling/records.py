@@ -79,16 +79,21 @@ class AutoscaleRules:
     async def list_rules(self, app: App) -> list[AutoscaleRule]:
         return await self._store.list_of(keyspace.autoscale_rules(app.id), AutoscaleRule)
 
+    async def unmeasurable_reason(self, app: App, release: Release, rule: AutoscaleRule) -> str:
+        """Return why the routers report no requests for a rule that follows them, or an empty string."""
+        if rule.metric != "requests":
+            return ""
+        routed_services = {route.service for route in await Routes(self._store.raw).list(app.id) if route.kind != "udp"}
+        return "" if routed_services & services_of(app, release, rule.type) else "no route leads to it over HTTP or TCP"
+
     async def put(self, app: App, release: Release, type: str, new: NewAutoscaleRule) -> AutoscaleRule:
         """Add or replace the rule of a process type. Raises `Invalid`, `NoRelease` or `AppNotFound`."""
         rule = validate_rule(new, app, release, type)
-        if rule.metric == "requests":
-            routed_services = {route.service for route in await Routes(self._store.raw).list(app.id)}
-            if not routed_services & services_of(app, release, type):
-                raise Invalid(
-                    f"{type} cannot follow requests, because no route leads to it",
-                    hint="follow its CPU use instead, or add a route with `flynn route add`",
-                )
+        if reason := await self.unmeasurable_reason(app, release, rule):
+            raise Invalid(
+                f"{type} cannot follow requests, because {reason}",
+                hint="follow its CPU use instead, or add a route with `flynn route add`",
+            )
         writes = [
             Put(keyspace.autoscale_rule(app.id, type), encode(rule)),
             event_put("autoscaling", app.id, type, rule),
@@ -106,10 +111,11 @@ class AutoscaleRules:
                 f"process type {type[:40]!r} of {app.name} is not autoscaled", hint="`flynn autoscale` lists the rules"
             )
 
-    async def check_manual_scale(self, app: App, counts: Mapping[str, int]) -> None:
+    async def check_manual_scale(self, app: App, release: Release, counts: Mapping[str, int]) -> None:
         """Raise `Invalid` for a count that autoscaling would undo immediately. A count of 0 pauses autoscaling."""
         for rule in await self.list_rules(app):
-            if (count := counts.get(rule.type)) and not rule.min_count <= count <= rule.max_count:
+            count = counts.get(rule.type)
+            if count and not rule.min_count <= count <= rule.max_count and not unscalable_reason(release, rule.type):
                 raise Invalid(
                     f"{rule.type}={count} is outside its autoscaling range {rule.min_count}..{rule.max_count}",
                     hint=f"change the range with `flynn autoscale {rule.type} MIN..MAX`, "

@@ -244,10 +244,10 @@ async def test_autoscale_sets_shows_and_removes_a_rule(
     assert (
         "cannot be combined" in (await flynn("autoscale", "--cpu", "5", "--requests", "5", "web", "1..3", code=64)).err
     )
-    assert (await flynn("autoscale", "web", "2..3")).out == "web runs 2 to 3 jobs, aiming at 70% CPU each\n"
+    assert (await flynn("autoscale", "web", "2..3", "--down-after", "15m")).out.startswith("web runs 2 to 3 jobs, ")
     await async_wait_until("the minimum is reached", lambda: len(host.up_jobs()) == 2)
     lines = [" ".join(line.split()) for line in (await flynn("autoscale")).out.splitlines()]
-    assert lines[1] == "web 2..3 2 0% CPU 70% CPU 300 s"
+    assert lines[1] == "web 2..3 2 0% CPU 70% CPU 15m"
     assert lines[-1].endswith("web 1=>2 the range is 2..3")
     await flynn("autoscale", "off", "web")
     assert "is not autoscaled" in (await flynn("autoscale", "off", "web", code=66)).err

@@ -19,7 +19,7 @@ def encode_report(host_ip: str, concurrent_requests: int) -> bytes:
     return msgspec.json.encode(LoadReport(host_ip=host_ip, services={"shop-web": load}))
 
 
-async def test_load_is_summed_over_the_routers_with_a_valid_report(discovery: DiscoveryDaemon) -> None:
+async def test_malformed_and_expired_reports_are_dropped(discovery: DiscoveryDaemon) -> None:
     async with Store(discovery.address) as store, asyncio.TaskGroup() as group:
         lease = await store.lease_grant(600)
         await store.put(LOAD_PREFIX + "a", encode_report("10.0.0.1", 2))
@@ -28,8 +28,7 @@ async def test_load_is_summed_over_the_routers_with_a_valid_report(discovery: Di
         tracker = LoadTracker(store)
         task = group.create_task(tracker.run())
         await async_wait_until("the reports are loaded", lambda: tracker.is_current)
-        assert tracker.concurrent_requests("shop-web") == 5
-        assert tracker.concurrent_requests("other-web") is None
+        assert [report.services["shop-web"].concurrent_requests for report in tracker.reports.values()] == [2, 3]
         await store.lease_revoke(lease)
-        await async_wait_until("the expired report is dropped", lambda: tracker.concurrent_requests("shop-web") == 2)
+        await async_wait_until("the expired report is dropped", lambda: tracker.reports.keys() == {LOAD_PREFIX + "a"})
         task.cancel()

@@ -32,7 +32,11 @@ async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatu
     targets = [AutoscaledType(rule, app, release, formation) for rule in rules]
     sleep_state, _ = await store.get(keyspace.sleep_state(app.id), SleepState) or (None, 0)
     is_asleep = sleep_state is not None and sleep_state.phase == "asleep"
-    reasons = {target.rule: pause_reason(target, is_deploying=is_deploying, is_asleep=is_asleep) for target in targets}
+    reasons = {
+        target.rule: pause_reason(target, is_deploying=is_deploying, is_asleep=is_asleep)
+        or await records.unmeasurable_reason(app, release, target.rule)
+        for target in targets
+    }
     active_targets = [target for target in targets if not reasons[target.rule]]
     if any(target.rule.metric == "cpu" for target in active_targets):
         await sampler.read_cpu(active_targets)

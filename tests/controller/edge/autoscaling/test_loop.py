@@ -19,8 +19,8 @@ from discovery.client import Store
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount
-from router.client import LOAD_PREFIX, POLICIES_PREFIX, read_policy
-from router.types import LoadReport, ServiceLoad, SleepState
+from router.client import LOAD_PREFIX, POLICIES_PREFIX, Routes, read_policy
+from router.types import LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -138,6 +138,26 @@ async def test_manual_scale_is_limited_to_the_range_and_zero_pauses(
     assert "scaled to 0" in (await web_status(http)).pause_reason
     await autoscale(http, min_count=2)
     await wait_for_jobs(host, 2)
+
+
+async def test_range_does_not_limit_a_type_that_has_become_a_singleton(
+    http: HttpClient, client: FullControllerClient, app: App
+) -> None:
+    await autoscale(http, min_count=2)
+    await client.scale(app.id, Scale(processes={"web": 0}))
+    await deploy(client, app, ProcessType(args=("serve",), is_singleton=True))
+    assert (await client.scale(app.id, Scale(processes={"web": 1}))).processes == {"web": 1}
+
+
+async def test_requests_rule_needs_a_route_that_counts_requests(http: HttpClient, app: App, raw_store: Store) -> None:
+    await autoscale(http, metric="requests", target=10)
+    routes = Routes(raw_store)
+    (http_route,) = await routes.list(app.id)
+    await routes.add(Route(id="udp", kind="udp", owner=app.id, service="example-web"))
+    await routes.remove(http_route.id)
+    assert (await web_status(http)).pause_reason == "no route leads to it over HTTP or TCP"
+    with pytest.raises(Invalid, match="no route leads to it"):
+        await autoscale(http, metric="requests", target=10)
 
 
 async def test_sleeping_app_returns_to_its_minimum_without_being_woken(
