@@ -107,7 +107,8 @@ def _policy_flags(owner: str, policy: AppPolicy) -> tuple[RouteFlag, ...]:
 
 
 def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> HttpRule:
-    is_auto, is_wildcard = route.https_redirect == "auto", route.domain.startswith("*.")
+    # A route's own certificate hides any public one. The controller's is pinned, and browsers would reject it.
+    is_auto, is_wildcard = route.https_redirect == "auto" and not route.certificate, route.domain.startswith("*.")
     options = (
         (RouteFlag.HTTPS_ONLY, route.https_redirect == "on"),
         (RouteFlag.HTTPS_IF_CERTIFIED, is_auto and is_wildcard),

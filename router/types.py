@@ -52,7 +52,8 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     backend_protocol: BackendProtocol = "http1"
     """`h2c` is HTTP/2 without TLS, which gRPC requires."""
     https_redirect: HttpsRedirect = "auto"
-    """`auto` redirects once the host name has a certificate record from an ACME CA or from the user."""
+    """`auto` redirects once the host name has a certificate record from an ACME CA or from the user, unless the route
+    has its own `certificate`."""
     hsts_max_age_s: int = 0
     redirect_host: str = ""
     """If set, requests are redirected to this host instead of being forwarded."""

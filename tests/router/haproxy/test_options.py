@@ -20,6 +20,7 @@ from msgspec.structs import replace as replace_fields
 
 from buildpack.receive import proxyheader
 from discovery.types import Instance
+from discovery.wire.tls.certificates import create_self_signed
 from router.client import basic_auth_digest, validate_route
 from router.haproxy import process, spares
 from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
@@ -154,6 +155,15 @@ async def test_https_redirect_follows_public_certificates(edge: EdgeUnderTest, s
     assert await edge.status("acme.test", CHALLENGE + "token") == 200
     assert await edge.status("acme.test", "/", "X-Forwarded-Proto: https") == 308
     assert edge.haproxy.pid == pid
+
+
+async def test_public_wildcard_does_not_redirect_to_a_pinned_certificate(edge: EdgeUnderTest) -> None:
+    """`hostd bootstrap` and `hostd restore` check the controller's route over HTTP."""
+    pair = create_self_signed("controller.c.test", ["controller.c.test"])
+    pem = {"certificate": pair.certificate_pem.decode(), "private_key": pair.key_pem.decode()}
+    routes = route("web", "controller.c.test", **pem), route("web", "shop.c.test")
+    await edge.serve(*routes, certificates=records({"*.c.test": "acme"}))
+    assert [await edge.status(host) for host in ("controller.c.test", "shop.c.test")] == [200, 308]
 
 
 async def test_host_redirect_and_hsts(edge: EdgeUnderTest) -> None:
