@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import pytest
+from acme import messages
 from cryptography import x509
 from msgspec.structs import replace
 
@@ -15,6 +16,7 @@ from controller.edge.acme.names import ineligibility, select_names
 from controller.edge.acme.planning import HOUR_S, AcmeSnapshot
 from discovery.wire.tls import certificates
 from router.certs.acme import precheck, renewal
+from router.certs.acme.ca import describe_problem
 from router.certs.acme.dns01 import writable_record
 from router.errors import NameNotReady
 from router.types import (
@@ -194,6 +196,11 @@ def test_ari_window_cannot_postpone_a_renewal_beyond_the_expiry() -> None:
     assert renewal.certificate_id(leaf).endswith(".AIdlQyE")  # the example in RFC 9773
     assert NOW_S + DAY_S <= renewal.time_in_window(leaf, NOW_S + DAY_S, NOW_S + 2 * DAY_S) <= NOW_S + 2 * DAY_S
     assert renewal.time_in_window(leaf, NOW_S + 20 * DAY_S, NOW_S + 21 * DAY_S) == NOW_S + 9 * DAY_S
+
+
+def test_link_that_unpauses_an_account_is_reported_whole() -> None:
+    link = "https://portal.ca.org/sfe/v1/unpause?jwt=" + "x" * 500
+    assert link in describe_problem(messages.Error.with_code("rateLimited", detail=f"Please visit: {link}"))
 
 
 def test_tenant_cannot_choose_the_dns_record() -> None:
