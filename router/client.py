@@ -92,7 +92,8 @@ BASIC_AUTH_USERS_MAX = 100
 HSTS_MAX_AGE_MAX_S = 10 * 366 * 86400
 _RESERVED_PORTS = {
     "tcp": {80: "HTTP routes", 443: "HTTP routes"} | dict.fromkeys(INTERNAL_PORTS, "databases"),
-    "udp": {53: "the nodes' DNS server", 443: "HTTP/3", 1113: "the nodes' probes", 51820: "WireGuard"},
+    "udp": {53: "the nodes' DNS server", 443: "HTTP/3", 1113: "the nodes' probes", 51820: "WireGuard"}
+    | dict.fromkeys((68, 546), "the nodes' DHCP clients"),
 }
 _HTTP_OPTIONS = {
     "path": "a path",
@@ -392,7 +393,7 @@ class Routes:
                 return route
         raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
 
-    async def add(self, route: Route, *, is_default: bool = False) -> Route:
+    async def add(self, route: Route, *, is_default: bool = False, count_max: int | None = None) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
         The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
@@ -400,13 +401,19 @@ class Routes:
         wildcards.
 
         Raises:
-            InvalidRoute: See `validate_route`.
+            InvalidRoute: The owner already has `count_max` routes of this kind. See also `validate_route`.
             RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
                 `detail["owner"]` is the owner of the existing route.
         """
         while True:
             last_added = await self._store.get(LAST_ADDED_KEY)
             routes = await self.list()
+            count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
+            if count_max is not None and count >= count_max:
+                raise InvalidRoute(
+                    f"the app already has {count} {route.kind.upper()} routes, and the limit is {count_max}",
+                    hint="remove one with `flynn route remove`, or use a second app",
+                )
             new_route = validate_route(_with_port(route, routes))
             if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
                 raise RouteExists(

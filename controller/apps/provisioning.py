@@ -14,6 +14,9 @@ from router.client import Routes, canonical_name, covers_alias_domain, read_sett
 from router.errors import RouteExists
 from router.types import EdgeSettings, Route
 
+ROUTES_PER_APP_MAX = {"http": 2000, "tcp": 100, "udp": 16}
+"""The limits by kind of route. All apps share the routers' memory, 501 automatic ports and 64 UDP routes."""
+
 
 class AppProvisioner:
     """Create apps and routes. An app gets the default route `APP.DOMAIN`, if the cluster has a domain."""
@@ -48,8 +51,9 @@ class AppProvisioner:
 
     async def add_route(self, app: App, new: NewRoute, *, is_default: bool = False) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
+        route = validation.build_route(new, app, clock.now_s())
         try:
-            return await self._routes.add(validation.build_route(new, app, clock.now_s()), is_default=is_default)
+            return await self._routes.add(route, is_default=is_default, count_max=ROUTES_PER_APP_MAX[new.kind])
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise

@@ -60,6 +60,8 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     await backend.store.check_services(app, {new.service} - {""})
     if new.kind != "http" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
         raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
+    if new.kind == "udp":
+        await _check_mesh_port(backend, new.port)
     if new.domain:
         new = replace(new, domain=normalize_host(new.domain))
         await backend.provisioner.check_domain(app, new.domain)
@@ -104,6 +106,12 @@ async def remove_route(request: ApiRequest[None]) -> None:
     route = await _find_route(request.backend, request.app, request.http.path["route"])
     await request.backend.routes.remove(route.id)
     await _record_event(request.backend.store, "route_deleted", route)
+
+
+async def _check_mesh_port(backend: ApiBackend, port: int) -> None:
+    """Raise `InvalidRoute` if a node's WireGuard endpoint has this UDP port."""
+    if any(node.endpoint.endswith(f":{port}") for node in await NodeRecords(backend.store.raw).list()):
+        raise InvalidRoute(f"UDP port {port} is reserved for WireGuard", hint="omit the port to get a free one")
 
 
 async def _validate_certificate(

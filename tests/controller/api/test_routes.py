@@ -1,0 +1,58 @@
+"""Limits and concurrent changes of routes, with a real controller and store."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from controller.apps.provisioning import ROUTES_PER_APP_MAX
+from controller.types import NewApp, NewRoute, RouteChange
+from discovery.client import Store
+from hostd.client import NodeRecords
+from hostd.types import Node
+from router.client import Routes
+from router.errors import InvalidCertificate, InvalidRoute
+from tests.controller.client import FullControllerClient
+
+
+@pytest.fixture(autouse=True)
+async def shop(client: FullControllerClient) -> None:
+    await client.create_app(NewApp(name="shop"))
+
+
+async def test_udp_ports_of_dhcp_and_the_mesh_are_reserved(client: FullControllerClient, raw_store: Store) -> None:
+    await NodeRecords(raw_store).add(Node(id="a", address="10.0.0.1", endpoint="192.0.2.1:4500"))
+    for port, user in ((68, "DHCP"), (546, "DHCP"), (4500, "WireGuard")):
+        with pytest.raises(InvalidRoute, match=user):
+            await client.add_route("shop", NewRoute(kind="udp", port=port))
+    await client.add_route("shop", NewRoute(kind="udp", port=500))
+    await client.add_route("shop", NewRoute(kind="tcp", port=4500))
+
+
+async def test_routes_are_limited_per_app_and_kind(
+    client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ROUTES_PER_APP_MAX, "tcp", 2)
+    requests = (client.add_route("shop", NewRoute(kind="tcp")) for _ in range(5))
+    await asyncio.gather(*requests, return_exceptions=True)
+    assert len(await Routes(raw_store).list(kind="tcp")) == 2
+    with pytest.raises(InvalidRoute, match="already has 2 TCP routes, and the limit is 2"):
+        await client.add_route("shop", NewRoute(kind="tcp"))
+    await client.add_route("shop", NewRoute(kind="udp"))
+    await client.create_app(NewApp(name="blog"))
+    await client.add_route("blog", NewRoute(kind="tcp"))
+
+
+async def test_abnormal_rsa_key_cannot_be_stored_with_a_route(client: FullControllerClient, tmp_path: Path) -> None:
+    """OpenSSL loads a key with three primes, so only the check of `router.pem` refuses it."""
+    command = "openssl req -x509 -newkey rsa:2048 -pkeyopt rsa_keygen_primes:3 -nodes -keyout key -out cert -subj /CN=a"
+    subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:a.test"], cwd=tmp_path, check=True)
+    certificate, key = (tmp_path / "cert").read_text(), (tmp_path / "key").read_text()
+    with pytest.raises(InvalidCertificate, match="two primes"):
+        await client.add_route("shop", NewRoute(domain="a.test", certificate=certificate, private_key=key))
+    route = await client.add_route("shop", NewRoute(domain="a.test"))
+    with pytest.raises(InvalidCertificate, match="two primes"):
+        await client.change_route("shop", route.id, RouteChange(certificate=certificate, private_key=key))
