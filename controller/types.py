@@ -473,6 +473,7 @@ class RouteChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key.
 
     `basic_auth` is merged into the route's logins: a password adds or replaces that user, and `None` removes the user.
+    Only an empty `basic_auth` can remove the last user. It removes all of them.
     """
 
     service: str | None = None

@@ -439,7 +439,11 @@ class Routes:
         return route
 
     async def update(self, id: str, **fields: object) -> Route:
-        """Update fields of a route in place and return the result.
+        """Set fields of a route. See `change`."""
+        return await self.change(id, lambda route: msgspec.structs.replace(route, **fields))
+
+    async def change(self, id: str, change: Callable[[Route], Route]) -> Route:
+        """Apply `change` to a route atomically, and return the result. It is called again after a concurrent write.
 
         Raises:
             InvalidRoute: See `validate_route`.
@@ -447,7 +451,7 @@ class Routes:
         """
         key = route_key(await self.get(id))
         while (item := await self._store.get(key)) and (route := decode_route(item.value)).id == id:
-            updated_route = validate_route(msgspec.structs.replace(route, **fields))
+            updated_route = validate_route(change(route))
             if updated_route == route:
                 return route
             if route_key(updated_route) != key:

@@ -240,10 +240,12 @@ def build_route(new: NewRoute, owner: App, now_s: float) -> Route:
 def merge_logins(
     route_id: str, logins: tuple[BasicAuthUser, ...], passwords: Mapping[str, str | None]
 ) -> tuple[BasicAuthUser, ...]:
-    """Return a route's logins with new passwords, by user name. `None` removes a user.
+    """Return a route's logins with new passwords, by user name. `None` removes a user, and no entry at all removes all.
 
-    Raises `InvalidRoute` if a password is too short, or if a user to remove does not exist.
+    Raises `InvalidRoute` if a password is too short, or if a user to remove does not exist or is the last one.
     """
+    if not passwords:
+        return ()
     digests = {login.username: login.digest for login in logins}
     for username, password in passwords.items():
         if password is None:
@@ -256,6 +258,8 @@ def merge_logins(
             )
         else:
             digests[username] = basic_auth_digest(route_id, username, password)
+    if not digests:  # Two callers who each remove one user must not make the route public.
+        raise InvalidRoute("a route without users needs no password", hint="pass --no-basic-auth if you intend that")
     return tuple(BasicAuthUser(username=username, digest=digest) for username, digest in digests.items())
 
 

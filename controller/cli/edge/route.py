@@ -176,11 +176,10 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
     a user, or replaces that user's password.
     """
     route = _find_route(session, name)
-    usernames = [login.username for login in route.basic_auth]
     removals: dict[str, dict[str, Any]] = {
         "no_cert": {"certificate": "", "private_key": ""},
         "no_redirect": {"redirect_host": ""},
-        "no_basic_auth": {"basic_auth": dict.fromkeys(usernames)},
+        "no_basic_auth": {"basic_auth": {}},
         "allow_all": {"allowed_networks": ()},
     }
     removals = {flag: cleared for flag, cleared in removals.items() if options.pop(flag)}
@@ -189,10 +188,8 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
         if cleared.keys() & fields.keys():
             raise Invalid(f"--{flag.replace('_', '-')} contradicts another option", hint="pass only one of them")
         fields |= cleared
-    if removed_users:
+    if removed_users and "no_basic_auth" not in removals:
         fields["basic_auth"] = dict.fromkeys(removed_users) | fields.get("basic_auth", {})
-        if set(usernames) == set(removed_users) and not options["basic_auth"] and "no_basic_auth" not in removals:
-            raise Invalid("a route without users needs no password", hint="pass --no-basic-auth if you intend that")
     if not fields:
         raise Invalid("no setting was given", hint="`flynn route update --help` lists the options")
     session.request("POST", session.app_path("routes", route.id), Route, RouteChange(**fields))

@@ -209,7 +209,7 @@ async def test_route_options_policy_and_certificates_are_restored(
     saved_routes, saved_certificate = await router.Routes(raw_store).list(), await certificates.get("shop.example")
     backup.records = portable_records((await raw_store.range("")).items)
 
-    await client.change_route("shop", route.id, RouteChange(basic_auth={"ann": None}))
+    await client.change_route("shop", route.id, RouteChange(basic_auth={}))
     await router.update_policy(raw_store, app_id, lambda _: AppPolicy())
     await raw_store.txn([], [Delete(router.CERTIFICATES_PREFIX, is_prefix=True)])
     await backup.restore()

@@ -56,3 +56,21 @@ async def test_abnormal_rsa_key_cannot_be_stored_with_a_route(client: FullContro
     route = await client.add_route("shop", NewRoute(domain="a.test"))
     with pytest.raises(InvalidCertificate, match="two primes"):
         await client.change_route("shop", route.id, RouteChange(certificate=certificate, private_key=key))
+
+
+async def test_concurrent_changes_are_all_applied_and_never_remove_the_last_user(
+    client: FullControllerClient, raw_store: Store
+) -> None:
+    route = await client.add_route("shop", NewRoute(domain="a.test"))
+    names = ["ann", "bob", "cat", "dan"]
+    changes = [RouteChange(basic_auth={name: "x" * 16}) for name in names]
+    changes.append(RouteChange(allowed_networks=("192.0.2.0/24",)))
+    await asyncio.gather(*(client.change_route("shop", route.id, change) for change in changes))
+    stored = await Routes(raw_store).get(route.id)
+    assert sorted(login.username for login in stored.basic_auth) == names
+    assert stored.allowed_networks == ("192.0.2.0/24",)
+
+    removals = (client.change_route("shop", route.id, RouteChange(basic_auth={name: None})) for name in names)
+    results = await asyncio.gather(*removals, return_exceptions=True)
+    assert sum(isinstance(result, InvalidRoute) for result in results) == 1
+    assert len((await Routes(raw_store).get(route.id)).basic_auth) == 1

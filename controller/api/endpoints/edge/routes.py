@@ -81,15 +81,19 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     backend, change = request.backend, request.body
     route = await _find_route(backend, request.app, request.http.path["route"])
     fields = {name: value for name, value in asdict(change).items() if value is not None}
-    if change.basic_auth is not None:
-        fields["basic_auth"] = validation.merge_logins(route.id, route.basic_auth, change.basic_auth)
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
     certificate, private_key = fields.pop("certificate", None), fields.pop("private_key", "")
     record = None
     if certificate or private_key:
         record = await _validate_certificate(backend, request.app, route, certificate or "", private_key)
-    await backend.routes.update(route.id, **fields)
+
+    def apply_change(current: Route) -> Route:
+        if change.basic_auth is not None:
+            fields["basic_auth"] = validation.merge_logins(current.id, current.basic_auth, change.basic_auth)
+        return replace(current, **fields)
+
+    await backend.routes.change(route.id, apply_change)
     if record:
         await backend.certificates.put(record, await backend.routes.list(route.owner))
     elif certificate == "":
