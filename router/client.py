@@ -190,8 +190,11 @@ def _validate_http_options(route: Route) -> Route:
         if not 0 < len(user.username) <= 100 or ":" in user.username or not user.username.isprintable():
             hint = "use 1 to 100 characters, without a colon or control characters"
             raise InvalidRoute(f"invalid user name {user.username[:80]!r}", hint=hint)
-        if not re.fullmatch(r"[0-9a-f]{64}", user.digest) or not re.fullmatch(r"[\w./*-]{1,100}", route.id, re.ASCII):
+        has_safe_ids = all(re.fullmatch(r"[\w./*-]{1,100}", text, re.ASCII) for text in (route.id, route.login_salt))
+        if not has_safe_ids or not re.fullmatch(r"[0-9a-f]{64}", user.digest):
             raise InvalidRoute(f"the login of {user.username!r} is malformed", hint="set the password again")
+    if route.inherited_salt and not route.basic_auth:
+        route = msgspec.structs.replace(route, inherited_salt="")
     if not route.redirect_host:
         return route
     target = normalize_host(route.redirect_host)
@@ -648,13 +651,13 @@ def access_log_prefix(app_id: str) -> str:
     return f"access {app_id} "
 
 
-def basic_auth_digest(route_id: str, username: str, password: str) -> str:
-    """Return the SHA-256 (hex) of the route's ID followed by the credentials as the `Authorization` header has them.
+def basic_auth_digest(salt: str, username: str, password: str) -> str:
+    """Return the SHA-256 (hex) of a route's `login_salt` followed by the credentials as a request has them.
 
     HAProxy computes this for every request in its event loop, which rules out a slow password hash.
     """
     credentials = base64.b64encode(f"{username}:{password}".encode())
-    return hashlib.sha256(route_id.encode() + credentials).hexdigest()
+    return hashlib.sha256(salt.encode() + credentials).hexdigest()
 
 
 async def read_problems(store: Store) -> dict[str, str]:

@@ -62,6 +62,7 @@ class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
     digests: tuple[str, ...] = ()
     has_auto_redirect: bool = False
     owner: str = ""
+    login_salt: str = ""
 
     @property
     def host(self) -> str:
@@ -130,6 +131,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
         redirect_host=route.redirect_host,
         allowed_networks=route.allowed_networks,
         digests=tuple([user.digest for user in route.basic_auth]),
+        login_salt=route.login_salt if route.basic_auth else "",
         has_auto_redirect=is_auto and not is_wildcard,
     )
 

@@ -58,10 +58,17 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     redirect_host: str = ""
     """If set, requests are redirected to this host instead of being forwarded."""
     basic_auth: tuple[BasicAuthUser, ...] = ()
+    inherited_salt: str = ""
+    """The `login_salt` of the route from which `basic_auth` was copied, if it was."""
     allowed_networks: tuple[str, ...] = ()
     """Networks in CIDR notation. If there are any, other clients are refused."""
     proxy_protocol: ProxyProtocol = "off"
     tls_mode: TlsMode = "off"
+
+    @property
+    def login_salt(self) -> str:
+        """The salt of the digests in `basic_auth`."""
+        return self.inherited_salt or self.id
 
     @property
     def pem(self) -> str:

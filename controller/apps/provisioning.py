@@ -31,8 +31,8 @@ class AppProvisioner:
         settings = await read_settings(self._store.raw)
         return replace(settings, domain=settings.domain or self._initial_domain)
 
-    async def create_app(self, new: NewApp) -> App:
-        """Create an app with its default route.
+    async def create_app(self, new: NewApp, parent: App | None = None) -> App:
+        """Create an app with its default route. That route gets the users and allowed networks of `parent`.
 
         Raises:
             AppExists: The name or ID is in use.
@@ -41,7 +41,7 @@ class AppProvisioner:
         app = validation.validate_app(new, clock.now_s())
         # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
         domain = (await self.edge_settings()).domain
-        route = await self._add_default_route(app, domain) if domain else None
+        route = await self._add_default_route(app, domain, parent) if domain else None
         try:
             return await self._store.create_app(app)
         except AlreadyExists:
@@ -49,11 +49,13 @@ class AppProvisioner:
                 await self._routes.remove(route.id)
             raise
 
-    async def add_route(self, app: App, new: NewRoute, *, is_default: bool = False) -> Route:
+    async def add_route(self, app: App, new: NewRoute) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
-        route = validation.build_route(new, app, clock.now_s())
+        return await self._add(validation.build_route(new, app, clock.now_s()), is_default=False)
+
+    async def _add(self, route: Route, *, is_default: bool) -> Route:
         try:
-            return await self._routes.add(route, is_default=is_default, count_max=ROUTES_PER_APP_MAX[new.kind])
+            return await self._routes.add(route, is_default=is_default, count_max=ROUTES_PER_APP_MAX[route.kind])
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise
@@ -75,14 +77,29 @@ class AppProvisioner:
                 f"{domain} belongs to the app {name}", hint="choose a name outside that app's default domain"
             )
 
-    async def _add_default_route(self, app: App, domain: str) -> Route | None:
+    async def _add_default_route(self, app: App, domain: str, parent: App | None) -> Route | None:
         """Add the default route. Return `None` if an app with the same name already has it."""
+        route = validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, clock.now_s())
+        if parent and (source := await self._access_template(parent)):
+            route = replace(
+                route,
+                allowed_networks=source.allowed_networks,
+                basic_auth=source.basic_auth,
+                inherited_salt=source.login_salt,
+            )
         try:
-            return await self.add_route(app, NewRoute(domain=f"{app.name}.{domain}"), is_default=True)
+            return await self._add(route, is_default=True)
         except RouteExists as error:
             if error.detail.get("app") == app.name:
                 return None
             raise
+
+    async def _access_template(self, app: App) -> Route | None:
+        """Return an app's default route if it is protected. Without one, return the oldest protected route for `/`."""
+        settings = await self.edge_settings()
+        routes = [route for route in await self._routes.list(app.id, kind="http") if route.path == "/"]
+        defaults = [r for r in routes if canonical_name(r.domain, settings) == f"{app.name}.{settings.domain}"]
+        return next((route for route in defaults or routes if route.basic_auth or route.allowed_networks), None)
 
     async def _find_app(self, name_or_id: str) -> App | None:
         try:

@@ -3,7 +3,7 @@
 A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
 and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
 the parent names a template app, all variables and limits come from the template. `controller.resources.review`
-adds its databases. It sleeps when it is idle.
+adds its databases. It sleeps when it is idle. Its route starts with the users and allowed networks of the parent.
 """
 
 from __future__ import annotations
@@ -66,9 +66,9 @@ def _with_default_sleep(policy: AppPolicy) -> AppPolicy:
 
 
 class ReviewApps:
-    """Manage review apps. `create_app` creates an app together with its default route."""
+    """Manage review apps. `create_app` creates an app with its default route, protected like that of a parent."""
 
-    def __init__(self, store: ControllerStore, create_app: Callable[[NewApp], Awaitable[App]]) -> None:
+    def __init__(self, store: ControllerStore, create_app: Callable[[NewApp, App], Awaitable[App]]) -> None:
         self._store = store
         self._create_app = create_app
 
@@ -118,6 +118,6 @@ class ReviewApps:
         meta = {REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: branch}
         preferred_name, fallback_name = candidate_names(parent, branch)
         try:
-            return await self._create_app(NewApp(name=preferred_name, meta=meta))
+            return await self._create_app(NewApp(name=preferred_name, meta=meta), parent)
         except AlreadyExists:
-            return await self._create_app(NewApp(name=fallback_name, meta=meta))
+            return await self._create_app(NewApp(name=fallback_name, meta=meta), parent)

@@ -238,7 +238,7 @@ def build_route(new: NewRoute, owner: App, now_s: float) -> Route:
 
 
 def merge_logins(
-    route_id: str, logins: tuple[BasicAuthUser, ...], passwords: Mapping[str, str | None]
+    salt: str, logins: tuple[BasicAuthUser, ...], passwords: Mapping[str, str | None]
 ) -> tuple[BasicAuthUser, ...]:
     """Return a route's logins with new passwords, by user name. `None` removes a user, and no entry at all removes all.
 
@@ -257,7 +257,7 @@ def merge_logins(
                 hint=f"use at least {BASIC_AUTH_PASSWORD_LENGTH_MIN} characters, or let `flynn route` generate one",
             )
         else:
-            digests[username] = basic_auth_digest(route_id, username, password)
+            digests[username] = basic_auth_digest(salt, username, password)
     if not digests:  # Two callers who each remove one user must not make the route public.
         raise InvalidRoute("a route without users needs no password", hint="pass --no-basic-auth if you intend that")
     return tuple(BasicAuthUser(username=username, digest=digest) for username, digest in digests.items())

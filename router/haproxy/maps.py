@@ -39,6 +39,7 @@ class RouteField(IntEnum):
     ROUTE_ID = 8
     HEX_ROUTE_ID = 9
     OWNER = 10
+    LOGIN_SALT = 11
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,7 @@ def route_value(rule: HttpRule, backend: str) -> str:
         rule.route_id if rule.digests else "",
         rule.route_id.encode().hex() if RouteFlag.CAN_SLEEP in rule.flags else "",
         rule.owner if RouteFlag.ACCESS_LOG in rule.flags else "",
+        rule.login_salt,
     )
     return "|" + "|".join(fields).rstrip("|")
 

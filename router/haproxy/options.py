@@ -164,8 +164,7 @@ def _redirect_rules(settings: HaproxySettings) -> list[str]:
 def _basic_auth_rules(settings: HaproxySettings) -> list[str]:
     """Compare the result of `router.client.basic_auth_digest`, and keep the credentials from the app."""
     has_auth = has_flag(RouteFlag.BASIC_AUTH)
-    route_id = _field(RouteField.ROUTE_ID)
-    key = f"%[{route_id}]:%[{route_id},concat(,txn.credentials),sha2(256),hex]"
+    key = f"%[{_field(RouteField.ROUTE_ID)}]:%[{_field(RouteField.LOGIN_SALT)},concat(,txn.credentials),sha2(256),hex]"
     is_basic = "{ req.fhdr(authorization) -m reg -i '^basic +[^ ]+$' }"
     return [
         f"""    http-request set-var(txn.credentials) "req.fhdr(authorization),word(2,' ')" if {has_auth} {is_basic}""",

@@ -133,6 +133,7 @@ def test_host_is_normalized_as_in_rfc_3986(domain: str, expected: str) -> None:
         {"basic_auth": (BasicAuthUser(username="a:b", digest="0" * 64),)},
         {"basic_auth": (BasicAuthUser(username="a", digest="0;x"),)},
         {"basic_auth": (BasicAuthUser(username="a", digest="0" * 64),), "id": "a|b"},
+        {"basic_auth": (BasicAuthUser(username="a", digest="0" * 64),), "inherited_salt": "a|b"},
     ],
 )
 def test_invalid_http_option_is_rejected(fields: dict[str, object]) -> None:

@@ -8,8 +8,10 @@ from msgspec.structs import replace
 from controller.apps.review_apps import REVIEW_APPS_MAX, candidate_names
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
-from controller.types import REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment, parse_app_name
+from controller.types import REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment, NewRoute, RouteChange, parse_app_name
+from discovery.client import Store
 from discovery.wire.errors import Conflict
+from router.client import Routes, basic_auth_digest
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 
@@ -53,3 +55,24 @@ async def test_template_env_is_copied_and_system_app_template_is_refused(
     await store.change_app(template.id, lambda app: replace(app, meta={"system": "true"}))
     with pytest.raises(AppProtected):
         await client.ensure_review_app(parent.id, "two")
+
+
+@pytest.mark.parametrize("has_default_route", [True, False])
+async def test_review_app_inherits_users_and_allowed_networks(
+    client: FullControllerClient, raw_store: Store, has_default_route: bool
+) -> None:
+    routes, password, networks = Routes(raw_store), "x" * 16, ("192.0.2.0/24",)
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    (source,) = await routes.list(parent.id)
+    if not has_default_route:
+        await routes.remove(source.id)
+        source = await client.add_route("shop", NewRoute(domain="a.test"))
+    await client.change_route("shop", source.id, RouteChange(basic_auth={"ann": password}, allowed_networks=networks))
+    review = await client.ensure_review_app(parent.id, "fix")
+    (route,) = await routes.list(review.id)
+    await client.change_route(review.id, route.id, RouteChange(basic_auth={"bob": password}))
+    route = await routes.get(route.id)
+    assert route.allowed_networks == networks
+    assert [login.digest for login in route.basic_auth] == [
+        basic_auth_digest(route.login_salt, name, password) for name in ("ann", "bob")
+    ]

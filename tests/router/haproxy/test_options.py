@@ -180,6 +180,18 @@ async def test_host_redirect_and_hsts(edge: EdgeUnderTest) -> None:
     assert hsts == [None, "max-age=60", "max-age=99", None]
 
 
+async def test_copied_logins_work_only_on_the_route_that_has_them(edge: EdgeUnderTest) -> None:
+    logins = with_password("a.test").basic_auth
+    other_user = BasicAuthUser(username="bob", digest=basic_auth_digest("a.test/", "bob", "password"))
+    await edge.serve(
+        route("web", "a.test", basic_auth=(other_user,)),
+        route("web", "copy.test", basic_auth=logins, inherited_salt="a.test/"),
+    )
+    assert await edge.status("copy.test", "/") == 401
+    assert await edge.status("copy.test", "/", LOGIN) == 200
+    assert await edge.status("a.test", "/", LOGIN) == 401
+
+
 async def test_basic_auth_admits_only_the_routes_users_and_hides_the_credentials(edge: EdgeUnderTest) -> None:
     other_user = BasicAuthUser(username="bob", digest=basic_auth_digest("b.test/", "bob", "password"))
     await edge.serve(route("web", "a.test"))

@@ -90,7 +90,7 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
 
     def apply_change(current: Route) -> Route:
         if change.basic_auth is not None:
-            fields["basic_auth"] = validation.merge_logins(current.id, current.basic_auth, change.basic_auth)
+            fields["basic_auth"] = validation.merge_logins(current.login_salt, current.basic_auth, change.basic_auth)
         return replace(current, **fields)
 
     await backend.routes.change(route.id, apply_change)
