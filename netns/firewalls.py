@@ -23,6 +23,7 @@ from netns.syscalls import Nftables
 
 Variant = Literal["nft", "legacy"]
 _LEGACY_TABLES_PATH = Path("/proc/thread-self/net/ip_tables_names")
+_IPV6_ADDRESSES_PATH = Path("/proc/thread-self/net/if_inet6")
 _IPTABLES_TIMEOUT_S = 15.0
 _DROP_ALL_RULE_PATTERN = re.compile(r'(?:counter |log (?:prefix "[^"]*" )?)*(?:drop|reject)(?: with .*)?')
 
@@ -62,13 +63,17 @@ class Firewalls:
     def find_problems(self, ports: Iterable[tuple[Transport, int]]) -> tuple[str, ...]:
         """Describe the firewalls that drop jobs' traffic, or incoming traffic to these ports of the host.
 
-        Each description ends with the command that fixes the problem.
+        Each description ends with the command that fixes the problem. Jobs use only IPv4, so an `ip6` table is
+        checked only for the ports, and only if the host has a global IPv6 address.
         """
         chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops_by_default]
         problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
         for table in dict.fromkeys(chain.table for chain in chains):
             dropping_chains = [chain for chain in chains if chain.table == table]
-            if not _mentions_bridge(dropping_chains[0].table_text, self._bridge):
+            is_ipv6 = table.startswith("ip6 ")
+            if is_ipv6 and not _has_global_ipv6_address():
+                continue
+            if not is_ipv6 and not _mentions_bridge(dropping_chains[0].table_text, self._bridge):
                 problems.append(_describe_blocked_jobs(dropping_chains, self._bridge))
             for chain in dropping_chains:
                 for protocol in ("tcp", "udp") if chain.hook == "input" else ():
@@ -108,6 +113,14 @@ class Firewalls:
                 self._errors[variant] = str(error)
 
 
+def _has_global_ipv6_address() -> bool:
+    """Return whether the host has an address in 2000::/3 (RFC 3587). Each line starts with one, in hexadecimal."""
+    try:
+        return any(line.startswith(("2", "3")) for line in _IPV6_ADDRESSES_PATH.read_text().splitlines())
+    except FileNotFoundError:
+        return False
+
+
 def _rules(saved_table: str) -> list[str]:
     """Return the rules of a saved table, each beginning with its chain."""
     return [line.removeprefix("-A ") for line in saved_table.splitlines() if line.startswith("-A ")]
@@ -135,7 +148,8 @@ def _mentions_bridge(text: str, bridge: str) -> bool:
 
 def _chains(ruleset: str) -> Iterator[_Chain]:
     """Yield the filter chains of the input and forward hooks in a ruleset listing."""
-    for table, table_text in re.findall(r"^table ((?:ip|inet) \S+) \{.*?\n(.*?)^\}", ruleset, re.MULTILINE | re.DOTALL):
+    tables = re.findall(r"^table ((?:ip6?|inet) \S+) \{.*?\n(.*?)^\}", ruleset, re.MULTILINE | re.DOTALL)
+    for table, table_text in tables:
         for name, text in re.findall(r"^\tchain (\S+) \{\n(.*?)^\t\}", table_text, re.MULTILINE | re.DOTALL):
             head, *rules = (line.strip() for line in text.splitlines() or [""])
             if hook := re.match(r"type filter hook (input|forward) ", head):
@@ -167,13 +181,13 @@ def _describe_blocked_jobs(dropping_chains: list[_Chain], bridge: str) -> str:
 
 def _describe_blocked_ports(chain: _Chain, protocol: str, numbers: list[int]) -> str:
     ports = ",".join(map(str, numbers))
-    if "chain ufw-user-input {" in chain.table_text:
+    if re.search(r"chain ufw6?-user-input \{", chain.table_text):
         fix = f"ufw allow {ports}/{protocol}"
     elif chain.table == "inet firewalld":
         options = " ".join(f"--add-port={number}/{protocol}" for number in numbers)
         fix = f"firewall-cmd --permanent {options} && firewall-cmd --reload"
-    elif chain.table == "ip filter" and chain.name == "INPUT":
-        fix = f"iptables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
+    elif chain.table in ("ip filter", "ip6 filter") and chain.name == "INPUT":
+        fix = f"{chain.table.split()[0]}tables -I INPUT -p {protocol} -m multiport --dports {ports} -j ACCEPT"
     else:
         fix = f"nft 'insert rule {chain.table} {chain.name} {protocol} dport {{ {ports} }} accept'"
     return f"chain {chain.name} of table {chain.table} blocks {protocol} {ports}; to allow it, run: {fix}"

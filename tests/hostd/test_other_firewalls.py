@@ -170,3 +170,19 @@ async def test_blocked_host_ports_are_reported_with_a_fix(
     async with running_node("nft", external_network, tmp_path) as node:
         await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)
         assert (await node.step.find_problems())[-1].endswith(f"to allow it, run: {fixes[rules]}")
+
+
+@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="needs IPv6")
+async def test_ipv6_firewall_is_reported_once_the_host_has_a_global_address(
+    external_network: topology.ExternalNetwork, tmp_path: Path
+) -> None:
+    run_shell("ip6tables-nft -P INPUT DROP && ip6tables-nft -P FORWARD DROP")
+    async with running_node("nft", external_network, tmp_path) as node:
+        await node.step.apply("router", (Port(number=80, is_public=True), Port(number=443, is_public=True)), True)
+        assert await node.step.find_problems() == ()
+        run_shell("ip address add 2001:db8::1/64 dev lo")
+        (problem,) = await node.step.find_problems()
+        fix = problem.partition("to allow it, run: ")[2]
+        assert fix == "ip6tables -I INPUT -p tcp -m multiport --dports 80,443 -j ACCEPT"
+        run_shell(fix.replace("ip6tables", "ip6tables-nft"))
+        assert await node.step.find_problems() == ()
