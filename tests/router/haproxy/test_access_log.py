@@ -162,3 +162,9 @@ async def test_full_pipe_drops_whole_lines_and_does_not_block_requests(proxy: Lo
         return any("/later" in line for line in await proxy.lines(1))
 
     await async_wait_until("logging resumes", has_later_line)
+
+
+async def test_stopping_process_does_not_log_a_line_for_each_backend(proxy: LoggingProxy) -> None:
+    await proxy.haproxy.drain(timeout_s=30)
+    output = os.read(proxy.pipe, 1 << 20).decode()
+    assert 0 < output.count(" stopped ") < 15, output
