@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
+import subprocess
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -278,6 +279,8 @@ async def test_held_request_times_out(app: SleepingApp, monkeypatch: pytest.Monk
 
 
 async def test_client_that_disconnects_frees_its_slot(app: SleepingApp) -> None:
+    if b"version 3.0." in await asyncio.to_thread(subprocess.check_output, ["haproxy", "-v"]):
+        pytest.skip("HAProxy 3.0 does not notice that an HTTP/1 client has closed while a Lua action waits")
     async with app.connect() as (_, writer):
         writer.write(REQUEST)
         await app.wait_for_load(1)
