@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -16,6 +15,7 @@ from hostd.types import Node
 from router.client import Routes
 from router.errors import InvalidCertificate, InvalidRoute
 from tests.controller.client import FullControllerClient
+from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key
 
 
 @pytest.fixture(autouse=True)
@@ -48,13 +48,12 @@ async def test_routes_are_limited_per_app_and_kind(
 
 async def test_abnormal_rsa_key_cannot_be_stored_with_a_route(client: FullControllerClient, tmp_path: Path) -> None:
     """OpenSSL loads a key with three primes, so only the check of `router.pem` refuses it."""
-    command = "openssl req -x509 -newkey rsa:2048 -pkeyopt rsa_keygen_primes:3 -nodes -keyout key -out cert -subj /CN=a"
-    subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:a.test"], cwd=tmp_path, check=True)
-    certificate, key = (tmp_path / "cert").read_text(), (tmp_path / "key").read_text()
-    with pytest.raises(InvalidCertificate, match="two primes"):
+    options = (*RSA_KEY_OPTIONS, "-pkeyopt", "rsa_keygen_primes:3", "-nodes", "-addext", "subjectAltName=DNS:a.test")
+    certificate, key = create_certificate_and_key(tmp_path, *options)
+    with pytest.raises(InvalidCertificate, match="malformed"):
         await client.add_route("shop", NewRoute(domain="a.test", certificate=certificate, private_key=key))
     route = await client.add_route("shop", NewRoute(domain="a.test"))
-    with pytest.raises(InvalidCertificate, match="two primes"):
+    with pytest.raises(InvalidCertificate, match="malformed"):
         await client.change_route("shop", route.id, RouteChange(certificate=certificate, private_key=key))
 
 
