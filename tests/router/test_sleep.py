@@ -247,7 +247,7 @@ async def test_other_apps_held_requests_do_not_take_an_apps_last_slots(app: Slee
     haproxy = app.router._haproxy
     await async_wait_until(
         "the routes are served",
-        lambda: len(haproxy.running_table.route_ids) == len(haproxy.running_table.policies) == 5,
+        lambda: len(haproxy.running_table.http_route_ids) == len(haproxy.running_table.policies) == 5,
     )
     held = asyncio.gather(*(app.send(HELD_PER_APP_MAX, f"other-{number}.test") for number in range(4)))
     await async_wait_until("they are held", lambda: app.router._holder.held_by_service.total() == 4 * HELD_PER_APP_MAX)
