@@ -175,7 +175,8 @@ class RequestHolder:
             async with asyncio.TaskGroup() as group:
                 hold = group.create_task(self._hold(backend, writer))
                 with contextlib.suppress(OSError):
-                    await reader.read()  # The connection ends after the reply, or when the client disconnects.
+                    # The connection ends after the reply. HAProxy 2.6 also ends it when an HTTP/1 client disconnects.
+                    await reader.read()
                 hold.cancel()
 
     async def _hold(self, backend: Backend, writer: asyncio.StreamWriter) -> None:

@@ -30,7 +30,7 @@ async def set_sleep(request: ApiRequest[SleepSettings]) -> SleepStatus:
     """Enable or disable sleep for an app."""
     backend, app, after_s = request.backend, request.app, request.body.after_s
     if after_s and not 1 <= after_s <= SLEEP_AFTER_MAX_S:
-        raise Invalid(f"an idle time of {after_s:g} s is out of range", hint="use 1 second to 30 days")
+        raise Invalid("the idle time is out of range", hint="use 1 second to 30 days")
     if after_s and (obstacle := await _obstacle(backend, app)):
         raise Conflict(f"{app.name} cannot sleep: {obstacle}", hint="see its routes with `flynn route`")
     if not after_s and (await read_policy(backend.store.raw, app.id)).sleep_after_s:
