@@ -37,8 +37,10 @@ from router.types import Route
 
 log = logging.getLogger(__name__)
 
-START_TIMEOUT_S = 10.0
+START_TIMEOUT_S = 60.0
+"""Generous, because a starting process may already have accepted connections, which are lost if it is killed."""
 START_TIMEOUT_PER_CERTIFICATE_S = 0.005
+STOP_LISTENING_TIMEOUT_S = 10.0
 OLD_PROCESSES_MAX = 8
 """Reloads are deferred while this many old processes are still draining.
 
@@ -264,7 +266,7 @@ class Haproxy:
         few more milliseconds.
         """
         listener_fd = self._sockets.descriptors()[self.settings.http_port][0]
-        deadline_s = monotonic_s() + START_TIMEOUT_S
+        deadline_s = monotonic_s() + STOP_LISTENING_TIMEOUT_S
         with contextlib.suppress(OSError):
             while os.path.samestat(Path(f"/proc/{old_process.pid}/fd/{listener_fd}").stat(), os.fstat(listener_fd)):
                 if monotonic_s() > deadline_s:
