@@ -23,7 +23,7 @@ from discovery.wire.errors import ServiceError
 from router.client import SLEEP_PREFIX
 from router.haproxy.config import HaproxySettings
 from router.haproxy.hold import HOLD_TIMEOUT_S
-from router.table import Backend, RoutingTable
+from router.table import Backend, BackendServer, RoutingTable
 from router.types import SleepState
 
 log = logging.getLogger(__name__)
@@ -200,8 +200,8 @@ class RequestHolder:
         is_busy = self._held_by_app[app_id] > (HELD_PER_APP_MIN if is_full else limit // 8)
         while backend := self._backends_by_route.get(route_id):
             self.wake(app_id)
-            if backend.servers and not self.is_paused(app_id):
-                server = random.choice(backend.servers)  # noqa: S311 — load balancing
+            if not self.is_paused(app_id) and (servers := self._registered_servers(backend)):
+                server = random.choice(servers)  # noqa: S311 — load balancing
                 return f"{server.host}/{server.port}/{backend.protocol}"
             if self._phase(app_id) == "failing":
                 return "failed"
@@ -209,3 +209,8 @@ class RequestHolder:
                 return "busy"
             await self.changed.wait()
         return "pass"
+
+    def _registered_servers(self, backend: Backend) -> list[BackendServer]:
+        """The table can be seconds old after a reload, and a deployment may have stopped its servers meanwhile."""
+        addresses = {(instance.host, instance.port) for instance in self._instances()} if backend.servers else set()
+        return [server for server in backend.servers if (server.host, server.port) in addresses]

@@ -124,6 +124,38 @@ async def test_held_requests_wake_the_app_and_are_answered(app: SleepingApp, dis
         assert await responses == [(200, "web http")] * 40
 
 
+async def test_held_request_skips_an_instance_that_stopped_during_a_slow_reload(app: SleepingApp) -> None:
+    responses = app.send()
+    await app.wait_for_load(1)
+    barrier = asyncio.Barrier(2)
+
+    async def pause_reload() -> None:
+        await barrier.wait()
+        await barrier.wait()
+
+    async def add_tcp_route(id: str) -> None:
+        await Routes(app.store).add(Route(id=id, kind="tcp", service="other", port=free_port()))
+
+    # The first reload only delays the second one, so that its table already has the instance.
+    app.router._haproxy.before_reload = pause_reload
+    await add_tcp_route("first")
+    await barrier.wait()
+    async with backend("web") as replaced:
+        await app.register(replaced)
+        await add_tcp_route("second")
+        await async_wait_until("the router knows both", lambda: app.servers() and len(app.router._routes) == 3)
+        await barrier.wait()
+        await barrier.wait()
+        await app.services.deregister("web", replaced.id)
+    await async_wait_until("the router knows that the instance is gone", lambda: not app.servers())
+    pid = app.router._haproxy.pid
+    await barrier.wait()
+    await async_wait_until("HAProxy is reloaded", lambda: app.router._haproxy.pid != pid)
+    async with backend("web") as instance:
+        await app.register(instance)
+        assert await responses == [(200, "web http")]
+
+
 async def test_connection_from_before_a_reload_reaches_the_app_after_it_slept(app: SleepingApp) -> None:
     async with app.connect() as (reader, writer), backend("web") as second:
         async with backend("web") as first:
