@@ -46,11 +46,14 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         "frontend http",
         *_listeners(settings, descriptors),
         *(_http3_listener(settings, table.http3_hosts) if table.http3_hosts else ()),
-        *access_log.log_options(),
         *_connection_rules(settings, table.trusted_proxies),
+        *access_log.log_options(),
         *_stopping_rules(settings),
         *(_proxied_client_rules(settings) if table.trusted_proxies else _direct_client_rules(settings)),
         *_header_rules(has_proxies=bool(table.trusted_proxies)),
+        *options.shortcut_rules(settings),
+        # Most requests have left the list by now. A rule above costs every request, so add new ones below.
+        *_upgrade_rules(),
         *options.challenge_rules(settings),
         *options.lookup_rules(settings),
         *access_log.access_log_rules(),
@@ -168,19 +171,27 @@ def _header_rules(*, has_proxies: bool) -> list[str]:
         else ("var(sess.client)", "ssl_fc,iif(https,http)", "dst_port")
     )
     message = f"The request headers exceed {HEADERS_MAX_BYTES // 1024} KiB. Try deleting the cookies of this site."
+    # `req.hdrs` copies all headers. `req.len` is a counter, which omits only the four separator bytes of each header.
+    is_large = f"{{ req.len gt {HEADERS_MAX_BYTES // 2} }}"
     return [
-        f"{options.text_response(431, message)} if {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
+        f"{options.text_response(431, message)} if {is_large} {{ req.hdrs,length gt {HEADERS_MAX_BYTES} }}",
         f"    http-request del-header '^({PROXY_HEADERS})' -m reg",
-        "    .if version_before(3.0)",  # Requests after this upgrade would bypass all rules. Later versions remove it.
-        "    http-request del-header Upgrade if { req.hdr(upgrade) -i h2c }",
-        "    .endif",
-        "    http-request add-header Connection upgrade if { req.hdr(upgrade) -m found }",
         f"    http-request add-header X-Forwarded-For %[{client}]",
         "    http-request add-header X-Forwarded-Host %[req.hdr(host)]",
         f"    http-request add-header X-Forwarded-Proto %[{scheme}]",
         f"    http-request add-header X-Forwarded-Port %[{port}]",
         "    http-request add-header X-Request-Start t=%[date(0,ms)]",
         "    http-request set-header X-Request-Id %[uuid] unless " + SAFE_REQUEST_ID_ACL,
+    ]
+
+
+def _upgrade_rules() -> list[str]:
+    """Restore the `Connection` header of a request for a protocol upgrade, unless the protocol is h2c."""
+    return [
+        "    .if version_before(3.0)",  # Requests after this upgrade would bypass all rules. Later versions remove it.
+        "    http-request del-header Upgrade if { req.hdr(upgrade) -i h2c }",
+        "    .endif",
+        "    http-request add-header Connection upgrade if is_upgrade",
     ]
 
 

@@ -40,11 +40,29 @@ def _field(field: RouteField) -> str:
     return f"var(txn.route),field({field},|)"
 
 
+def shortcut_rules(settings: HaproxySettings) -> list[str]:
+    """Route an ordinary request with one lookup, and skip all later rules, if no option of its route applies to it.
+
+    The host and path must match a route as they were sent. `lookup_rules` handles all other requests.
+    """
+    lookup = f"base,concat(/),map_beg({settings.map_file('routes')}),set-var(txn.backend)"
+    only_redirects = f"{{ var(txn.backend) -m end |,{RouteFlag.HTTPS_ONLY}, }}"
+    return [
+        "    acl is_upgrade req.hdr(upgrade) -m found",
+        f"    acl is_challenge path_beg {CHALLENGE_PATH}",
+        # `base` would misread such a host. HAProxy keeps one Host header, so the index avoids a search for a second.
+        "    acl has_delimiter_in_host req.fhdr(host,1) -m sub / ,",
+        f"    http-request allow if !is_upgrade !is_challenge !has_delimiter_in_host {{ {lookup} -m beg http- }}",
+        f"    http-request set-var(txn.backend) var(txn.backend),word(1,|) if is_https {only_redirects}",
+        "    http-request allow if { var(txn.backend) -m beg http- }",
+        "    http-request unset-var(txn.backend)",
+    ]
+
+
 def challenge_rules(settings: HaproxySettings) -> list[str]:
     """Answer ACME's HTTP-01 challenges for any host name, without knowing the orders."""
     thumbprint = f"str(thumbprint),map_str({settings.map_file('settings')})"
     return [
-        f"    acl is_challenge path_beg {CHALLENGE_PATH}",
         f"    acl has_token path_reg '^{CHALLENGE_PATH}[A-Za-z0-9_-]+$'",
         f"    http-request return status 200 content-type text/plain lf-string %[path,field(4,/)].%[{thumbprint}] "
         f"if is_challenge has_token {{ {thumbprint} -m found }}",
@@ -52,18 +70,9 @@ def challenge_rules(settings: HaproxySettings) -> list[str]:
 
 
 def lookup_rules(settings: HaproxySettings) -> list[str]:
-    """Set `txn.backend`. Requests that need no option then skip all later rules. Others also get `txn.flags`."""
-    is_resolved = "{ var(txn.backend) -m beg http- }"
-    only_redirects = f"{{ var(txn.backend) -m end |,{RouteFlag.HTTPS_ONLY}, }}"
+    """Set `txn.backend`. Requests for a route without flags then skip all later rules. Others also get `txn.flags`."""
     host = r"req.fhdr(host),regsub(':[0-9]*$',),url_dec,lower,regsub('\.$',)"
     return [
-        # Most requests match as they were sent. `base` would misread a host with a slash or a comma.
-        f"    http-request set-var(txn.backend) base,concat(/),map_beg({settings.map_file('routes')}) "
-        "unless { req.fhdr(host) -m sub / , }",
-        f"    http-request allow if {is_resolved}",
-        f"    http-request set-var(txn.backend) var(txn.backend),word(1,|) if is_https {only_redirects}",
-        f"    http-request allow if {is_resolved}",
-        "    http-request unset-var(txn.backend)",
         # The router's health check, for local clients. It also works if an app has the host's address as its domain.
         "    acl is_addressed_by_ip req.hdr(host),field(1,:),strcmp(sess.local_addr) eq 0",
         "    http-request allow if { path /ping } is_local is_addressed_by_ip",

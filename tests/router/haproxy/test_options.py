@@ -319,6 +319,16 @@ async def test_offer_to_upgrade_to_h2c_does_not_reach_the_app(edge: EdgeUnderTes
     assert not {"upgrade", "http2-settings"} & (await edge.send("a.test", "/", *offer)).forwarded.keys()
 
 
+async def test_upgrades_and_unanswered_challenges_are_routed_like_other_requests(edge: EdgeUnderTest) -> None:
+    await edge.serve(route("web", "a.test"), route("web", "b.test", https_redirect="on"), with_password("c.test"))
+    upgrade = "Connection: Upgrade", "Upgrade: websocket", "Sec-WebSocket-Key: " + "A" * 22 + "=="
+    for host, is_tls in (("a.test", False), ("a.test", True), ("b.test", True)):
+        forwarded = (await edge.send(host, "/", *upgrade, is_tls=is_tls)).forwarded
+        assert (forwarded["connection"], forwarded["upgrade"]) == ("upgrade", "websocket")
+        assert (await edge.send(host, CHALLENGE + "t", is_tls=is_tls)).status == 200
+    assert [await edge.status(host, "/", *upgrade) for host in ("b.test", "c.test", "d.test")] == [308, 401, 404]
+
+
 async def test_websocket_reaches_an_h2c_app_over_http1(edge: EdgeUnderTest) -> None:
     """Few servers accept WebSockets over HTTP/2. See traefik/traefik#7465."""
     await edge.serve()
