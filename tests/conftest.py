@@ -8,11 +8,16 @@ import signal
 from collections.abc import Generator
 from typing import Any
 
+import hypothesis
 import pytest
 import pytest_timeout  # type: ignore[import-untyped]
 
 TEARDOWN_TIMEOUT_S = 90.0
 MAX_FLAKY_TESTS = 5
+
+# Hypothesis's own time limits would fail correct tests on a busy machine.
+hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
+hypothesis.settings.load_profile("untimed")
 
 # nohup and a shell's `&` ignore these signals, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
