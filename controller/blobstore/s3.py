@@ -102,6 +102,14 @@ class Bucket:
             async for batch in self._s3_store.list():
                 await self._s3_store.delete_async([entry["path"] for entry in batch])
 
+    async def is_empty(self) -> bool:
+        """Return whether there is no object under the prefix."""
+        with self._translate_errors():
+            async for batch in self._s3_store.list():
+                if batch:
+                    return False
+        return True
+
     async def list_blobs(self) -> list[Blob]:
         """Return all blobs in the bucket."""
         return [

@@ -111,10 +111,10 @@ def newest_backup(app: DatabaseApp) -> StoredBackup:
     return wait_until("there is a backup", lambda: app.backups().backups, 120)[-1]
 
 
-def run_in_repository(node: Machine, script: str) -> str:
-    """Run a script in the directory of PostgreSQL's repository, inside the backup store's job."""
+def run_in_repository(node: Machine, script: str, directory: str = "/data/*/pgbackrest") -> str:
+    """Run a script in the directory of a repository, by default PostgreSQL's, inside the backup store's job."""
     (job,) = active_jobs(node, "backups-")
-    command = ("sh", "-ec", f"cd /data/*/pgbackrest; {script}")
+    command = ("sh", "-ec", f"cd {directory}; {script}")
     return node.run("hostd", "exec", "-u", f"{JOB_UID}:{JOB_UID}", job.spec.id, "--", *command)
 
 
@@ -431,3 +431,15 @@ def test_fork_replaces_only_the_data_of_an_unfinished_copy(
     assert repeat_copy() == "2"
     assert repeat_copy(COPY_STARTED) == "1"
     app.flynn("resource", "remove", fork.name, "--purge", "-y")
+
+
+def test_backups_recover_from_an_interrupted_restic_init(node: Machine) -> None:
+    app = DatabaseApp.create(node, "interrupted", "redis")
+    app.flynn("redis", "backups", "create")
+    directory = run_in_repository(node, "dirname $(ls -t /data/*/config | head -1)", "/data").strip()
+    keys = run_in_repository(node, "rm config; ls keys", directory)
+    assert "already contains keys" in app.try_flynn("redis", "backups", "create").err
+    assert run_in_repository(node, "ls keys", directory) == keys, "the existing backups need their key"
+    run_in_repository(node, "find snapshots index data -type f -delete", directory)
+    wait_until("a backup succeeds", lambda: app.try_flynn("redis", "backups", "create").status == 0, 120)
+    assert run_in_repository(node, "ls keys", directory) != keys

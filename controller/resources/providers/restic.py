@@ -21,7 +21,13 @@ from urllib.parse import urlsplit
 import msgspec
 
 from controller.errors import EngineFailed
-from controller.resources.providers.commands import COMMAND_TIMEOUT_S, TRANSFER_TIMEOUT_S, running_process, summarize
+from controller.resources.providers.commands import (
+    COMMAND_TIMEOUT_S,
+    TRANSFER_TIMEOUT_S,
+    run_program,
+    running_process,
+    summarize,
+)
 from controller.resources.types import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from controller.types import BucketAccess
 
@@ -32,6 +38,9 @@ RETRY_TIMEOUT_S = 25.0
 """How long one request may keep failing. restic would retry for 15 minutes, and has no option to change that."""
 NO_SPACE_ERROR = "no space left on device"
 """Part of the error if a backup store is full or refuses more data. restic has no exit status for this."""
+_HAS_KEYS_ERROR = "repository already contains keys"
+"""Part of the error of `init` if there is a key but no `config` file. restic writes the key first."""
+_CONTENT_DIRECTORIES = ("snapshots", "index")
 _STOP_TIMEOUT_S = 5.0
 _HOST = "flynn"
 """The host name in snapshots. restic finds the parent snapshot by it, and the host names of jobs change."""
@@ -94,7 +103,7 @@ class ResticRepository:
 
     def __init__(self, access: RepositoryAccess, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._name, self._directory = access.name, directory
+        self._access, self._name, self._directory = access, access.name, directory
         if access.sftp:
             self._options, env = _configure_sftp(access.sftp, directory)
         else:
@@ -179,7 +188,10 @@ class ResticRepository:
         env: Mapping[str, str] | None = None,
     ) -> str:
         snapshots = await self._list()
-        await self._run(["init" if snapshots is None else "unlock"], timeout_s=COMMAND_TIMEOUT_S)
+        if snapshots is None:
+            await self._initialize()
+        else:
+            await self._run(["unlock"], timeout_s=COMMAND_TIMEOUT_S)
         tags = {**tags, "sequence": str(snapshots[-1].sequence + 1 if snapshots else 1)}
         options = [f"--host={_HOST}", "--json", *(f"--tag={name}={value}" for name, value in tags.items())]
         try:
@@ -189,6 +201,19 @@ class ResticRepository:
                 await self._delete_unused_data()
             raise
         return _last_summary(output).snapshot_id
+
+    async def _initialize(self) -> None:
+        """Create the repository, also after an interrupted attempt. A key that backups may need is never deleted."""
+        try:
+            await self._run(["init"], timeout_s=COMMAND_TIMEOUT_S)
+        except EngineFailed as error:
+            if _HAS_KEYS_ERROR not in error.message:
+                raise
+            if self._access.sftp:
+                await _delete_unused_sftp_keys(self._directory / "ssh_config")
+            elif self._access.bucket:
+                await _delete_unused_s3_keys(self._access.bucket)
+            await self._run(["init"], timeout_s=COMMAND_TIMEOUT_S)
 
     async def _delete_unused_data(self) -> None:
         """Free the data of failed backups and of an interrupted `expire`, without writing any new data.
@@ -240,6 +265,25 @@ class ResticRepository:
                 hint="the lock of an interrupted job expires after 30 minutes" if status == _EXIT_LOCKED else "",
             )
         return status, output
+
+
+async def _delete_unused_sftp_keys(ssh_config: Path) -> None:
+    """Delete a repository's keys if it has no content. restic has no command for that."""
+    args = ("sftp", "-F", ssh_config, "-b", "-", "store")
+    listing = await run_program(args, input_text="".join(f"@ls -1 {name}\n" for name in _CONTENT_DIRECTORIES))
+    if not listing.strip():
+        await run_program(args, input_text="rm keys/*\n")
+
+
+async def _delete_unused_s3_keys(access: BucketAccess) -> None:
+    """Like `_delete_unused_sftp_keys`, for a prefix in a bucket. Raises `Unavailable`."""
+    from controller.blobstore.s3 import Bucket  # It is rarely needed, and its library is large.
+
+    def directory(name: str) -> Bucket:
+        return Bucket(msgspec.structs.replace(access, prefix=f"{access.prefix.strip('/')}/{name}"))
+
+    if all([await directory(name).is_empty() for name in _CONTENT_DIRECTORIES]):
+        await directory("keys").delete_all()
 
 
 def _last_summary(output: bytes) -> ResticSummary:

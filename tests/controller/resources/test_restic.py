@@ -1,12 +1,14 @@
-"""Retention of restic snapshots."""
+"""Retention of restic snapshots, and the cleanup after an interrupted `restic init`."""
 
 from __future__ import annotations
 
 from datetime import UTC, datetime
+from pathlib import Path
 
 import pytest
 
-from controller.resources.providers.restic import ResticSnapshot, expired_snapshots
+from controller.resources.providers.restic import ResticSnapshot, _delete_unused_s3_keys, expired_snapshots
+from tests.support.s3 import s3_server
 
 
 @pytest.mark.parametrize(
@@ -22,3 +24,13 @@ from controller.resources.providers.restic import ResticSnapshot, expired_snapsh
 def test_old_snapshots_expire_except_the_newest_and_after_clock_jumps(days: list[int], expired_days: list[int]) -> None:
     snapshots = [ResticSnapshot(str(day), datetime.fromtimestamp(day * 86400, UTC)) for day in days]
     assert [int(snapshot.id) for snapshot in expired_snapshots(snapshots)] == expired_days
+
+
+async def test_keys_in_s3_are_deleted_only_if_their_repository_has_no_content(tmp_path: Path) -> None:
+    with s3_server(tmp_path) as server:
+        kept = {"used/keys/1", "used/snapshots/1", "unused-2/keys/1", "unused/keys-2"}
+        for name in (*kept, "unused/keys/1"):
+            server.put(name, b"content")
+        for prefix in ("used", "unused"):
+            await _delete_unused_s3_keys(server.access(prefix=prefix))
+        assert server.objects().keys() == kept
