@@ -16,7 +16,6 @@ import os
 import re
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import NoReturn, TypeVar
 from urllib.parse import unquote
 
@@ -141,17 +140,21 @@ def validate_route(route: Route) -> Route:
     return _validate_http_route(route) if route.kind == "http" else _validate_port_route(route)
 
 
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network | None:
+    """Parse an address, or a network without host bits. Return `None` for any other text."""
+    try:
+        return None if "%" in text else ipaddress.ip_network(text)  # Python accepts arbitrary text as an IPv6 zone.
+    except ValueError:
+        return None
+
+
 def _validate_networks(networks: Sequence[str]) -> tuple[str, ...]:
     """Return the networks in canonical CIDR notation, without duplicates."""
     if len(networks) > ALLOWED_NETWORKS_MAX:
         raise InvalidRoute(f"too many allowed networks ({len(networks)})", hint=f"use at most {ALLOWED_NETWORKS_MAX}")
     canonical_networks = []
     for text in networks:
-        try:
-            network = ipaddress.ip_network(text)
-        except ValueError:
-            network = None
-        if network is None or "%" in text:  # Python accepts arbitrary text as an IPv6 zone.
+        if (network := parse_network(text)) is None:
             hint = "use an address, or a network without host bits, such as 192.0.2.0/24 or 2001:db8::/32"
             raise InvalidRoute(f"invalid network {text[:80]!r}", hint=hint)
         canonical_networks.append(str(network))
@@ -670,8 +673,7 @@ async def read_problems(store: Store) -> dict[str, str]:
 
 async def read_settings(store: Store) -> EdgeSettings:
     """Return the routers' settings. Raises `Unavailable`."""
-    item = await store.get(SETTINGS_KEY)
-    return msgspec.json.decode(item.value, type=EdgeSettings) if item else EdgeSettings()
+    return await _read_record(store, SETTINGS_KEY, EdgeSettings())
 
 
 async def update_settings(store: Store, change: Callable[[EdgeSettings], EdgeSettings]) -> EdgeSettings:
@@ -681,13 +683,17 @@ async def update_settings(store: Store, change: Callable[[EdgeSettings], EdgeSet
 
 async def read_policy(store: Store, app_id: str) -> AppPolicy:
     """Return an app's policy. Raises `Unavailable`."""
-    item = await store.get(POLICIES_PREFIX + app_id)
-    return msgspec.json.decode(item.value, type=AppPolicy) if item else AppPolicy()
+    return await _read_record(store, POLICIES_PREFIX + app_id, AppPolicy())
 
 
 async def update_policy(store: Store, app_id: str, change: Callable[[AppPolicy], AppPolicy]) -> AppPolicy:
     """Apply `change` to an app's policy atomically, and return the result. Raises `Unavailable`."""
     return await _update_record(store, POLICIES_PREFIX + app_id, AppPolicy(), change)
+
+
+async def _read_record(store: Store, key: str, default: RecordT) -> RecordT:
+    item = await store.get(key)
+    return msgspec.json.decode(item.value, type=type(default)) if item else default
 
 
 async def _update_record(store: Store, key: str, default: RecordT, change: Callable[[RecordT], RecordT]) -> RecordT:
@@ -711,7 +717,7 @@ async def read_load(store: Store) -> list[LoadReport]:
     """Return the current reports of all routers. Malformed ones are omitted. Raises `Unavailable`."""
     reports = []
     for item in (await store.range(LOAD_PREFIX)).items:
-        with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+        with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
             reports.append(msgspec.json.decode(item.value, type=LoadReport))
     return reports
 
@@ -739,8 +745,7 @@ async def update_acme_settings(store: Store, change: Callable[[AcmeSettings], Ac
 
 async def read_acme_settings(store: Store) -> AcmeSettings:
     """Return the ACME settings, including their secrets. Raises `Unavailable`."""
-    item = await store.get(ACME_SETTINGS_KEY)
-    return msgspec.json.decode(item.value, type=AcmeSettings) if item else AcmeSettings()
+    return await _read_record(store, ACME_SETTINGS_KEY, AcmeSettings())
 
 
 async def lookup_name(name: str, resolver: tuple[str, int] | None) -> tuple[str, ...]:

@@ -152,7 +152,7 @@ def build_table(
     """
     routes = tuple(sorted(routes, key=lambda r: (r.created_at, r.id)))
     settings, policies, certificates = settings or EdgeSettings(), dict(policies or {}), certificates or {}
-    certified_names = frozenset(name for name, record in certificates.items() if record.source != "cluster_ca")
+    certified_names = frozenset(name for name, record in certificates.items() if record.is_public)
     usable_instances = {service: _usable_instances(instances[service], unreachable_hosts) for service in instances}
     backends = [
         _backend(route, name, usable_instances.get(route.service, ()), ca_pem)
@@ -234,7 +234,7 @@ def _tcp_rules(routes: Sequence[Route], settings: EdgeSettings) -> tuple[TcpRule
                 backend=backend_name(route),
                 proxy_token=route.proxy_token,
                 domain=route.domain,
-                terminates_tls=route.tls_mode == "terminate",
+                terminates_tls=route.terminates_tls,
                 allowed_networks=route.allowed_networks,
                 aliases=tuple(
                     name for name in host_names(route, settings) if name not in domains and is_host_name(name)

@@ -66,6 +66,11 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     tls_mode: TlsMode = "off"
 
     @property
+    def terminates_tls(self) -> bool:
+        """Whether the routers decrypt this route's connections, and so need a certificate for its names."""
+        return self.kind == "http" or self.tls_mode == "terminate"
+
+    @property
     def login_salt(self) -> str:
         """The salt of the digests in `basic_auth`."""
         return self.inherited_salt or self.id
@@ -152,6 +157,11 @@ class CertificateRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     expires_at: float
     owner: str = ""
     directory: str = ""
+
+    @property
+    def is_public(self) -> bool:
+        """Whether the certificate is from an ACME CA or from a user, so that browsers are expected to accept it."""
+        return self.source != "cluster_ca"
 
     @property
     def pem(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -16,7 +15,7 @@ from controller.admin import rootcommand
 from controller.cli import output
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid
-from router.client import update_settings
+from router.client import parse_network, update_settings
 from router.types import EdgeSettings
 
 CLOUDFLARE_NETWORKS = (
@@ -35,11 +34,7 @@ def parse_proxies(entries: Sequence[str]) -> tuple[str, ...]:
         return ()
     networks = []
     for text in (text for entry in entries for text in (CLOUDFLARE_NETWORKS if entry == "cloudflare" else (entry,))):
-        try:
-            network = ipaddress.ip_network(text)
-        except ValueError:
-            network = None
-        if network is None or "%" in text:  # Python accepts arbitrary text as an IPv6 zone.
+        if (network := parse_network(text)) is None:
             hint = "use addresses, networks without host bits such as 192.0.2.0/24, and `cloudflare`, or only `none`"
             raise Invalid(f"invalid network {text[:80]!r}", hint=hint)
         if network.prefixlen == 0:

@@ -89,7 +89,7 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
 
 async def _has_public_certificate(store: Store, name: str) -> bool:
     records = [await Certificates(store).get(candidate) for candidate in covering_names(name)]
-    return any(record and record.source != "cluster_ca" and record.expires_at > clock.now_s() for record in records)
+    return any(record and record.is_public and record.expires_at > clock.now_s() for record in records)
 
 
 class AliasDomains:

@@ -237,4 +237,4 @@ class CertificateLoader:
 
 
 def _is_public(record: CertificateRecord | None) -> bool:
-    return record is not None and record.source != "cluster_ca"
+    return record is not None and record.is_public

@@ -53,7 +53,7 @@ OLD_PROCESS_REQUEST_WINDOW_S = 120
 """How long an old process routes new requests, counted from the start of its successor.
 
 Its table no longer changes, and an HTTP/2 client can ignore GOAWAY. Without a limit, such a client would be exempt from
-later passwords and allow lists. The window covers the successor's start and the keep-alive timeout.
+later passwords and allow lists. The window covers the keep-alive timeout and a start of up to 45 s.
 """
 
 

@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 LEASE_TTL_S = 15
 _BACKENDS_PER_COMMAND = 100
-"""A command line must fit HAProxy's buffer of 16 KiB."""
+"""A command line must fit into one of HAProxy's buffers."""
 _TCP_ESTABLISHED = "01"
 
 

@@ -536,7 +536,7 @@ class AppRestore:
             current = await certificates.get(record.name)
             is_replaceable = (
                 not current
-                or current.source == "cluster_ca"
+                or not current.is_public
                 or (current.owner in ("", self._app.id) and current.expires_at < record.expires_at)
             )
             if is_replaceable and record.expires_at > clock.now_s():

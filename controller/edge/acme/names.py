@@ -36,7 +36,7 @@ def select_names(
     If DNS-01 may write the record of the cluster's domain, that domain gets a wildcard, whose owner is "". An alias
     gets no certificate, but one under an earlier domain of the cluster keeps the one that it has.
     """
-    routes = [r for r in routes if is_host_name(r.domain) and (r.kind == "http" or r.tls_mode == "terminate")]
+    routes = [r for r in routes if is_host_name(r.domain) and r.terminates_tls]
     inline = {(route.domain, route.owner) for route in routes if route.certificate}
     owners, cluster_wildcard = {route.domain: route.owner for route in routes}, f"*.{edge.domain}"
     owners = _earlier_names(routes, edge, records) | owners

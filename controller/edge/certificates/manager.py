@@ -7,7 +7,7 @@ import contextlib
 import itertools
 import logging
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import msgspec
 
@@ -91,7 +91,8 @@ class CertificateManager:
         if any(record.owner and owners.get(name, record.owner) != record.owner for name, record in records.items()):
             # The watches are independent, so the record may be newer than the routes.
             owners = plan.name_owners(await router.Routes(self._store).list(), settings)
-        served, removals = plan.served_records(records, owners), self._removable_records(owners, records, now_s)
+        served = plan.served_records(records, owners)
+        removals = self._removable_records(owners, records.values(), served, now_s)
         await self._publish_problems(served, now_s)
         remaining = {name: record for name, record in served.items() if name not in removals}
         needed = plan.needed_names(plan.without_inline_wildcards(owners, self._routes.values()), settings, remaining)
@@ -99,17 +100,20 @@ class CertificateManager:
             await self._issue(needed, records, now_s)
         # Removal comes last, so that a name always has a certificate.
         for name, record in records.items():
-            is_removable = name in removals or record.source == "cluster_ca"
+            is_removable = name in removals or not record.is_public
             if is_removable and name not in needed and await self._certificates.remove(record):
                 log.info("removed the %s certificate for %s", record.source, name)
 
     def _removable_records(
-        self, owners: Mapping[str, str], records: Mapping[str, CertificateRecord], now_s: float
+        self,
+        owners: Mapping[str, str],
+        records: Iterable[CertificateRecord],
+        served: Mapping[str, CertificateRecord],
+        now_s: float,
     ) -> set[str]:
         """Return the names of the public records whose grace period has ended."""
         monotonic_s = clock.monotonic_s()
-        served = plan.served_records(records, owners)
-        public_records = (record for record in records.values() if record.source != "cluster_ca")
+        public_records = (record for record in records if record.is_public)
         periods = ((record, plan.grace_period_s(record, owners, served, now_s)) for record in public_records)
         self._removable_since_s = {
             period: self._removable_since_s.get(period, monotonic_s) for period in periods if period[1] < math.inf

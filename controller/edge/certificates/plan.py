@@ -25,7 +25,7 @@ WARN_BEFORE_S = 21 * DAY_S
 def name_owners(routes: Iterable[Route], settings: EdgeSettings) -> dict[str, str]:
     """Return the names for which routers terminate TLS, each with the ID of its app. Domains precede aliases."""
     routes = sorted(routes, key=lambda route: (route.created_at, route.id))
-    tls_routes = [route for route in routes if route.kind == "http" or route.tls_mode == "terminate"]
+    tls_routes = [route for route in routes if route.terminates_tls]
     owners = {route.domain: route.owner for route in tls_routes}
     domains = {route.domain for route in routes}
     for route in tls_routes:
@@ -53,7 +53,7 @@ def served_records(records: Mapping[str, CertificateRecord], owners: Mapping[str
 def _public_record(name: str, owner: str, records: Mapping[str, CertificateRecord]) -> CertificateRecord | None:
     """Return the public record with exactly this name, unless it belongs to another app."""
     record = records.get(name)
-    return record if record and record.source != "cluster_ca" and record.owner in ("", owner) else None
+    return record if record and record.is_public and record.owner in ("", owner) else None
 
 
 def needed_names(
@@ -65,7 +65,7 @@ def needed_names(
         wildcard = covering_names(name)[-1]
         if _public_record(wildcard, owner, records):
             continue
-        if wildcard in wildcards and (wildcard not in records or records[wildcard].source == "cluster_ca"):
+        if wildcard in wildcards and (wildcard not in records or not records[wildcard].is_public):
             needed.add(wildcard)
         elif not _public_record(name, owner, records):
             needed.add(name)
@@ -84,7 +84,7 @@ def without_inline_wildcards(owners: Mapping[str, str], routes: Iterable[Route])
 
 def is_due(record: CertificateRecord | None, ca_name: str, now_s: float) -> bool:
     """Return whether the cluster CA must issue a certificate in place of `record`."""
-    if record is None or record.source != "cluster_ca" or record.issuer != ca_name:
+    if record is None or record.is_public or record.issuer != ca_name:
         return True
     return not record.issued_at <= now_s < record.expires_at - RENEW_BEFORE_S
 

@@ -144,7 +144,7 @@ def _choose_names(new: NewCertificate, allowed_names: Collection[str], app: App 
 
 def _info(name: str, app_name: str, acme: AcmeSnapshot, problems: Mapping[str, str]) -> CertificateInfo:
     record, names, statuses = router.covering_record(name, acme.records), router.covering_names(name), acme.statuses
-    if record and record.source != "cluster_ca":
+    if record and record.is_public:
         status = statuses.get(record.name) if record.source == "acme" else None
     else:
         status = next((statuses[candidate] for candidate in names if candidate in statuses), None)
