@@ -88,6 +88,8 @@ class BuildSource:
     of `Repositories.submodules`. The build may create mounts only if `has_dockerfile` is set. `repository_id` is the
     app whose repository has the commit, which for a review app is its parent. `lfs_objects` are the digests of that
     repository's Git LFS objects, the only stored blobs that the build may read.
+
+    With `image_reference`, the job copies that image from its registry instead, and `content` is not read.
     """
 
     app: App
@@ -99,6 +101,7 @@ class BuildSource:
     has_dockerfile: bool = False
     repository_id: str = ""
     lfs_objects: frozenset[str] = frozenset()
+    image_reference: str = ""
 
 
 @dataclass(frozen=True)
