@@ -32,6 +32,9 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     `lfs_digests` identify the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
     the files that affect its build. `image` is set if the slug is a complete image that does not need the stack. An
     empty command then means the image's default command.
+
+    `keeps_buildpack` marks an app that has had both a buildpack and an unused Dockerfile since before Dockerfiles took
+    precedence. Its next build ignores the Dockerfile too, so a platform update does not change how an app is built.
     """
 
     buildpack: str
@@ -39,6 +42,7 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     size_bytes: int
     media_type: str
+    keeps_buildpack: bool = False
     lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
     image: ImageDefaults | None = None

@@ -6,6 +6,7 @@ this package can import only the standard library and `packaging`.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
+    KEEPS_BUILDPACK: `true` or `false`; see `buildpack.types.BuildResult`.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
     BLOBSTORES, LFS_TICKET: the instances to fetch Git LFS objects from, and the ticket that authorizes it.
@@ -119,11 +120,9 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     Path(environment["HOME"]).mkdir(exist_ok=True)
     clear_cache_of_other_stack(task.cache_dir, platform.freedesktop_os_release()["VERSION_CODENAME"])
     limit_cache_size(task.cache_dir)  # done first, because a full cache may have caused the previous build to fail
-    source_fields = fetch_source(task, environment)
-    detection = detect.select_buildpack(
-        task.app_dir, task.work_dir, task.app_environment.get("BUILDPACK_URL", ""), environment
-    )
-    output.step(f"{detection.display_name} app detected")
+    source_fields: dict[str, object] = {**fetch_source(task, environment)}
+    detection = detect_app(task, environment, keeps_buildpack=job_environment.get("KEEPS_BUILDPACK") == "true")
+    source_fields["keeps_buildpack"] = detection.keeps_buildpack
     procfile_types = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
     if detection.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
         debian.install(
@@ -162,6 +161,16 @@ def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, l
         source.apply_slugignore(task.app_dir)
     source.fetch_lfs_objects(pointers, task.blobstore_urls, task.lfs_ticket)
     return {"lfs_digests": sorted({f"sha256:{sha256}" for sha256, _ in pointers.values()}), "paths": paths}
+
+
+def detect_app(task: BuildTask, environment: Mapping[str, str], *, keeps_buildpack: bool) -> detect.Detection:
+    """Select the buildpack and report the choice. Raises `BuildError`."""
+    ctx = context.BuildContext(task.app_dir, task.cache_dir, task.app_environment, environment)
+    detection = detect.choose_builder(ctx, task.work_dir, keeps_buildpack=keeps_buildpack)
+    output.step(f"{detection.display_name} app detected")
+    if detection.explanation:
+        output.detail(detection.explanation)
+    return detection
 
 
 def run_buildpack(pack: detect.Buildpack, task: BuildTask, environment: Mapping[str, str]) -> None:

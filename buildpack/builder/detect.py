@@ -1,4 +1,7 @@
-"""Select an app's buildpack: the one in `BUILDPACK_URL`, or else the first built-in one that detects the app.
+"""Select an app's buildpack.
+
+The order is `BUILDPACK_URL`, `DOCKERFILE_PATH`, a Dockerfile without a Procfile, and then the first built-in buildpack
+that detects the app.
 
 `BUILDPACK_URL` is a git URL, a directory in the app, or the name of a built-in buildpack (`python`, `heroku/python`).
 
@@ -14,7 +17,7 @@ import os
 import re
 import subprocess
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import ModuleType
 
@@ -66,10 +69,46 @@ class Buildpack:
 
 @dataclass(frozen=True)
 class Detection:
-    """The buildpack that detected the app, and the name that it reported."""
+    """The buildpack that detected the app, and the name that it reported.
+
+    `explanation` tells the user why it was selected and how to select another, if there was a choice.
+    `keeps_buildpack` is the value for `buildpack.types.BuildResult`.
+    """
 
     pack: Buildpack
     display_name: str
+    explanation: str = ""
+    keeps_buildpack: bool = False
+
+
+def choose_builder(ctx: context.BuildContext, work_dir: Path, *, keeps_buildpack: bool = False) -> Detection:
+    """Choose between the app's Dockerfile and its buildpack. Raises `BuildError`.
+
+    With `keeps_buildpack`, a detected language takes precedence over a Dockerfile even without a Procfile.
+    """
+    dockerfile = Detection(Buildpack("dockerfile"), "Dockerfile")
+    url = ctx.app_environment.get("BUILDPACK_URL", "")
+    if url or ctx.app_environment.get("DOCKERFILE_PATH"):
+        name = "BUILDPACK_URL" if url else "DOCKERFILE_PATH"
+        detection = select_buildpack(ctx.app, work_dir, url, ctx.environment) if url else dockerfile
+        return replace(detection, explanation=f"Selected by {name}. To undo this: flynn env unset {name}")
+    if not (ctx.app / "Dockerfile").is_file():
+        return select_buildpack(ctx.app, work_dir, "", ctx.environment)
+    has_procfile = (ctx.app / "Procfile").is_file()
+    try:
+        language = select_buildpack(ctx.app, work_dir, "", ctx.environment)
+    except BuildError:  # a malformed manifest, which the Dockerfile may not use
+        if has_procfile or keeps_buildpack:
+            raise
+        return dockerfile
+    if language.pack == dockerfile.pack:
+        return dockerfile
+    if has_procfile or keeps_buildpack:
+        reason = "there is a Procfile" if has_procfile else "earlier releases were built with a buildpack"
+        explanation = f"Ignoring the Dockerfile, because {reason}. To use it: flynn env set BUILDPACK_URL=dockerfile"
+        return replace(language, explanation=explanation, keeps_buildpack=not has_procfile)
+    command = f"flynn env set BUILDPACK_URL={language.pack.name}"
+    return replace(dockerfile, explanation=f"To use the {language.display_name} buildpack instead: {command}")
 
 
 def select_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[str, str]) -> Detection:
@@ -92,6 +131,8 @@ def select_buildpack(app: Path, work_dir: Path, url: str, environment: Mapping[s
         "  package.json (Node.js), requirements.txt or pyproject.toml (Python), Gemfile (Ruby),\n"
         "  go.mod (Go), Cargo.toml (Rust), pom.xml or build.gradle (Java),\n"
         "  composer.json or index.php (PHP), index.html or Staticfile (static site), Dockerfile\n"
+        "For an app in a subdirectory: flynn env set APP_BASE=DIRECTORY\n"
+        "For a Dockerfile elsewhere: flynn env set DOCKERFILE_PATH=FILE\n"
         "To use a custom buildpack: flynn env set BUILDPACK_URL=URL",
     )
 

@@ -62,6 +62,7 @@ SLOW_START_NOTICE_S = 2.0
 CLEANUP_TIMEOUT_S = 10.0
 _ENV_META_KEY, _PATHS_META_KEY = "build.env", "build.paths"
 """Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
+_KEEPS_BUILDPACK_META_KEY = "build.keeps_buildpack"
 _TERMINAL_JOB_STATES = frozenset({"down", "crashed", "failed"})
 
 
@@ -294,6 +295,7 @@ class Builder:
             env={
                 "APP_NAME": source.app.name,
                 "APP_ENV": app_environment,
+                "KEEPS_BUILDPACK": json.dumps(_keeps_buildpack(await self._current_release(source.app))),
                 "SOURCE_VERSION": source.commit,
                 "SUBMODULES": source.submodules,
                 "BLOBSTORE_CA": blobstore.ca_pem(),
@@ -430,6 +432,7 @@ class Builder:
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
                     _ENV_META_KEY: self._inputs_digest(build_output.env),
+                    _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
                     _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
                 },
             ),
@@ -467,6 +470,13 @@ async def _reconnecting(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator
             if clock.monotonic_s() - last_item_s > RECONNECT_TIMEOUT_S:
                 raise
         await asyncio.sleep(RETRY_DELAY_S)
+
+
+def _keeps_buildpack(release: Release | None) -> bool:
+    """Return `BuildResult.keeps_buildpack` of a release. It is true for a slug that predates the field."""
+    if release is None or len(release.artifact_ids) < 2:  # a buildpack's release has the stack and a slug
+        return False
+    return release.meta.get(_KEEPS_BUILDPACK_META_KEY) != "false"
 
 
 def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:

@@ -375,19 +375,23 @@ def test_buildpack_url_credentials_are_not_printed(tmp_path: Path, work_dir: Pat
 
 
 @pytest.mark.parametrize(
-    ("files", "expected"),
+    ("files", "variables", "expected", "explanation"),
     [
-        (["Dockerfile"], "Dockerfile"),
-        (["Dockerfile", "Procfile"], "Dockerfile"),
-        (["Dockerfile", "package.json"], "Node.js"),
-        (["Dockerfile", "requirements.txt"], "Python"),
+        ("Dockerfile", {}, "Dockerfile", ""),
+        ("Dockerfile Procfile", {}, "Dockerfile", ""),
+        ("Dockerfile package.json", {}, "Dockerfile", "set BUILDPACK_URL=nodejs"),
+        ("Dockerfile Procfile requirements.txt", {}, "Python", "set BUILDPACK_URL=dockerfile"),
+        ("Dockerfile package.json", {"BUILDPACK_URL": "nodejs"}, "Node.js", "unset BUILDPACK_URL"),
+        ("Procfile package.json", {"DOCKERFILE_PATH": "docker/web"}, "Dockerfile", "unset DOCKERFILE_PATH"),
     ],
 )
-def test_language_buildpacks_take_precedence_over_dockerfile(tmp_path: Path, files: list[str], expected: str) -> None:
-    for name in files:
+def test_dockerfile_wins_unless_there_is_a_procfile(
+    tmp_path: Path, files: str, variables: dict[str, str], expected: str, explanation: str
+) -> None:
+    for name in files.split():
         (tmp_path / name).write_text("{}")
-    assert detect.select_buildpack(tmp_path, tmp_path, "", {}).display_name == expected
-    assert detect.select_buildpack(tmp_path, tmp_path, "dockerfile", {}).display_name == "Dockerfile"
+    detection = detect.choose_builder(context.BuildContext(tmp_path, tmp_path, variables, {}), tmp_path)
+    assert (detection.display_name, detection.explanation.partition("flynn env ")[2]) == (expected, explanation)
 
 
 def test_dockerfile_gets_only_variables_that_it_declares() -> None:

@@ -1,0 +1,26 @@
+"""The choice between a Dockerfile and a buildpack, across pushes."""
+
+from __future__ import annotations
+
+from controller.types import Release
+from tests.buildpack.conftest import GitTestServer
+from tests.buildpack.image_chroot import push
+
+
+async def test_app_from_previous_version_keeps_its_buildpack(server: GitTestServer) -> None:
+    server.controller.current_releases["id-example"] = Release(
+        id="r", app_id="id-example", number=1, artifact_ids=("stack", "slug")
+    )
+    for page in ("first", "second"):
+        status, text = await push(server, {"index.html": page, "Dockerfile": "for development"})
+        assert status == 0, text
+        assert "Ignoring the Dockerfile, because earlier releases were built with a buildpack" in text
+
+
+async def test_app_without_dockerfile_can_switch_to_one(server: GitTestServer) -> None:
+    server.controller.current_releases["id-example"] = Release(
+        id="r", app_id="id-example", number=1, artifact_ids=("stack", "slug")
+    )
+    for page in ("first", "second"):
+        await push(server, {"index.html": page})
+    assert [job.request.env["KEEPS_BUILDPACK"] for job in server.controller.jobs.values()] == ["true", "false"]
