@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from vagrant.lab.apps import set_up_user
+from vagrant.lab.registry import LabRegistry, open_registry
 from vagrant.lab.sandbox import Sandbox, host_state, network_state, open_sandbox
 
 
@@ -71,3 +72,11 @@ def registered_key(sandbox: Sandbox) -> Iterator[None]:
     yield
     if key_add.status == 0:
         sandbox.run("flynn", "key", "remove", key_add.out.split()[1])
+
+
+@pytest.fixture(scope="package")
+def registry(sandbox: Sandbox) -> Iterator[LabRegistry]:
+    """A registry without a password that the sandbox's jobs can reach. It starts with the image `tiny`."""
+    with open_registry(sandbox.gateway) as lab_registry:
+        lab_registry.add("tiny")
+        yield lab_registry
