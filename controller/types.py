@@ -574,6 +574,35 @@ class AccessLogSetting(StrictStruct, frozen=True, kw_only=True):
     is_enabled: bool
 
 
+DEFAULT_REGISTRY = "docker.io"
+"""The registry of an image reference that names none."""
+REGISTRY_LOGIN_TIMEOUT_S = 120.0
+
+
+class ImageRegistry(StrictStruct, frozen=True, kw_only=True):
+    """The cluster's settings for the registry at `host` (`HOST[:PORT]`), without its password.
+
+    `mirror` (`HOST[:PORT][/PREFIX]`) is tried first, with the settings of its own host. `is_insecure` allows plain HTTP
+    and any certificate. `ca_pem` is trusted in addition to the public CAs.
+    """
+
+    host: str
+    username: str = ""
+    mirror: str = ""
+    is_insecure: bool = False
+    ca_pem: str = ""
+
+
+class RegistryChange(StrictStruct, frozen=True, kw_only=True):
+    """An update to an `ImageRegistry`. `None` leaves a field unchanged, and an empty string clears it."""
+
+    username: str | None = None
+    password: str | None = None
+    mirror: str | None = None
+    is_insecure: bool | None = None
+    ca_pem: str | None = None
+
+
 class SshKey(StrictStruct, frozen=True, kw_only=True):
     """An SSH public key that may push and clone.
 

@@ -29,7 +29,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import MessageSocket, iter_messages, transport_of
 from hostd.errors import HostFull
-from hostd.types import BUILD_CACHE_VOLUME, TERMINAL_JOB_STATUSES, Job, JobSpec, VolumeMount
+from hostd.types import BUILD_CACHE_VOLUME, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
 
 HOSTS_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 30.0
@@ -105,7 +105,7 @@ class AppJobs:
                 return await host.client.job(job_id)
         return None
 
-    async def run(self, app: App, new: NewJob) -> AppJob:
+    async def run(self, app: App, new: NewJob, files: tuple[SecretFile, ...] = ()) -> AppJob:
         """Start a one-off job. Unless it specifies artifacts or volumes, it mounts the app's shared volumes.
 
         Raises:
@@ -113,10 +113,16 @@ class AppJobs:
             NoHosts: No host can run the job.
             Unavailable: The selected host is not responding.
         """
+
+        async def place_and_start() -> AppJob:
+            host_id, spec = await self.place(app, new)
+            spec = msgspec.structs.replace(spec, secrets=spec.secrets + files)
+            return translate.app_job_of(await self.start(host_id, spec))
+
         for _ in range(len(self._hosts.by_id) - 1):
             with suppress(HostFull):  # The job did not start, and the next placement avoids this host.
-                return translate.app_job_of(await self.start(*await self.place(app, new)))
-        return translate.app_job_of(await self.start(*await self.place(app, new)))
+                return await place_and_start()
+        return await place_and_start()
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""

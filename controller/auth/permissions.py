@@ -47,6 +47,8 @@ class Permission(StrEnum):
     """Read the passphrases that decrypt the backups of all apps."""
     PROVIDER_READ = auto()
     PROVIDER_UPDATE = auto()
+    REGISTRY_READ = auto()
+    REGISTRY_WRITE = auto()
     RESOURCE_ADMINISTER = auto()
     """Resize, back up, rotate or delete any resource."""
     RESOURCE_READ_ALL = auto()

@@ -41,6 +41,7 @@ COMMANDS = {
     "maintenance": "controller.cli.edge.maintenance:group",
     "port": "controller.cli.port:group",
     "release": "controller.cli.release:group",
+    "registry": "controller.cli.registry:group",
     "repository": "controller.cli.repository:group",
     "review": "controller.cli.review:group",
     "deployment": "controller.cli.deployment:group",
@@ -48,6 +49,7 @@ COMMANDS = {
 COMMAND_ALIASES = {
     "server": "cluster",
     "keys": "key",
+    "registries": "registry",
     "resources": "resource",
     "postgres": "pg",
     "routes": "route",

@@ -1,13 +1,17 @@
-"""Endpoints for artifacts: images and slugs."""
+"""Endpoints for artifacts (images and slugs), and for the registries that images are copied from."""
 
 from __future__ import annotations
 
+from typing import Any
+
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.state import validation
+from controller.state import registries, validation
 from controller.types import (
     Artifact,
+    ImageRegistry,
     NewArtifact,
+    RegistryChange,
 )
 from discovery.wire import clock
 
@@ -30,3 +34,28 @@ async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
 async def get_artifact(request: ApiRequest[None]) -> Artifact:
     """Get an artifact."""
     return await request.backend.store.artifact(request.http.path["artifact"])
+
+
+@endpoints.add("GET", "/registries", Permission.REGISTRY_READ)
+async def list_registries(request: ApiRequest[None]) -> list[ImageRegistry]:
+    """List the image registries that have settings."""
+    stored = await registries.read_registries(request.backend.store)
+    return [stored[host].without_password() for host in sorted(stored)]
+
+
+@endpoints.add("GET", "/registries/{host}", Permission.REGISTRY_READ)
+async def get_registry(request: ApiRequest[None]) -> ImageRegistry:
+    """Get the settings of an image registry."""
+    return (await _requested_registry(request)).without_password()
+
+
+@endpoints.add("POST", "/registries/{host}", Permission.REGISTRY_WRITE)
+async def change_registry(request: ApiRequest[RegistryChange]) -> ImageRegistry:
+    """Change the login, the mirror or the TLS settings of an image registry."""
+    backend, registry = request.backend, await _requested_registry(request)
+    return (await registries.change_registry(backend.store, registry.host, request.body)).without_password()
+
+
+async def _requested_registry(request: ApiRequest[Any]) -> registries.StoredRegistry:
+    host = registries.parse_host(request.http.path["host"])
+    return (await registries.read_registries(request.backend.store)).get(host, registries.StoredRegistry(host=host))

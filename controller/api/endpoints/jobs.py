@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.api.routing import ApiRequest, EndpointGroup
+from controller.apps.pulls import registry_files
 from controller.auth.permissions import Permission
 from controller.scheduler.translate import app_job_of
 from controller.types import (
@@ -27,7 +28,8 @@ async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
 @endpoints.add("POST", "/apps/{app}/jobs", Permission.JOB_RUN)
 async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     """Start a one-off job."""
-    return await request.backend.jobs.run(request.app, request.body)
+    files = await registry_files(request.backend.store, request.body)
+    return await request.backend.jobs.run(request.app, request.body, files)
 
 
 @endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)

@@ -251,3 +251,17 @@ async def test_autoscale_sets_shows_and_removes_a_rule(
     assert lines[-1].endswith("web 1=>2 the range is 2..3")
     await flynn("autoscale", "off", "web")
     assert "is not autoscaled" in (await flynn("autoscale", "off", "web", code=66)).err
+
+
+async def test_registry_settings_are_validated_listed_and_removed(flynn: AsyncFlynnRunner, tmp_path: Path) -> None:
+    (ca_file := tmp_path / "ca.pem").write_text("not a certificate")
+    await flynn("registry", "mirror", "mirror.example.test:5000/hub", "--insecure")
+    listing = (await flynn("registry")).out
+    assert re.search(r"5000/hub +TLS\nmirror.example.test:5000 +- +- +insecure\n", listing)
+    assert "invalid mirror" in (await flynn("registry", "mirror", "https://a.example.test", code=64)).err
+    refusal = await flynn("registry", "mirror", "b.example.test", "--ca-file", str(ca_file), code=64)
+    assert "no valid certificate" in refusal.err
+    assert (await flynn("registry")).out == listing
+    await flynn("registry", "mirror", "off")
+    await flynn("registry", "remove", "mirror.example.test:5000")
+    assert (await flynn("registry", "list", "--json")).out.strip() == "[]"

@@ -1,0 +1,79 @@
+"""Store the cluster's settings for image registries: logins, mirrors and TLS exceptions."""
+
+from __future__ import annotations
+
+import re
+import ssl
+
+from msgspec.structs import asdict, replace
+
+from controller.state.keyspace import REGISTRIES_KEY
+from controller.state.store import ControllerStore, encode
+from controller.types import DEFAULT_REGISTRY, ImageRegistry, RegistryChange
+from discovery.client import compare_revision
+from discovery.types import Put
+from discovery.wire.errors import Invalid
+
+SETTINGS_MAX_BYTES = 64 * 1024
+_HOST = r"(?=.*[.:])[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?(?::[0-9]{1,5})?"
+_MIRROR_PATH = r"(?:/[a-z0-9]+(?:[._-][a-z0-9]+)*)*"
+_DEFAULT_REGISTRY_ALIASES = (f"index.{DEFAULT_REGISTRY}", f"registry-1.{DEFAULT_REGISTRY}")
+
+
+class StoredRegistry(ImageRegistry, frozen=True, kw_only=True):
+    """A registry's settings together with its password."""
+
+    password: str = ""
+
+    def __repr__(self) -> str:
+        return f"StoredRegistry({self.host})"
+
+    def without_password(self) -> ImageRegistry:
+        return ImageRegistry(**{name: getattr(self, name) for name in ImageRegistry.__struct_fields__})
+
+
+def parse_host(text: str) -> str:
+    """Return a registry's `HOST[:PORT]` as image references spell it. Raises `Invalid`."""
+    host = text.lower()
+    if not re.fullmatch(_HOST, host):  # The text is not repeated, because a URL may contain a password.
+        raise Invalid("invalid registry name", hint="use HOST or HOST:PORT, as in registry.example.com")
+    return DEFAULT_REGISTRY if host in _DEFAULT_REGISTRY_ALIASES else host
+
+
+def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegistry:
+    """Return the changed settings. Raises `Invalid`."""
+    registry = replace(registry, **{name: value for name, value in asdict(change).items() if value is not None})
+    if bool(registry.username) != bool(registry.password):
+        raise Invalid(f"a login to {registry.host} needs both a user name and a password")
+    if ":" in registry.username or not registry.username.isprintable():
+        raise Invalid("a user name cannot contain a colon or a control character")
+    if registry.mirror and not re.fullmatch(_HOST + _MIRROR_PATH, registry.mirror):
+        raise Invalid("invalid mirror", hint="use HOST[:PORT][/PREFIX] in lowercase, as in mirror.example.com")
+    if "PRIVATE KEY" in registry.ca_pem:
+        raise Invalid("the CA file contains a private key", hint="pass only the CA's certificate")
+    if registry.ca_pem:
+        try:
+            ssl.create_default_context(cadata=registry.ca_pem)
+        except (ssl.SSLError, TypeError, ValueError):
+            raise Invalid("the CA file contains no valid certificate", hint="pass a file in PEM format") from None
+    return registry
+
+
+async def read_registries(store: ControllerStore) -> dict[str, StoredRegistry]:
+    """Return the settings by host."""
+    stored = await store.get(REGISTRIES_KEY, dict[str, StoredRegistry])
+    return stored[0] if stored else {}
+
+
+async def change_registry(store: ControllerStore, host: str, change: RegistryChange) -> StoredRegistry:
+    """Apply a change. A registry that is left with only default settings is removed. Raises `Invalid`."""
+    default = StoredRegistry(host=host)
+    while True:
+        registries, revision = await store.get(REGISTRIES_KEY, dict[str, StoredRegistry]) or ({}, 0)
+        registry = with_change(registries.pop(host, default), change)
+        value = encode(registries if registry == default else {**registries, host: registry})
+        if len(value) > SETTINGS_MAX_BYTES:
+            hint = "pass only the registry's own CA certificate, or run `flynn registry remove HOST`"
+            raise Invalid(f"the registry settings would exceed {SETTINGS_MAX_BYTES} bytes", hint=hint)
+        if (await store.raw.txn([compare_revision(REGISTRIES_KEY, revision)], [Put(REGISTRIES_KEY, value)])).succeeded:
+            return registry
