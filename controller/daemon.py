@@ -30,8 +30,8 @@ from dataclasses import dataclass
 from controller.api.app import create_application
 from controller.api.routing import ApiBackend
 from controller.apps.cron import Cron
+from controller.apps.deployer import Deployer
 from controller.apps.jobs import AppJobs
-from controller.apps.rollout import Deployer
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.edge.acme.launcher import AcmeLauncher
 from controller.edge.acme.manager import manage_certificates

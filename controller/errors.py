@@ -80,6 +80,12 @@ class NoRelease(Conflict):
     code = "no_release"
 
 
+class NothingToRestart(Conflict):
+    """The app, or the selected process type, is not scaled up."""
+
+    code = "nothing_to_restart"
+
+
 class AppProtected(Forbidden):
     """A system app cannot be changed, deleted or scaled to zero through the API."""
 

@@ -402,6 +402,19 @@ class Schedule(NewSchedule, frozen=True, kw_only=True):
 DeploymentStatus = Literal["pending", "running", "complete", "failed"]
 
 
+class NewRestart(StrictStruct, frozen=True, kw_only=True):
+    """A request to restart jobs. `target` is a process type, a job ID, or empty for all process types."""
+
+    target: str = ""
+
+
+class RestartPlan(StrictStruct, frozen=True, kw_only=True):
+    """The jobs that a restart replaces, and the other jobs of the same process type."""
+
+    job_ids: tuple[str, ...]
+    kept_job_ids: tuple[str, ...] = ()
+
+
 class Deployment(StrictStruct, frozen=True, kw_only=True):
     """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
 
@@ -417,6 +430,8 @@ class Deployment(StrictStruct, frozen=True, kw_only=True):
     timeout_s: float
     processes: dict[str, int] = {}
     old_processes: dict[str, int] = {}
+    restart: RestartPlan | msgspec.UnsetType = msgspec.UNSET
+    """Set for a restart. Both releases are then the same, and `processes` counts the replacements."""
     error: str = ""
     created_at: float = 0
     finished_at: float = 0

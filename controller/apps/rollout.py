@@ -17,9 +17,7 @@ from typing import Literal
 
 import msgspec
 
-from controller.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound
 from controller.scheduler import translate
-from controller.scheduler.desired import DesiredState
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker, group_of
 from controller.scheduler.loop import Scheduler
@@ -38,7 +36,6 @@ MIN_UPTIME_S = 3.0
 DRAIN_TIMEOUT_S = 2.0
 """How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
 ROLLBACK_TIMEOUT_S = 60.0
-RETRY_DELAY_S = 1.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_LINES = 50
 PLAN_ATTEMPTS_MAX = 10
@@ -96,53 +93,6 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
     raise Conflict(f"{app.name} kept changing while the deployment was planned", hint="try again", retry=True)
 
 
-class Deployer:
-    """Execute recorded deployments. Different apps deploy concurrently, and each app has one deployment at a time."""
-
-    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, scheduler: Scheduler) -> None:
-        self._store = store
-        self._deployments = DeploymentStore(store)
-        self._desired = desired
-        self._hosts = hosts
-        self._scheduler = scheduler
-
-    async def run(self) -> None:
-        """Execute deployments until cancelled."""
-        tasks_by_deployment: dict[str, asyncio.Task[None]] = {}
-        async with asyncio.TaskGroup() as group:
-            while True:
-                version = self._desired.notifier.version
-                for deployment in self._desired.active_deployments() if self._desired.is_current else []:
-                    if deployment.id not in tasks_by_deployment:
-                        tasks_by_deployment[deployment.id] = group.create_task(
-                            self._execute(deployment), name="deployment"
-                        )
-                for id in [
-                    id
-                    for id, task in tasks_by_deployment.items()
-                    if task.done() and id not in self._desired.deployments
-                ]:
-                    del tasks_by_deployment[id]
-                await self._desired.notifier.wait(version, 10.0)
-
-    async def _execute(self, deployment: Deployment) -> None:
-        """Execute one deployment, retrying while the store or a host is unreachable."""
-        while True:
-            try:
-                await Rollout(self._store, self._hosts, self._scheduler, deployment).run()
-                return
-            except (AppNotFound, DeploymentNotFound, DeploymentInProgress) as error:
-                log.info("deployment %s abandoned: %s", deployment.id, error.message)
-                return
-            except ServiceError as error:
-                log.warning("deployment %s interrupted, will retry: %s", deployment.id, error.message)
-                await asyncio.sleep(RETRY_DELAY_S)
-            except Exception:
-                log.exception("unexpected error in deployment %s", deployment.id)
-                await self._deployments.finish(deployment, error="internal error; see the controller's log")
-                return
-
-
 class Rollout:
     """The execution of one deployment."""
 
@@ -173,10 +123,7 @@ class Rollout:
             await self._deployments.finish(deployment, error="the new release no longer exists")
             return
         old = await self._release(deployment.old_release_id)
-        self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
-        for type, process in new.processes.items():
-            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in process.ports]
-            self._start_timeouts_s[type] = max([deployment.timeout_s, *custom_timeouts_s])
+        self._read_settings(new)
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
         try:
@@ -184,12 +131,18 @@ class Rollout:
                 if type in self._crashing_types and old and old.artifact_ids == new.artifact_ids:
                     await self._replace_crashing_type(type)
                 else:
-                    await self._replace_incrementally(type, is_exclusive=_is_exclusive(type, (new, old)))
+                    await self._replace_incrementally(type, is_exclusive=cannot_overlap(type, (new, old)))
         except RolloutFailed as failure:
             await self._roll_back(str(failure), new, old)
             return
         await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)
         await self._deployments.finish(deployment, release_id=deployment.new_release_id)
+
+    def _read_settings(self, new: Release) -> None:
+        self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
+        for type, process in new.processes.items():
+            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in process.ports]
+            self._start_timeouts_s[type] = max([self._deployment.timeout_s, *custom_timeouts_s])
 
     async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
         """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
@@ -346,7 +299,7 @@ class Rollout:
         log.warning("deployment %s failed: %s", deployment.id, reason.splitlines()[0])
         event = self._deployments.event(deployment, "running", error=reason)
         await self._deployments.add_events(deployment, [event])
-        exclusive_types = [t for t in new.processes if _is_exclusive(t, (new, old))]
+        exclusive_types = [t for t in new.processes if cannot_overlap(t, (new, old))]
         for type in exclusive_types:
             await self._set_count(deployment.new_release_id, type, 0)
             await self._wait_ended(deployment.new_release_id, [type], ROLLBACK_TIMEOUT_S)
@@ -419,7 +372,7 @@ class Rollout:
         return f"{type} job {starting_jobs[0].spec.id} {problem}; {await self._log_tail(starting_jobs[0])}"
 
 
-def _is_exclusive(type: str, releases: Iterable[Release | None]) -> bool:
+def cannot_overlap(type: str, releases: Iterable[Release | None]) -> bool:
     """Return whether an old and a new job of this type cannot run at the same time."""
     return any(
         fixed_ports(process.ports) or process.is_singleton

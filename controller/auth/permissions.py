@@ -77,6 +77,7 @@ class Permission(StrEnum):
     JOB_WATCH = auto()
     JOB_RUN = auto()
     JOB_STOP = auto()
+    JOB_RESTART = auto()
     JOB_ATTACH = auto()
     LOG_READ = auto()
     RELEASE_READ = auto()

@@ -69,6 +69,13 @@ def jobs(session: Session) -> Iterable[str]:
 
 
 @_completer
+def types_and_jobs(session: Session) -> Iterable[str]:
+    """Complete a process type or the ID of an active job."""
+    active_jobs = _get(session, session.app_path("jobs"), list[_CompletionFields])
+    return [*_release(session).processes, *(job.id for job in active_jobs)]
+
+
+@_completer
 def resources(session: Session) -> Iterable[str]:
     """Complete the name of one of the app's resources."""
     return [resource.name for resource in _get(session, session.app_path("resources"), list[_CompletionFields])]

@@ -38,7 +38,7 @@ def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET)
     deployment = session.request("POST", session.app_path("deployments"), Deployment, body)
     if deployment.new_release_id != release.id:  # A rollback creates a new release.
         release = get_release(session, deployment.new_release_id)
-    error = _watch(session, deployment)
+    error = watch_deployment(session, deployment)
     if error is not None:
         raise CommandFailed(
             f"deploying v{release.number} failed: {error}",
@@ -80,7 +80,7 @@ def apply_release(session: Session, current: Release | None, new: NewRelease) ->
         session.request("PUT", session.app_path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
 
 
-def _watch(session: Session, deployment: Deployment) -> str | None:
+def watch_deployment(session: Session, deployment: Deployment) -> str | None:
     """Follow a deployment to its end, across controller restarts. Return its error, or `None` on success."""
     printed_events: set[DeploymentEvent] = set()
     path = f"/deployments/{deployment.id}"
@@ -135,7 +135,7 @@ def list_deployments(session: Session, is_json: bool) -> None:
             deployment.id,
             deployment.status,
             release_label(releases, deployment.old_release_id),
-            release_label(releases, deployment.new_release_id),
+            "restart" if deployment.restart else release_label(releases, deployment.new_release_id),
             output.format_age(deployment.created_at),
             f"{deployment.finished_at - deployment.created_at:.1f} s" if deployment.finished_at else "",
         )

@@ -23,6 +23,7 @@ COMMANDS = {
     "autoscale": "controller.cli.edge.autoscale:group",
     "sleep": "controller.cli.edge.sleep:group",
     "ps": "controller.cli.job:ps",
+    "restart": "controller.cli.restart:restart",
     "kill": "controller.cli.job:kill",
     "run": "controller.cli.job:run",
     "cron": "controller.cli.cron:group",

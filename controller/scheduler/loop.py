@@ -11,7 +11,8 @@ import asyncio
 import logging
 import secrets
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from controller.errors import VolumeUnavailable
@@ -93,6 +94,7 @@ class Scheduler:
         self._start_tasks: dict[str, asyncio.Task[None]] = {}
         self._stopping_job_ids: set[str] = set()
         self._moving_job_ids: set[str] = set()
+        self._replaced_job_ids: set[str] = set()
         self._last_rebalance: tuple[str, float] = ("", 0.0)
         """The ID of the job that was last chosen for rebalancing, and the monotonic time of that choice."""
         self._next_rebalance_s = 0.0
@@ -131,6 +133,29 @@ class Scheduler:
     def crash_history(self, group: JobGroup) -> CrashHistory:
         """Return a group's crashes since it was last scaled up or woken."""
         return self._crashes.get(group.app_id, {}).get(group, CrashHistory())
+
+    def reset_backoff(self, group: JobGroup) -> None:
+        """Forget a group's crashes, so that its missing jobs start immediately."""
+        self._crashes.get(group.app_id, {}).pop(group, None)
+        self._reconcile_now(group.app_id)
+
+    @contextmanager
+    def replacing(self, job: Job) -> Iterator[None]:
+        """Neither count nor stop a job during the block, so that a replacement starts beside it.
+
+        If the job is still up afterwards, the replacement is surplus and is stopped.
+        """
+        self._replaced_job_ids.add(job.spec.id)
+        self._reconcile_now(group_of(job).app_id)
+        try:
+            yield
+        finally:
+            self._replaced_job_ids.discard(job.spec.id)
+            self._reconcile_now(group_of(job).app_id)
+
+    def _reconcile_now(self, app_id: str) -> None:
+        self._requeue(app_id, 0.0)
+        self._hosts.notifier.notify()
 
     def is_asleep(self, app_id: str, type: str) -> bool:
         """Return whether a process type is stopped because its app is asleep."""
@@ -211,7 +236,7 @@ class Scheduler:
             evicted = self._fleet.evicted_job_ids(jobs) | self._moving_job_ids
             return diff(
                 counts,
-                jobs,
+                [job for job in jobs if job.id not in self._replaced_job_ids or app_id in deleted_apps],
                 deleted_apps=deleted_apps,
                 backing_off=backing_off,
                 evicted=evicted,
@@ -235,7 +260,8 @@ class Scheduler:
 
     async def _spread(self, app_id: str, groups: Collection[JobGroup], now_s: float) -> None:
         """Move one job of each group if a host has far fewer of them, for example after recovering from an outage."""
-        if len({group.release_id for group in groups}) != 1:
+        is_deploying = any(deployment.app_id == app_id for deployment in self._desired.active_deployments())
+        if is_deploying or len({group.release_id for group in groups}) != 1:
             return  # a deployment is in progress
         jobs_of: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
         for job in self._fleet.jobs_of(app_id):

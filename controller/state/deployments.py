@@ -116,7 +116,7 @@ class DeploymentStore:
                     Put(keyspace.app(app.id), encode(after)),
                     Put(keyspace.deployment(finished.id), encode(finished)),
                     Delete(lock),
-                    outcome_put(app.id, deployment.new_release_id, error),
+                    *([] if deployment.restart else [outcome_put(app.id, deployment.new_release_id, error)]),
                     *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in empty_formations),
                     self.event(finished, status=status, error=error),
                     event_put("deployment", app.id, finished.id, finished),

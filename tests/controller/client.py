@@ -21,6 +21,7 @@ from controller.types import (
     MoveVolume,
     NewApp,
     NewCertificate,
+    NewRestart,
     NewRoute,
     NewSshKey,
     Release,
@@ -53,6 +54,9 @@ class FullControllerClient(client.ControllerClient):
 
     async def remove_certificate(self, app: str, name: str) -> None:
         await self._send("DELETE", f"/apps/{app}/certificates/{name}" if app else f"/certificates/{name}")
+
+    async def restart(self, app: str, target: str = "") -> Deployment:
+        return await self._request("POST", f"/apps/{app}/restart", Deployment, NewRestart(target=target))
 
     async def apps(self) -> list[App]:
         return await self._request("GET", "/apps", list[App])

@@ -8,6 +8,7 @@ from starlette.responses import Response
 from controller.api.endpoints.releases import prepare_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps import rollout
+from controller.apps.restart import begin_restart
 from controller.auth.permissions import Permission
 from controller.state import validation
 from controller.types import (
@@ -15,6 +16,7 @@ from controller.types import (
     Deployment,
     DeploymentEvent,
     NewDeployment,
+    NewRestart,
     Scale,
 )
 from discovery.wire.errors import Invalid
@@ -47,6 +49,13 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
     validation.validate_scale(Scale(processes=new.processes), release, app, {})
     await backend.volumes.check_deployable(app, release, new.processes)
     return await rollout.begin(backend.store, app, release, new)
+
+
+@endpoints.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)
+async def restart_jobs(request: ApiRequest[NewRestart]) -> Deployment:
+    """Replace an app's jobs one at a time, without a new release."""
+    await request.backend.jobs.wait_for_hosts()
+    return await begin_restart(request.backend.store, request.backend.hosts, request.app, request.body.target)
 
 
 @endpoints.add("GET", "/deployments/{deployment}", Permission.DEPLOYMENT_READ)
