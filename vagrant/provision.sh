@@ -30,8 +30,8 @@ export DEBIAN_FRONTEND=noninteractive PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_U
 
 packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 tini e2fsprogs zstd libseccomp2
     golang-github-containers-common ca-certificates git openssh-client openssl procps util-linux curl
-    wireguard-tools wireguard-go age)
-test_packages=(etcd-server postgresql haproxy nginx-light skopeo docker-registry git-lfs gcc libc6-dev python3-dev
+    wireguard-tools wireguard-go age skopeo)
+test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs gcc libc6-dev python3-dev
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
     apache2-utils busybox-static)
 vm_packages=(qemu-system-x86 qemu-utils)

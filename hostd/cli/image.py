@@ -19,7 +19,7 @@ from hostd.types import HostImage, PruneResult
 
 _replace_option = click.option("--replace", is_flag=True, help="Replace an existing image with the same name.")
 _insecure_option = click.option(
-    "--insecure", is_flag=True, help="Use plain HTTP. Credentials are then sent only to a registry on this host."
+    "--insecure", is_flag=True, help="Allow plain HTTP and any certificate. A login then works only on this host."
 )
 
 
@@ -119,8 +119,8 @@ def pull_image(
 ) -> None:
     """Pull an image from a registry."""
     from rootfs.oci.credentials import CredentialsFile
+    from rootfs.oci.pull import pull
     from rootfs.oci.reference import is_loopback, parse
-    from rootfs.oci.registry import pull
     from rootfs.oci.store import ImageStore
 
     config = target.local_config(settings)
@@ -153,14 +153,13 @@ def login(
 ) -> None:
     """Verify and store the credentials for a registry."""
     from rootfs.oci.credentials import CredentialsFile, RegistryCredentials
-    from rootfs.oci.registry import check_login
-    from rootfs.oci.store import ImageStore
+    from rootfs.oci.pull import check_login
 
     config = target.local_config(settings)
     password = sys.stdin.readline().rstrip("\n") if password_stdin else getpass.getpass("Password: ")
     credentials = RegistryCredentials(user, password)
     with _translate_errors():
-        check_login(ImageStore(config.images_dir), registry, credentials, is_insecure=insecure)
+        check_login(registry, credentials, is_insecure=insecure)
         CredentialsFile(config.registry_credentials).set(registry, credentials)
     print(f"logged in to {registry} as {user}")
 

@@ -1,9 +1,9 @@
-"""Store registry credentials and parse authentication challenges.
+"""Store registry credentials.
 
 The file has the format of Docker's `config.json`: `auths` holds each user and password in base64. It is rejected if
 other users can access it. Passwords never appear in a `repr`, a command line or an error message.
 
-Source: RFC 9110, §11.6.1; distribution `token.md`.
+Source: containers-auth.json(5).
 """
 
 from __future__ import annotations
@@ -15,14 +15,11 @@ import stat
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
-from urllib.request import parse_http_list
 
 import msgspec
 
 from rootfs.errors import AccessDenied, NameInvalid
 from rootfs.files import write_durably
-
-_CHALLENGE_MAX_BYTES = 8192
 
 
 @dataclass(frozen=True)
@@ -92,14 +89,3 @@ class CredentialsFile:
     def _write(self, auths: dict[str, Any]) -> None:
         self.path.parent.mkdir(parents=True, exist_ok=True)
         write_durably(self.path, msgspec.json.encode({"auths": auths}), mode=0o600)
-
-
-def parse_challenge(header: str) -> tuple[str, dict[str, str]]:
-    """Parse a WWW-Authenticate header into its lowercase scheme and its parameters.
-
-    Only the first challenge is used. A malformed challenge does not raise an error.
-    """
-    scheme, _, rest = header[:_CHALLENGE_MAX_BYTES].strip().partition(" ")
-    parts = (part.partition("=") for part in parse_http_list(rest))
-    parameters = {name.lower(): value.removeprefix('"').removesuffix('"') for name, _, value in parts if name}
-    return scheme.lower(), parameters

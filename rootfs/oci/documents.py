@@ -1,7 +1,7 @@
 """Parse and validate image metadata: OCI and Docker manifests, indexes, configs and `docker save`'s manifest list.
 
 Oversized documents, invalid digests, Docker schema 1 manifests and images for other platforms are rejected. A layer's
-`urls` are ignored, so layers only ever come from the image's own source.
+`urls` are ignored.
 
 Source: OCI image-spec `manifest.md`, `image-index.md`, `config.md`; distribution `manifest-v2-2.md`.
 """

@@ -42,7 +42,6 @@ _INDEX_DEPTH_MAX = 4
 _SHA256_HEX_PATTERN = re.compile("[0-9a-f]{64}")
 FetchBlob = Callable[[Descriptor, Callable[[Path], None]], None]
 """Stores a blob. The callback receives the blob's file first, and may raise to reject it."""
-ForEach = Callable[[Callable[[Descriptor], None], list[Descriptor]], None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,12 +95,6 @@ def _validate_name(text: str) -> str:
         raise NameInvalid(str(error), hint="choose a name with --name") from error
 
 
-def run_sequentially(action: Callable[[Descriptor], None], descriptors: list[Descriptor]) -> None:
-    """Call `action` for each descriptor in order."""
-    for descriptor in descriptors:
-        action(descriptor)
-
-
 class BlobImporter:
     """Verifies the blobs of images and adds them to a store."""
 
@@ -113,8 +106,8 @@ class BlobImporter:
         self._progress = progress
         self._validated_sizes: dict[tuple[str, str], tuple[int, int]] = {}
 
-    def import_blobs(self, content: bytes, fetch: FetchBlob, for_each: ForEach = run_sequentially) -> ImageManifest:
-        """Verify and store every blob of a manifest. `for_each` may process several layers concurrently.
+    def import_blobs(self, content: bytes, fetch: FetchBlob) -> ImageManifest:
+        """Verify and store every blob of a manifest.
 
         Raises `ImageInvalid`, `LayerInvalid`, `BlobMismatch`, `OutOfSpace` and the errors of `fetch`.
         """
@@ -129,12 +122,8 @@ class BlobImporter:
         for layer, diff_id in zip(manifest.layers, config.rootfs.diff_ids, strict=True):
             if diff_ids.setdefault(layer.digest, diff_id) != diff_id:
                 raise ImageInvalid(f"layer {layer.digest} has two different diff_ids")
-        unique_layers = {layer.digest: layer for layer in manifest.layers}
-
-        def import_layer(layer: Descriptor) -> None:
+        for layer in {layer.digest: layer for layer in manifest.layers}.values():
             self._import_layer(layer, diff_ids[layer.digest], fetch)
-
-        for_each(import_layer, list(unique_layers.values()))
         sizes = [self._validated_sizes[layer.digest, diff_ids[layer.digest]] for layer in manifest.layers]
         total_bytes, entry_count = (sum(column) for column in zip(*sizes, strict=True))
         if total_bytes > self._limits.max_bytes or entry_count > self._limits.entries_max:

@@ -1,6 +1,7 @@
 """Parse image references: `[REGISTRY/]NAME[:TAG][@DIGEST]`.
 
-There is no default registry unless the operator configures one.
+There is no default registry unless the operator configures one. Build jobs use this module too, so it imports no
+third-party library.
 
 Source: distribution `reference` grammar; OCI distribution-spec, "Pulling manifests".
 """
@@ -12,7 +13,6 @@ import re
 from dataclasses import dataclass
 
 from rootfs.errors import NameInvalid
-from rootfs.types import digest_hex
 
 _REGISTRY_PATTERN = re.compile(
     r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9.-]{0,252}[a-zA-Z0-9])?|\[[0-9a-fA-F:.]{2,45}\])(?::[0-9]{1,5})?"
@@ -32,11 +32,6 @@ class Reference:
     digest: str = ""
     has_explicit_registry: bool = True
 
-    @property
-    def tag_or_digest(self) -> str:
-        """The digest if there is one, otherwise the tag."""
-        return self.digest or self.tag
-
     def __str__(self) -> str:
         return (
             f"{self.registry}/{self.name}" + (f":{self.tag}" if self.tag else "") + (self.digest and f"@{self.digest}")
@@ -48,8 +43,10 @@ def parse(text: str, default_registry: str = "") -> Reference:
     if len(text) > 1024:
         raise NameInvalid("the image reference is longer than 1024 characters")
     rest, _, digest = text.partition("@")
-    if "@" in text:
-        digest_hex(digest)
+    if "://" in text:
+        raise NameInvalid("an image reference is not a URL", hint="use REGISTRY/NAME:TAG")
+    if "@" in text and not re.fullmatch("sha256:[0-9a-f]{64}", digest):
+        raise NameInvalid(f"invalid digest {digest[:100]!r}", hint="use sha256: followed by 64 hex digits")
     first_part, slash, other_parts = rest.partition("/")
     has_explicit_registry = bool(slash) and ("." in first_part or ":" in first_part or first_part == "localhost")
     registry, path = (first_part, other_parts) if has_explicit_registry else (default_registry, rest)

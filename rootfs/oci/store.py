@@ -119,9 +119,12 @@ class ImageStore:
             with self.new_blob(digest) as writer, source.open("rb") as file:
                 shutil.copyfileobj(file, writer, CHUNK_BYTES)
 
-    def partial_path(self, digest: str) -> Path:
-        """Return the path of a blob's partial download."""
-        return self.path / "partial" / digest_hex(digest)
+    @contextmanager
+    def download_directory(self) -> Iterator[Path]:
+        """Yield a private directory for use under `prevent_gc`. After a crash, garbage collection removes it."""
+        (self.path / "partial").mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self.path / "partial") as directory:
+            yield Path(directory)
 
     def commit_file(
         self, source: Path, digest: str, size_bytes: int, *, inspect: Callable[[Path], None] | None = None
@@ -239,7 +242,7 @@ class ImageStore:
     ) -> int:
         """Remove unreferenced blobs and partial downloads, and return the number of bytes freed.
 
-        Blobs in `keep`, and files written or used within `unused_for_s`, are kept. `is_dry_run` removes nothing.
+        Blobs in `keep`, and blobs written or used within `unused_for_s`, are kept. `is_dry_run` removes nothing.
 
         Raises:
             StoreBusy: An image is being imported or built. Its blobs are unreferenced until it has a name.
@@ -253,8 +256,11 @@ class ImageStore:
                 needed_names.add(digest_hex(entry["digest"]))
                 needed_names.update(digest_hex(blob.digest) for blob in (manifest.config, *manifest.layers))
             partial_dir = self.path / "partial"
-            for path in [*self.blobs.iterdir(), *(partial_dir.iterdir() if partial_dir.is_dir() else ())]:
-                if path.parent != partial_dir and path.name in needed_names:
+            freed_bytes += sum(path.stat().st_size for path in partial_dir.rglob("*") if path.is_file())
+            if not is_dry_run:
+                shutil.rmtree(partial_dir, ignore_errors=True)
+            for path in self.blobs.iterdir():
+                if path.name in needed_names:
                     continue
                 if _is_being_written(path) or path.stat().st_ctime > cutoff_s:
                     continue

@@ -29,12 +29,18 @@ class RegistryHandler(BaseHTTPRequestHandler):
     server: Any
     protocol_version = "HTTP/1.1"
 
+    def handle(self) -> None:
+        if self.connection.recv(1, socket.MSG_PEEK) == b"G":  # skopeo tries TLS first
+            super().handle()
+
     def do_GET(self) -> None:
         self.server.requests.append((self.path, dict(self.headers)))
         for fault in self.server.faults:
             if fault(self):
                 self.close_connection = True
                 return
+        if self.path == "/v2/":
+            return self.reply(200, b"{}")
         name = self.path.rpartition("/v2/app/")[2]
         if name not in self.server.files:
             return self.reply(404, b"{}")
@@ -42,14 +48,6 @@ class RegistryHandler(BaseHTTPRequestHandler):
         content_type = "application/octet-stream"
         if name.startswith("manifests/"):
             content_type = f"application/vnd.oci.image.{'index' if b'manifests' in content else 'manifest'}.v1+json"
-        range_start = self.headers.get("Range", "").removeprefix("bytes=").removesuffix("-")
-        if range_start:
-            offset_bytes = int(range_start)
-            return self.reply(
-                206,
-                content[offset_bytes:],
-                **{"Content-Range": f"bytes {offset_bytes}-{len(content) - 1}/{len(content)}"},
-            )
         return self.reply(200, content, **{"Content-Type": content_type})
 
     def reply(self, status: int, content: bytes, **headers: str) -> None:

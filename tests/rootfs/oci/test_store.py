@@ -168,6 +168,6 @@ def test_garbage_collection_is_refused_during_an_import(store: ImageStore) -> No
 
 def test_partial_downloads_are_collected(store: ImageStore) -> None:
     store.create()
-    store.partial_path(digest(b"x")).parent.mkdir()
-    store.partial_path(digest(b"x")).write_bytes(b"half")
+    (store.path / "partial/pull").mkdir(parents=True)
+    (store.path / "partial/pull/blob").write_bytes(b"half")
     assert store.remove_unused_blobs() == 4

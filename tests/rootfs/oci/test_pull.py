@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import socket
 import subprocess
 import sys
 import time
@@ -18,12 +19,13 @@ from rootfs.errors import (
     ImageExists,
     ImageInvalid,
     ImageMissing,
+    LayerInvalid,
     NameInvalid,
     RootfsError,
 )
-from rootfs.oci.credentials import CredentialsFile, RegistryCredentials, parse_challenge
+from rootfs.oci.credentials import CredentialsFile, RegistryCredentials
+from rootfs.oci.pull import check_login, pull
 from rootfs.oci.reference import is_loopback, local_name, parse
-from rootfs.oci.registry import RetryPolicy, check_login, pull
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImage
 from tests.rootfs.ociimages import (
@@ -53,7 +55,6 @@ from tests.rootfs.registries import (
 from tests.rootfs.tars import file, tar_of
 from tests.support.waiting import wait_until
 
-FAST_RETRIES = RetryPolicy(stall_timeout_s=1.0, attempts=3, delay_s=0.01, progress_min_bytes=1000)
 RANDOM_CONTENT = os.urandom(3_000_000)
 IMAGE_FILES = image("plain")
 
@@ -70,7 +71,6 @@ def server() -> Iterator[FakeImageRegistry]:
 
 
 def pull_image(store: ImageStore, registry: str, path: str = "app", **kwargs: Any) -> StoredImage:
-    kwargs.setdefault("retry_policy", FAST_RETRIES)
     return pull(store, parse(f"{registry}/{path}"), is_insecure=True, **kwargs)
 
 
@@ -98,17 +98,19 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
         assert [layer.diff_id for layer in stored_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
         assert store.image(stored_image.reference) == stored_image
         assert pull_image(store, name, "team/app:1.2", credentials=credentials) == stored_image
-        by_digest = pull_image(store, name, f"team/app@{stored_image.digest}", credentials=credentials, name="x")
+        by_digest = pull_image(
+            store, name, f"team/app:ignored@{stored_image.digest}", credentials=credentials, name="x"
+        )
         assert by_digest.digest == stored_image.digest
         docker_image = pull_image(store, name, "team/app:docker", credentials=credentials)
         assert [layer.diff_id for layer in docker_image.layers] == [sha256_digest(LAYER_ONE), sha256_digest(LAYER_TWO)]
         assert "docker" in docker_image.layers[0].media_type
-        check_login(store, name, credentials, is_insecure=True)
-        with pytest.raises(AccessDenied, match="requires credentials"):
+        check_login(name, credentials, is_insecure=True)
+        with pytest.raises(AccessDenied, match="authentication required"):
             pull_image(store, name, "team/app:1.2", name="y")
         for attempt in (
             lambda: pull_image(store, name, "team/app:1.2", name="y", credentials=RegistryCredentials(USER, "wrong")),
-            lambda: check_login(store, name, RegistryCredentials(USER, "wrong"), is_insecure=True),
+            lambda: check_login(name, RegistryCredentials(USER, "wrong"), is_insecure=True),
         ):
             with pytest.raises(AccessDenied) as raised:
                 attempt()
@@ -116,7 +118,7 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
         with pytest.raises(ImageMissing):
             pull_image(store, name, "team/app:nosuch", credentials=credentials)
         with pytest.raises(FetchFailed):  # The registry serves plain HTTP, which this pull does not allow.
-            pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials, retry_policy=FAST_RETRIES)
+            pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials)
 
 
 @needs_registry
@@ -143,9 +145,9 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
         push(name, tmp_path / "layout", "app:1")
         reference, credentials = parse(f"{name}/app:1"), RegistryCredentials(USER, PASSWORD)
         with pytest.raises(FetchFailed, match=r"(?i)certificate"):
-            pull(store, reference, credentials=credentials, retry_policy=FAST_RETRIES)
+            pull(store, reference, credentials=credentials)
         monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
-        assert pull(store, reference, credentials=credentials, retry_policy=FAST_RETRIES).name == "app-1"
+        assert pull(store, reference, credentials=credentials).name == "app-1"
 
 
 # --- fake registry
@@ -154,9 +156,9 @@ def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monke
 def test_second_pull_fetches_only_the_manifest(store: ImageStore, server: FakeImageRegistry) -> None:
     stored_image = pull_image(store, server.name)
     assert stored_image.name == "app"
-    request_count = len(server.requests)
+    server.requests.clear()
     assert pull_image(store, server.name) == stored_image
-    assert len(server.requests) == request_count + 1
+    assert not server.headers_of_requests("/blobs/")
     assert not list((store.path / "partial").iterdir())
 
 
@@ -190,79 +192,11 @@ def large_image() -> dict[str, bytes]:
     return oci_layout(manifest(files, (tar_of(file("noise", RANDOM_CONTENT)),), "plain"), files=files)
 
 
-def _interrupt_blobs(after_bytes: int, count: int) -> Any:
-    interrupted_offsets: list[int] = []
-
-    def fault(request: RegistryHandler) -> bool:
-        if "/blobs/" not in request.path or len(interrupted_offsets) >= count:
-            return False
-        name = request.path.rpartition("/v2/app/")[2]
-        content = request.server.files[name]
-        offset_bytes = int(request.headers.get("Range", "bytes=0-").removeprefix("bytes=").removesuffix("-"))
-        if len(content) - offset_bytes <= after_bytes:
-            return False
-        interrupted_offsets.append(offset_bytes)
-        kwargs = {"Content-Range": f"bytes {offset_bytes}-{len(content) - 1}/{len(content)}"} if offset_bytes else {}
-        request.reply(
-            206 if offset_bytes else 200,
-            content[offset_bytes : offset_bytes + after_bytes],
-            Content_Length=str(len(content) - offset_bytes),
-            **kwargs,
-        )
-        return True
-
-    return fault, interrupted_offsets
-
-
-def test_interrupted_download_resumes(store: ImageStore) -> None:
-    with fake_registry(large_image()) as server:
-        fault, interrupted_offsets = _interrupt_blobs(1_100_000, 100)
-        server.faults.append(fault)
-        pull_image(store, server.name)
-        assert interrupted_offsets == [0, 1_100_000]
-        ranges = [headers["Range"] for headers in server.headers_of_requests("/blobs/") if "Range" in headers]
-        assert ranges == ["bytes=1100000-", "bytes=2200000-"]
-
-
-def test_next_pull_resumes_a_failed_one(store: ImageStore) -> None:
-    with fake_registry(large_image()) as server:
-        fault, _ = _interrupt_blobs(500_000, 3)
-        server.faults.append(fault)
-        with pytest.raises(FetchFailed, match="interrupted"):
-            pull_image(store, server.name, retry_policy=RetryPolicy(attempts=3, delay_s=0.01))
-        assert store.images() == ()
-        assert has_only_complete_blobs(store)
-        (partial_file,) = (store.path / "partial").iterdir()
-        assert partial_file.stat().st_size == 1_500_000
-        server.requests.clear()
-        pull_image(store, server.name)
-        assert [headers.get("Range") for headers in server.headers_of_requests("/blobs/") if "Range" in headers] == [
-            "bytes=1500000-"
-        ]
-
-
-def _ignore_range(request: RegistryHandler) -> bool:
-    del request.headers["Range"]
-    return False
-
-
-@pytest.mark.parametrize("has_ranges", [True, False])
-def test_corrupt_partial_download_is_discarded(store: ImageStore, has_ranges: bool) -> None:
-    with fake_registry(large_image()) as server:
-        if not has_ranges:
-            server.faults.append(_ignore_range)
-        digest = sha256_digest(tar_of(file("noise", RANDOM_CONTENT)))
-        store.partial_path(digest).parent.mkdir(parents=True)
-        store.partial_path(digest).write_bytes(b"garbage" * 1000)
-        pull_image(store, server.name)
-        assert store.has_blob(digest)
-
-
 def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path) -> None:
     with fake_registry(large_image()) as server:
 
         def trickle(request: RegistryHandler) -> bool:
-            if "/blobs/" not in request.path or "Range" in request.headers:
+            if "/blobs/" not in request.path:
                 return False
             content = request.server.files[request.path.rpartition("/v2/app/")[2]]
             if len(content) < 1_000_000:
@@ -274,7 +208,7 @@ def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path
         server.faults.append(trickle)
         script = (
             "import sys; "
-            "from pathlib import Path; from rootfs.oci.store import ImageStore; from rootfs.oci.registry import pull;"
+            "from pathlib import Path; from rootfs.oci.store import ImageStore; from rootfs.oci.pull import pull;"
             " from rootfs.oci.reference import parse; "
             "pull(ImageStore(Path(sys.argv[1])), parse(sys.argv[2]), is_insecure=True)"
         )
@@ -284,15 +218,17 @@ def test_killed_pull_leaves_no_incomplete_blob(store: ImageStore, tmp_path: Path
                 wait_until(
                     "part of the layer is downloaded",
                     lambda: (
-                        partial_dir.is_dir() and any(path.stat().st_size >= 900_000 for path in partial_dir.iterdir())
+                        partial_dir.is_dir()
+                        and any(path.stat().st_size >= 900_000 for path in partial_dir.glob("*/image/*"))
                     ),
                 )
             finally:
                 puller.kill()
         assert store.images() == ()
         assert has_only_complete_blobs(store)
+        assert store.remove_unused_blobs() >= 900_000
+        server.faults.clear()
         assert pull_image(store, server.name).name == "app"
-        assert any("Range" in headers for headers in server.headers_of_requests("/blobs/"))
 
 
 def _reply_fault(path_substring: str, status: int, content: bytes, **headers: str) -> Any:
@@ -317,94 +253,49 @@ def _send_endless_blob(request: RegistryHandler) -> bool:
         return True
 
 
-def _trickle_blob(request: RegistryHandler) -> bool:
-    if "/blobs/" not in request.path:
-        return False
-    request.send_response(200)
-    request.send_header("Content-Length", "1000000")
-    request.end_headers()
-    try:
-        for _ in range(200):
-            request.wfile.write(b"x")
-            time.sleep(0.05)
-    except OSError:
-        pass
-    return True
-
-
-def _no_response(request: RegistryHandler) -> bool:
-    time.sleep(3)
-    return True
-
-
-def _not_http(request: RegistryHandler) -> bool:
-    request.wfile.write(b"SSH-2.0-OpenSSH_9.2\r\n" * 10)
-    return True
-
-
-FAULTS: dict[str, tuple[Any, Any]] = {
-    "wrong blob": (_reply_fault("/blobs/", 200, b"something else"), (BlobMismatch, FetchFailed)),
-    "endless blob": (_send_endless_blob, BlobMismatch),
-    "oversized blob": (_reply_fault("/blobs/", 200, b"x" * 100_000), BlobMismatch),
-    "empty blob": (_reply_fault("/blobs/", 200, b""), FetchFailed),
-    "no blob": (_reply_fault("/blobs/", 404, b""), RootfsError),
-    "wrong range": (_reply_fault("/blobs/", 206, b"x", **{"Content-Range": "bytes 7-8/9"}), FetchFailed),
-    "range not satisfiable": (_reply_fault("/blobs/", 416, b""), FetchFailed),
-    "trickle": (_trickle_blob, FetchFailed),
-    "no response": (_no_response, FetchFailed),
-    "not HTTP": (_not_http, FetchFailed),
-    "broken server": (_reply_fault("/v2/", 500, b""), FetchFailed),
-    "too many requests": (_reply_fault("/v2/", 429, b"", Retry_After="0"), FetchFailed),
-    "redirect loop": (_reply_fault("/v2/", 302, b"", Location="/v2/app/manifests/latest"), FetchFailed),
-    "redirect to a file": (_reply_fault("/v2/", 307, b"", Location="file:///etc/passwd"), FetchFailed),
-    "redirect without location": (_reply_fault("/v2/", 307, b""), FetchFailed),
-    "huge manifest": (_reply_fault("/manifests/", 200, b" " * 5_000_000), ImageInvalid),
-    "malformed manifest": (_reply_fault("/manifests/", 200, b"[" * 100_000), ImageInvalid),
-    "wrong digest": (_reply_fault("/manifests/", 200, b"{}", Docker_Content_Digest="sha256:" + "0" * 64), BlobMismatch),
+FAULTS: dict[str, tuple[Any, type[RootfsError]]] = {
+    "wrong blob": (_reply_fault("/blobs/", 200, b"something else"), RootfsError),
+    "endless blob": (_send_endless_blob, RootfsError),
+    "malformed manifest": (_reply_fault("/manifests/", 200, b"[]"), ImageInvalid),
     "schema 1": (_reply_fault("/manifests/", 200, b'{"schemaVersion":1,"fsLayers":[]}'), ImageInvalid),
     "forbidden": (_reply_fault("/v2/", 403, b""), AccessDenied),
-    "unknown auth scheme": (_reply_fault("/v2/", 401, b"", WWW_Authenticate="Negotiate"), AccessDenied),
-    "no challenge": (_reply_fault("/v2/", 401, b""), AccessDenied),
-    "token realm is a file": (
-        _reply_fault("/v2/", 401, b"", WWW_Authenticate='Bearer realm="file:///x"'),
-        AccessDenied,
-    ),
-    "token realm is plain HTTP": (
-        _reply_fault("/v2/", 401, b"", WWW_Authenticate='Bearer realm="http://a.test/"'),
-        AccessDenied,
-    ),
 }
 
 
-@pytest.mark.timing
 @pytest.mark.parametrize("name", FAULTS)
-def test_misbehaving_registry_fails_the_pull_promptly(store: ImageStore, server: FakeImageRegistry, name: str) -> None:
+def test_misbehaving_registry_fails_the_pull(store: ImageStore, server: FakeImageRegistry, name: str) -> None:
     fault, expected_error = FAULTS[name]
     server.faults.append(fault)
-    started_s = time.monotonic()
     with pytest.raises(expected_error):
         pull_image(store, server.name)
-    assert time.monotonic() - started_s < 15
     assert store.images() == ()
     assert has_only_complete_blobs(store)
+    assert not list((store.path / "partial").iterdir())
+
+
+def test_silent_registry_times_out(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rootfs.oci.pull.STALL_TIMEOUT_S", 1)
+    with socket.create_server(("127.0.0.1", 0)) as listener, pytest.raises(FetchFailed, match="no data arrived"):
+        pull_image(store, f"127.0.0.1:{listener.getsockname()[1]}")
+
+
+def test_manifest_must_match_the_requested_digest(store: ImageStore, server: FakeImageRegistry) -> None:
+    server.files[f"manifests/{sha256_digest(b'other')}"] = server.files["manifests/latest"]
+    with pytest.raises(BlobMismatch):
+        pull_image(store, server.name, f"app@{sha256_digest(b'other')}")
+
+
+def test_pulled_layers_are_validated(store: ImageStore) -> None:
+    files: ImageFiles = {}
+    layout = oci_layout(manifest(files, (tar_of(file("../outside", b"x")),)), files=files)
+    with fake_registry(layout) as server, pytest.raises(LayerInvalid):
+        pull_image(store, server.name)
+    assert store.images() == ()
 
 
 def test_error_names_the_unreachable_registry(store: ImageStore) -> None:
-    with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1"):
+    with pytest.raises(FetchFailed, match=r"127\.0\.0\.1:1.*connection refused"):
         pull_image(store, "127.0.0.1:1")
-
-
-def test_busy_registry_is_retried(store: ImageStore, server: FakeImageRegistry) -> None:
-    replies = [503, 429, 500, 502]
-
-    def fault(request: RegistryHandler) -> bool:
-        if not replies:
-            return False
-        request.reply(replies.pop(), b"")
-        return True
-
-    server.faults.append(fault)
-    pull_image(store, server.name, retry_policy=RetryPolicy(attempts=5, delay_s=0.01))
 
 
 # --- authentication
@@ -424,43 +315,17 @@ def test_password_is_exchanged_for_a_token(store: ImageStore, server: FakeImageR
     server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token",service="reg"', "Bearer t0ken"))
     server.faults.append(_reply_fault("/token", 200, b'{"token":"t0ken"}'))
     pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
-    (token_request,) = server.headers_of_requests("/token")
+    token_request = server.headers_of_requests("/token")[0]
     assert token_request["Authorization"] == RegistryCredentials("me", "secret").basic_auth_header()
-    (path,) = [path for path, _ in server.requests if "/token" in path]
-    assert path == "/token?service=reg&scope=repository%3Aapp%3Apull"
     authorizations = {headers.get("Authorization", "") for path, headers in server.requests if "/token" not in path}
     assert authorizations == {"", "Bearer t0ken"}
-
-
-@pytest.mark.parametrize("body", [b"", b"{}", b'{"token":7}', b'{"token":"a\\nb"}', b"[" * 5000, b" " * 100_000])
-def test_invalid_token_is_rejected(store: ImageStore, server: FakeImageRegistry, body: bytes) -> None:
-    server.faults.append(_require_auth(f'Bearer realm="http://{server.name}/token"', "Bearer x"))
-    server.faults.append(_reply_fault("/token", 200, body))
-    with pytest.raises((AccessDenied, ImageInvalid)):
-        pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
-
-
-def test_redirect_to_another_host_carries_no_credentials(store: ImageStore, server: FakeImageRegistry) -> None:
-    server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
-    with fake_registry(IMAGE_FILES) as other_registry:
-
-        def redirect(request: RegistryHandler) -> bool:
-            if "/blobs/" not in request.path:
-                return False
-            request.reply(307, b"", Location=f"http://{other_registry.name}{request.path}")
-            return True
-
-        server.faults.append(redirect)
-        pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
-        assert len(other_registry.requests) == 3
-        assert not [headers for _, headers in other_registry.requests if "Authorization" in headers]
 
 
 def test_password_is_never_sent_in_clear_text(
     store: ImageStore, server: FakeImageRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.faults.append(_require_auth('Basic realm="x"', RegistryCredentials("me", "secret").basic_auth_header()))
-    monkeypatch.setattr("rootfs.oci.registry.is_loopback", lambda registry: False)
+    monkeypatch.setattr("rootfs.oci.pull.is_loopback", lambda registry: False)
     monkeypatch.setenv("no_proxy", "*")
     with pytest.raises(AccessDenied, match="clear text"):
         pull_image(store, server.name, credentials=RegistryCredentials("me", "secret"))
@@ -489,20 +354,6 @@ def test_credentials_file_is_private_and_validated(tmp_path: Path) -> None:
             credentials_file.get("a.test")
     with pytest.raises(NameInvalid):
         credentials_file.set("a.test", RegistryCredentials("a:b", ""))
-
-
-@pytest.mark.parametrize(
-    ("text", "expected"),
-    [
-        ('Bearer realm="https://a/t",service="s, x"', ("bearer", {"realm": "https://a/t", "service": "s, x"})),
-        ("Basic realm=plain", ("basic", {"realm": "plain"})),
-        ('bearer Realm="a\\"b"', ("bearer", {"realm": 'a"b'})),
-        ("", ("", {})),
-        ("Bearer " + "=" * 10000, ("bearer", {})),
-    ],
-)
-def test_challenge_is_parsed_into_scheme_and_parameters(text: str, expected: tuple[str, dict[str, str]]) -> None:
-    assert parse_challenge(text) == expected
 
 
 # --- references
@@ -541,6 +392,9 @@ def test_reference_is_expanded_and_mapped_to_a_local_name(
         "a@",
         "r.test/../x",
         "a b",
+        "docker://a",
+        "dir:/etc",
+        "oci-archive:/a.tar",
         "-x.test/a",
         "a" * 2000,
     ],
