@@ -5,11 +5,9 @@ from __future__ import annotations
 import base64
 import http.client
 import json
-import os
 import secrets
 import ssl
 import subprocess
-import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -28,13 +26,10 @@ from acme import client, messages
 from cryptography import x509
 
 from discovery.wire.tls import certificates
-from rootfs.build import sources
+from tests.support.debian import debian13_program
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
-PEBBLE_SUITE = "trixie"
-"""Debian 12's pebble has no ARI."""
-CACHE_DIR = Path("/var/cache/hostd") if os.geteuid() == 0 else Path.home() / ".cache/hostd"
 KNOT_CONFIG = """
 server:
     listen: {address}@{port}
@@ -63,20 +58,8 @@ zone:
 
 
 def pebble_program() -> Path:
-    """Return the path of Debian 13's pebble, and extract it from the host's Debian archive if it is not cached."""
-    program = CACHE_DIR / f"pebble-{PEBBLE_SUITE}"
-    if not program.exists():
-        CACHE_DIR.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
-            command = [
-                "mmdebstrap", "--quiet", "--variant=extract", "--include=pebble",
-                f"--mode={'root' if os.geteuid() == 0 else 'chrootless'}",
-                *(f"--aptopt={line}" for line in sources.apt_options()),
-                PEBBLE_SUITE, f"{directory}/root", *(source.line() for source in sources.suite_sources(PEBBLE_SUITE)),
-            ]  # fmt: skip
-            subprocess.run(command, check=True, timeout=280)
-            Path(directory, "root/usr/bin/pebble").rename(program)
-    return program
+    """Return the path of Debian 13's pebble. Debian 12's has no ARI."""
+    return debian13_program("pebble")
 
 
 @contextmanager
