@@ -8,12 +8,18 @@ from typing import Any, Literal
 import msgspec
 
 from controller.errors import InvalidName
-from hostd.types import ImageDefaults, LayerRef, Port, Resources, StrictStruct, VolumeMount
+from hostd.types import ImageDefaults, LayerRef, Port, Resources, SecretFile, StrictStruct, VolumeMount
 from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
 
 APP_NAME_LENGTH_MAX = 40
 PROCESS_COUNT_MAX = 500
 """The maximum number of jobs of one process type."""
+PROCESS_FILES_MAX = 64
+"""The maximum number of `ProcessType.files`, which is hostd's limit for a job."""
+RELEASE_FILES_MAX_BYTES = 384 * 1024
+"""The maximum size of all `ProcessType.files` of a release, as JSON. A release must fit into one value of the store."""
+RESOURCE_REFERENCE = re.compile(r"\$\{\{([A-Z][A-Z0-9_]*_URL)\.(user|password|host|port|database)\}\}")
+"""In a variable's value, `${{DATABASE_URL.password}}` stands for that part of an attached resource's current URL."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
 BASIC_AUTH_PASSWORD_LENGTH_MIN = 16
 """Routers use a fast hash and do not limit attempts, so a password must be too long to guess."""
@@ -190,6 +196,8 @@ class ProcessType(StrictStruct, frozen=True, kw_only=True):
     env: dict[str, str] = {}
     ports: tuple[Port, ...] = ()
     volumes: tuple[VolumeMount, ...] = ()
+    files: tuple[SecretFile, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Read-only files, such as configuration and secrets, each with an absolute path."""
     resources: Resources = Resources()
     has_host_network: bool = False
     user_namespace: Literal["job", "host"] = "job"
@@ -345,6 +353,8 @@ class NewJob(StrictStruct, frozen=True, kw_only=True):
     """
 
     args: tuple[str, ...]
+    process_type: str | msgspec.UnsetType = msgspec.UNSET
+    """Run this process type once instead of `args`, with all its settings except its ports."""
     release_id: str = ""
     artifact_ids: tuple[str, ...] = ()
     env: dict[str, str] = {}

@@ -15,7 +15,7 @@ from contextlib import suppress
 import msgspec
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from controller.errors import AppJobNotFound, NoHosts, NoRelease, VolumeUnavailable
+from controller.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
 from controller.scheduler import translate
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of
@@ -132,6 +132,11 @@ class AppJobs:
         if release and new.inherits_env:
             release = translate.with_resource_env(release, await self._store.resource_env(app.id))
         volumes = new.volumes or (_shared_volumes(release) if release and not new.artifact_ids else ())
+        if release and new.process_type:
+            if (process := release.processes.get(new.process_type)) is None:
+                raise UnknownProcessType(f"{app.name} has no process type {new.process_type[:40]!r}")
+            validation.check_changeable(app)  # the process types of system apps are privileged
+            new, volumes = msgspec.structs.replace(new, resources=process.resources), process.volumes
         new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
         if not artifact_ids:

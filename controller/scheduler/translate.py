@@ -20,6 +20,7 @@ import msgspec
 from controller.state.validation import is_system
 from controller.types import (
     BUILD_COMMAND,
+    RESOURCE_REFERENCE,
     App,
     AppJob,
     Artifact,
@@ -33,7 +34,7 @@ from controller.types import (
 )
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
-from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port
+from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port, SecretFile
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DEFAULT_RUN_DIR = "/run/hostd"
@@ -173,7 +174,25 @@ def _mounts(app: App, process: ProcessType, host: TargetHost) -> tuple[BindMount
 
 def with_resource_env(release: Release, resource_env: Mapping[str, str]) -> Release:
     """Return a release with the variables of the app's resources. They are not stored in it, to survive a rollback."""
-    return msgspec.structs.replace(release, env={**release.env, **resource_env})
+    processes = {
+        type: msgspec.structs.replace(process, env=expand_references(process.env, resource_env))
+        for type, process in release.processes.items()
+    }
+    env = {**expand_references(release.env, resource_env), **resource_env}
+    return msgspec.structs.replace(release, env=env, processes=processes)
+
+
+def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -> dict[str, str]:
+    """Replace each `RESOURCE_REFERENCE` in the values. One that names no attached resource is left as it is."""
+
+    def expand(match: re.Match[str]) -> str:
+        if match[1] not in resource_env:
+            return match[0]
+        url = urlsplit(resource_env[match[1]])
+        login = {"user": url.username, "password": url.password}
+        return str({**login, "host": url.hostname, "port": url.port, "database": url.path[1:]}[match[2]] or "")
+
+    return {name: RESOURCE_REFERENCE.sub(expand, value) for name, value in env.items()}
 
 
 def job_spec(
@@ -204,6 +223,7 @@ def job_spec(
         user=process.user if process.user != "0" else config.user or "0",
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
         volumes=process.volumes,
+        secrets=process.files or (),
         mounts=_mounts(app, process, host),
         read_only_paths=("/",) if is_system(app) else (),
         store_prefixes=process.store_prefixes,
@@ -227,9 +247,13 @@ def one_off_spec(
     inherited_env = dict(release.env) if release and new.inherits_env else {}
     terminal_env = {"TERM": "xterm-256color"} if new.has_tty else {}
     labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
+    if release and new.process_type:
+        spec = job_spec(app=app, release=release, type=new.process_type, artifacts=artifacts, host=host, id=id)
+        return _as_one_off(spec, new, labels)
     return JobSpec(
         id=id,
         layers=layers_of(artifacts),
+        secrets=_common_files(release) if release and new.inherits_env and not new.artifact_ids else (),
         args=_one_off_args(new, artifacts),
         env={"PATH": DEFAULT_PATH}
         | config.env
@@ -251,6 +275,24 @@ def one_off_spec(
         inherits_proxy=new.inherits_proxy,
         labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
     )
+
+
+def _as_one_off(spec: JobSpec, new: NewJob, labels: dict[str, str]) -> JobSpec:
+    """Turn the spec of a formation's job into one that the scheduler ignores and that receives no traffic."""
+    return msgspec.structs.replace(
+        spec,
+        env=spec.env | new.env,
+        ports=(),
+        restart="never",
+        is_singleton=False,
+        has_stdin=not new.is_detached,
+        labels=labels | {key: spec.labels[key] for key in ("app", "app_name", "release")} | {"type": ""},
+    )
+
+
+def _common_files(release: Release) -> tuple[SecretFile, ...]:
+    first, *others = [process.files or () for process in release.processes.values()] or [()]
+    return tuple(file for file in first if all(file in files for files in others))
 
 
 def state_of(job: Job) -> JobState:

@@ -20,6 +20,8 @@ from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
 from controller.types import (
     BASIC_AUTH_PASSWORD_LENGTH_MIN,
     PROCESS_COUNT_MAX,
+    PROCESS_FILES_MAX,
+    RELEASE_FILES_MAX_BYTES,
     App,
     Artifact,
     NewApp,
@@ -37,7 +39,7 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import BUILD_CACHE_VOLUME, INTERNAL_ROUTER_PORTS, check_mounts, check_resources
+from hostd.types import BUILD_CACHE_VOLUME, INTERNAL_ROUTER_PORTS, BindMount, check_mounts, check_resources
 from router.client import basic_auth_digest
 from router.errors import InvalidRoute
 from router.types import BasicAuthUser, Route
@@ -168,7 +170,9 @@ def check_env(env: Mapping[str, str]) -> None:
 def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
     check_env(process.env)
-    check_mounts(process.volumes)
+    check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files or ()])
+    if len(process.files or ()) > PROCESS_FILES_MAX:
+        raise Invalid(f"process type {name} has more than {PROCESS_FILES_MAX} files", hint="put them into the image")
     check_resources(process.resources)
     # The build cache is not backed up, and may be discarded.
     if any(volume.name == BUILD_CACHE_VOLUME for volume in process.volumes):
@@ -203,6 +207,9 @@ def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
         raise Invalid(f"too many process types ({len(new.processes)})", hint=f"use at most {PROCESS_TYPES_MAX}")
     for name, process in new.processes.items():
         _check_process(owner, name, process)
+    if len(msgspec.json.encode([process.files or () for process in new.processes.values()])) > RELEASE_FILES_MAX_BYTES:
+        message = f"the files of the process types exceed {RELEASE_FILES_MAX_BYTES // 1024} KiB"
+        raise Invalid(message, hint="put them into the image")
     fields = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
     return Release(**fields, app_id=owner.id, number=0, created_at=now_s)
 
@@ -302,7 +309,9 @@ def check_job(new: NewJob) -> None:
     check_env(new.env)
     check_mounts(new.volumes)
     check_resources(new.resources)
-    if not new.args and not new.artifact_ids:
+    if new.process_type and (new.args or new.artifact_ids or not new.inherits_env):
+        raise Invalid("a job that runs a process type has that type's command, artifacts and variables")
+    if not new.args and not new.artifact_ids and not new.process_type:
         raise Invalid("a one-off job needs a command")
     if any("\0" in arg for arg in new.args):
         raise Invalid("an argument contains a NUL byte")

@@ -16,10 +16,22 @@ from controller.scheduler.translate import (
     ports_of,
     state_of,
     target_host_of,
+    with_resource_env,
 )
 from controller.types import App, Artifact, NewJob, ProcessType, Release, parse_app_name
 from discovery.types import Instance
-from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port, Resources, parse_job_id
+from hostd.types import (
+    BindMount,
+    HealthCheck,
+    ImageDefaults,
+    Job,
+    JobSpec,
+    LayerRef,
+    Port,
+    Resources,
+    SecretFile,
+    parse_job_id,
+)
 
 APP = App(id="app1", name="example")
 HOST = TargetHost(host_id="one", host_ip="10.0.0.1", run_dir="/run/lab")
@@ -47,6 +59,29 @@ def build_job_spec(process: ProcessType, type: str = "web", artifacts: tuple[Art
         processes={type: process},
     )
     return job_spec(app=APP, release=release, type=type, artifacts=artifacts, host=HOST, id="job-1")
+
+
+def test_references_expand_to_parts_of_attached_resources_only() -> None:
+    env = {"DSN": "${{DB_URL.user}}@${{DB_URL.host}}:${{DB_URL.port}}/${{DB_URL.database}}", "X": "${{NO_URL.user}}"}
+    processes = {"web": ProcessType(env={"PASS": "${{DB_URL.password}}"})}
+    release = Release(app_id="app1", number=1, artifact_ids=(), env=env, processes=processes)
+    release = with_resource_env(release, {"DB_URL": "postgres://u:p@h:5/d"})
+    assert (release.env["DSN"], release.env["X"]) == ("u@h:5/d", "${{NO_URL.user}}")
+    assert release.processes["web"].env == {"PASS": "p"}
+
+
+def test_one_off_jobs_get_files_and_can_run_a_process_type() -> None:
+    common, own = SecretFile(path="/a", content="a"), SecretFile(path="/b", content="b")
+    processes = {"web": ProcessType(args=("x",), user="5", files=(common, own)), "w": ProcessType(files=(common,))}
+    release = Release(app_id="app1", number=1, artifact_ids=("s",), processes=processes)
+
+    def spec_of(new: NewJob) -> JobSpec:
+        return one_off_spec(app=APP, release=release, new=new, artifacts=[STACK], host=HOST, id="job-1")
+
+    spec = spec_of(NewJob(args=(), process_type="web"))
+    assert (spec.args, spec.user, spec.secrets, spec.ports, spec.labels["type"]) == (("x",), "5", (common, own), (), "")
+    assert spec_of(NewJob(args=("sh",))).secrets == (common,)
+    assert spec_of(NewJob(args=("build",), inherits_env=False)).secrets == ()
 
 
 def test_layers_are_stacked_and_later_variables_override_earlier_ones() -> None:
