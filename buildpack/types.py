@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
 
 from hostd.types import ImageDefaults
+
+LAYERS_MAX = 127
 
 
 class Bundle(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,12 +30,21 @@ class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
     lfs_digests: tuple[str, ...] = ()
 
 
+class BuiltLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """A layer of an image, as a build job reports it. The fields are those of `hostd.types.LayerRef`."""
+
+    digest: str
+    size_bytes: int
+    media_type: Annotated[str, msgspec.Meta(max_length=100)]
+    unpacked_max_bytes: Annotated[int, msgspec.Meta(gt=0)]
+
+
 class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a build job: the buildpack used, the command of each process type, and the slug.
 
     `lfs_digests` identify the source's Git LFS objects. For an app in a subdirectory, `paths` are git pathspecs for
-    the files that affect its build. `image` is set if the slug is a complete image that does not need the stack. An
-    empty command then means the image's default command.
+    the files that affect its build. A complete image, which does not need the stack, has `image` and `layers` (lowest
+    first) instead of a slug. An empty command then means the image's default command.
 
     `keeps_buildpack` marks an app that has had both a buildpack and an unused Dockerfile since before Dockerfiles took
     precedence. Its next build ignores the Dockerfile too, so a platform update does not change how an app is built.
@@ -39,9 +52,10 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
 
     buildpack: str
     processes: dict[str, str]
-    digest: str
-    size_bytes: int
-    media_type: str
+    digest: str = ""
+    size_bytes: int = 0
+    media_type: str = ""
+    layers: Annotated[tuple[BuiltLayer, ...], msgspec.Meta(max_length=LAYERS_MAX)] = ()
     keeps_buildpack: bool = False
     lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()

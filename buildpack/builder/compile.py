@@ -272,15 +272,15 @@ def upload(
     """Upload the slug, then the `BuildResult` that describes it."""
     with packed_slug.path.open("rb") as file:
         transfer.upload(task.slug_url, "Failed to upload the slug", file, packed_slug.size_bytes)
-    result = {
-        "buildpack": buildpack_name,
-        "processes": dict(processes),
-        "digest": packed_slug.digest,
-        "size_bytes": packed_slug.size_bytes,
-        "media_type": slug.MEDIA_TYPE,
-        **fields,
-    }
-    body = json.dumps(result).encode()
+    slug_fields = {"digest": packed_slug.digest, "size_bytes": packed_slug.size_bytes, "media_type": slug.MEDIA_TYPE}
+    upload_result(task, buildpack_name, processes, {**slug_fields, **fields})
+
+
+def upload_result(
+    task: BuildTask, buildpack_name: str, processes: Mapping[str, str], fields: Mapping[str, object]
+) -> None:
+    """Upload the `BuildResult`. `fields` are its remaining fields."""
+    body = json.dumps({"buildpack": buildpack_name, "processes": dict(processes), **fields}).encode()
     transfer.upload(task.result_url, "Failed to upload the build result", io.BytesIO(body), len(body))
 
 

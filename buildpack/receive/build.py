@@ -19,9 +19,11 @@ from typing import TypeVar
 import msgspec
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
-from buildpack.types import BuildResult
+from buildpack.receive.layers import commit_layers, reusable_layers
+from buildpack.types import LAYERS_MAX, BuildResult
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
+from controller.blobstore.types import part_name
 from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
@@ -53,6 +55,7 @@ ProgressCallback = Callable[[str], Awaitable[None]]
 SHELL_COMMAND = ("/bin/sh", "-c")
 LAUNCHER_COMMAND = ("/bin/sh", "/app/.hostd/start")
 SLUG_MAX_BYTES = 1024**3
+IMAGE_MAX_BYTES = 8 * 1024**3
 RESULT_MAX_BYTES = 1024**2
 ENVIRONMENT_MAX_BYTES = 100 * 1024  # Linux limits one environment variable to 128 KiB
 PATHS_CHARS_MAX = 4096  # the controller's limit for a meta value
@@ -78,6 +81,7 @@ class BuildSettings:
     temp_disk_bytes: int = 16384 * MIB
     cache_bytes: int = 4096 * MIB
     slug_unpacked_max_bytes: int = 4096 * MIB
+    image_unpacked_max_bytes: int = 20480 * MIB
     timeout_s: float = 1800.0
 
 
@@ -104,12 +108,18 @@ class BuildSource:
     lfs_objects: frozenset[str] = frozenset()
     image_reference: str = ""
 
+    @property
+    def may_be_image(self) -> bool:
+        """Whether the build can produce a complete image instead of a slug."""
+        return self.has_dockerfile or bool(self.image_reference)
+
 
 @dataclass(frozen=True)
 class _TemporaryBlobs:
     """The temporary blobs of one build, on one blob store instance.
 
-    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_instances`.
+    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_instances`. The
+    layers of an image are the parts of `slug`, except for the `known_layers`, which need no upload.
     """
 
     instance: str
@@ -118,6 +128,7 @@ class _TemporaryBlobs:
     result: str
     lfs: str
     lfs_instances: Sequence[str]
+    known_layers: Mapping[str, LayerRef]
 
 
 @dataclass(frozen=True)
@@ -147,8 +158,17 @@ class Builder:
             await self._blobstore.pick_instance(),
             await self._blobstore.instance_urls() if source.lfs_objects else [],
         )
+        known_layers = await reusable_layers(
+            self._controller, self._blobstore, current_release if source.may_be_image else None
+        )
         blobs = _TemporaryBlobs(
-            instance, f"{prefix}-source", f"{prefix}-slug", f"{prefix}-result", f"{prefix}-lfs", lfs_instances
+            instance,
+            f"{prefix}-source",
+            f"{prefix}-slug",
+            f"{prefix}-result",
+            f"{prefix}-lfs",
+            lfs_instances,
+            known_layers,
         )
         try:
             await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
@@ -308,6 +328,7 @@ class Builder:
                 "SLUG_URL": await create_ticket(
                     blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=SLUG_MAX_BYTES
                 ),
+                **(await self._image_variables(blobs, ttl_s) if source.may_be_image else {}),
                 "RESULT_URL": await create_ticket(
                     blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, max_bytes=RESULT_MAX_BYTES
                 ),
@@ -324,6 +345,12 @@ class Builder:
             inherits_proxy=True,
             labels={"purpose": "build"},
         )
+
+    async def _image_variables(self, blobs: _TemporaryBlobs, ttl_s: float) -> dict[str, str]:
+        url = await self._blobstore.create_ticket(
+            blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=IMAGE_MAX_BYTES, part_count=LAYERS_MAX
+        )
+        return {"LAYERS_URL": url, "KNOWN_LAYERS": " ".join(blobs.known_layers)}
 
     async def _follow_job(self, app: App, job: AppJob, report: ProgressCallback) -> AppJob:
         """Relay each line of the job's log exactly once, and return the job when it has ended."""
@@ -378,13 +405,33 @@ class Builder:
     async def _collect_result(self, source: BuildSource, blobs: _TemporaryBlobs) -> tuple[BuildResult, Artifact]:
         try:
             result: BuildResult = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
-            blob = await self._blobstore.commit_temp(
-                blobs.instance, blobs.slug, app_id=source.repository_id or source.app.id
-            )
+            layers = await self._store_layers(result, blobs, source.repository_id or source.app.id)
         except BlobNotFound as error:
             raise AppBuildFailed("the build ended without a slug", hint="push again") from error
         except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
             raise AppBuildFailed(f"failed to parse the build result: {error}") from error
+        artifact = await self._controller.create_artifact(
+            NewArtifact(
+                kind="slug",
+                layers=layers,
+                config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
+                meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
+            )
+        )
+        lfs_digests = tuple(sorted(source.lfs_objects.intersection(result.lfs_digests)))  # never another app's objects
+        return msgspec.structs.replace(result, lfs_digests=lfs_digests), artifact
+
+    async def _store_layers(self, result: BuildResult, blobs: _TemporaryBlobs, app_id: str) -> tuple[LayerRef, ...]:
+        """Make the image's layers or the slug permanent, and charge them to the app's quota."""
+        if result.layers:
+            return await commit_layers(
+                result.layers,
+                blobs.known_layers,
+                lambda index: self._blobstore.commit_temp(blobs.instance, part_name(blobs.slug, index), app_id=app_id),
+                self._blobstore.layer_url,
+                self._settings.image_unpacked_max_bytes,
+            )
+        blob = await self._blobstore.commit_temp(blobs.instance, blobs.slug, app_id=app_id)
         if blob.digest != result.digest:
             raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="push again")
         layer = LayerRef(
@@ -394,16 +441,7 @@ class Builder:
             url=self._blobstore.layer_url(blob.digest),
             unpacked_max_bytes=self._settings.slug_unpacked_max_bytes,  # enforced by hosts; the job is untrusted
         )
-        artifact = await self._controller.create_artifact(
-            NewArtifact(
-                kind="slug",
-                layers=(layer,),
-                config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
-                meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
-            )
-        )
-        lfs_digests = tuple(sorted(source.lfs_objects.intersection(result.lfs_digests)))  # never another app's objects
-        return msgspec.structs.replace(result, lfs_digests=lfs_digests), artifact
+        return (layer,)
 
     # The release
 

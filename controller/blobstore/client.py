@@ -109,13 +109,22 @@ class BlobClient:
         return f"{self.address}{_blob_url_path(digest)}"
 
     async def create_ticket(
-        self, url: str, method: Literal["GET", "PUT"], name: str, *, ttl_s: float, max_bytes: int = 0
+        self,
+        url: str,
+        method: Literal["GET", "PUT"],
+        name: str,
+        *,
+        ttl_s: float,
+        max_bytes: int = 0,
+        part_count: int = 0,
     ) -> str:
         """Return a URL that permits one request for a temporary blob at the instance `url`.
 
-        `max_bytes` limits an upload, unless it is 0. `delete_temp` revokes the ticket.
+        `max_bytes` limits an upload, unless it is 0. `delete_temp` revokes the ticket. See `NewTicket` for parts.
         """
-        ticket = NewTicket(token=secrets.token_hex(32), method=method, ttl_s=ttl_s, max_bytes=max_bytes)
+        ticket = NewTicket(
+            token=secrets.token_hex(32), method=method, ttl_s=ttl_s, max_bytes=max_bytes, part_count=part_count
+        )
         await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket)
         return f"{url}/temp/{name}?ticket={ticket.token}"
 

@@ -295,6 +295,7 @@ class BlobStore:
     async def _delete_temp(self, request: RequestContext) -> None:
         name = parse_temp_name(request.path["name"])
         self._tickets.revoke(name)
+        self._disk.delete_temp_parts(name)
         self._disk.find_temp(name).unlink(missing_ok=True)
 
     async def _commit_temp(self, request: RequestContext) -> Blob:
@@ -320,6 +321,8 @@ class BlobStore:
                 buffer = bytearray()
                 async for chunk in iter_body(request):
                     report_progress()
+                    if ticket:
+                        ticket.count_upload(len(chunk))
                     buffer += chunk
                     if len(buffer) >= CHUNK_BYTES:
                         await asyncio.to_thread(upload.write, bytes(buffer))

@@ -261,6 +261,11 @@ class BlobDisk:
             )
         return path
 
+    def delete_temp_parts(self, name: str) -> None:
+        """Delete the parts of a temporary blob, if it has any."""
+        for path in self._temp_paths(f"{name}--*"):
+            path.unlink(missing_ok=True)
+
     def delete(self, hex_digest: str, *, stored_before_s: float = math.inf) -> None:
         """Delete a permanent blob if it was last stored before `stored_before_s`. Raises `BlobNotFound`."""
         with self._rename_lock:

@@ -6,10 +6,10 @@ measured on that instance's monotonic clock.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from controller.blobstore.errors import TicketRefused
-from controller.blobstore.types import NewTicket
+from controller.blobstore.errors import BlobTooLarge, TicketRefused
+from controller.blobstore.types import NewTicket, part_name
 from discovery.wire import clock
 
 TTL_MAX_S = 3600.0
@@ -22,8 +22,15 @@ class Ticket:
     name: str
     spec: NewTicket
     deadline_s: float
-    is_used: bool = False
+    used_names: set[str] = field(default_factory=set)
+    uploaded_bytes: int = 0
     active_transfer_count: int = 0
+
+    def count_upload(self, size_bytes: int) -> None:
+        """Count received bytes. Raises `BlobTooLarge` once the ticket's parts together exceed its limit."""
+        self.uploaded_bytes += size_bytes
+        if self.spec.part_count and self.uploaded_bytes > self.spec.max_bytes:
+            raise BlobTooLarge(f"the uploads together exceed the limit of {self.spec.max_bytes} bytes")
 
     def check_valid(self) -> None:
         """Raise `TicketRefused` if the ticket has expired or was revoked."""
@@ -52,11 +59,12 @@ class TicketRegistry:
     def redeem(self, token: str, method: str, name: str) -> Ticket:
         """Redeem a single-use ticket for `method` on the temporary blob `name`. Raises `TicketRefused`."""
         ticket = self._find(token)
-        if (ticket.spec.method, ticket.name) != (method, name) or ticket.spec.digests:
+        names = [part_name(ticket.name, index) for index in range(ticket.spec.part_count)] or [ticket.name]
+        if ticket.spec.method != method or name not in names or ticket.spec.digests:
             raise TicketRefused(f"the ticket does not permit {method} of {name}")
-        if ticket.is_used:
+        if name in ticket.used_names:
             raise TicketRefused(f"the ticket for {name} was already used", hint="push again")
-        ticket.is_used = True
+        ticket.used_names.add(name)
         return ticket
 
     def authorize_read(self, token: str, digest: str) -> Ticket:

@@ -21,11 +21,12 @@ class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: int
 
 
-class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A ticket that grants the holder of `token` limited access for `ttl_s` seconds.
 
     Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `max_bytes`.
     With `digests`, it permits any number of downloads of those permanent blobs.
+    With `part_count`, it permits one upload for each `part_name`, and `max_bytes` limits their total size.
     """
 
     token: Annotated[str, msgspec.Meta(min_length=32, max_length=128)]
@@ -33,3 +34,9 @@ class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     ttl_s: Annotated[float, msgspec.Meta(gt=0)]
     max_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     digests: frozenset[str] = frozenset()
+    part_count: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
+
+
+def part_name(name: str, index: int) -> str:
+    """Return the name of a part of the temporary blob `name`. Deleting that blob also deletes its parts."""
+    return f"{name}--{index}"

@@ -71,6 +71,8 @@ _HOSTNAME_PATTERN = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,62})?")
 _TRASH_PREFIX = ".trash-"
 _LAUNCH_RECORD = "launch.json"
 _DIRECT_IO_DELAY_S = 1.0
+_CONCURRENT_LAYERS_MAX = 3
+"""Per job. Each download occupies a thread, so an image with many layers would otherwise delay other launches."""
 FETCH_STALL_TIMEOUT_S = 30.0
 """The stall timeout of a download from another host. After it, the layer is requested from the next host."""
 _log = logging.getLogger(__name__)
@@ -192,10 +194,16 @@ class StorageStep:
 
     async def _prepare_lower_dirs(self, layers: tuple[LayerRef, ...]) -> list[Path]:
         missing = {layer.digest: layer for layer in layers if not self.layers.has(layer.digest)}
+        slots = asyncio.Semaphore(_CONCURRENT_LAYERS_MAX)
+
+        async def ensure(layer: LayerRef) -> None:
+            async with slots:
+                await self._ensure_layer(layer)
+
         try:
             async with asyncio.TaskGroup() as group:
                 for layer in missing.values():
-                    group.create_task(self._ensure_layer(layer))
+                    group.create_task(ensure(layer))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
         for layer in layers:

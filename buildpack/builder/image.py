@@ -1,0 +1,160 @@
+"""Publish a complete image as the result of a build: upload its layers and translate its configuration.
+
+Environment:
+    LAYERS_URL: a blob store URL that accepts each layer as a numbered part.
+    KNOWN_LAYERS: the digests of the layers that the app already has in the blob store.
+
+Source: OCI image-spec `config.md` and `manifest.md`; containers-transports(5).
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import posixpath
+import re
+import subprocess
+import tarfile
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from buildpack.builder import output, slug, transfer
+from buildpack.builder.errors import BuildError
+from rootfs.errors import NameInvalid
+from rootfs.passwd import find_user
+
+LAYERS_MAX = 127
+"""Docker's limit. Must match `buildpack.types.LAYERS_MAX`."""
+_ACCOUNT_FILES = ("etc/passwd", "etc/group")
+_READ_AHEAD_BYTES = 1024**2
+_EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class PackedLayer:
+    """A compressed layer. The fields are those of `buildpack.types.BuiltLayer`."""
+
+    digest: str
+    size_bytes: int
+    media_type: str
+    unpacked_max_bytes: int
+
+
+class LayerUploader:
+    """Collects the layers of one image, lowest first, and uploads those that the app does not have yet."""
+
+    def __init__(self, layer_count: int) -> None:
+        """Raise `BuildError` if an image cannot have this many layers."""
+        if not layer_count:
+            raise BuildError("The image has no files", "Add a COPY instruction, or use another base image.")
+        if layer_count > LAYERS_MAX:
+            raise BuildError(f"The image has {layer_count} layers; the limit is {LAYERS_MAX}", "Combine some steps.")
+        self.stored_digests = set(os.environ.get("KNOWN_LAYERS", "").split())
+        self._layers: list[PackedLayer] = []
+        self._uploaded_sizes_bytes: list[int] = []
+
+    def add(self, layer: PackedLayer, file: Path) -> None:
+        """Add the next layer. `file` is read only if the layer is not in `stored_digests`. Raises `BuildError`."""
+        if layer.digest not in self.stored_digests:
+            url = os.environ["LAYERS_URL"].replace("?", f"--{len(self._layers)}?", 1)
+            with file.open("rb") as content:
+                transfer.upload(url, "Failed to upload a layer", content, layer.size_bytes)
+            self.stored_digests.add(layer.digest)
+            self._uploaded_sizes_bytes.append(layer.size_bytes)
+        self._layers.append(layer)
+
+    def finish(self) -> list[dict[str, Any]]:
+        """Print a summary, and return the `layers` field of the `BuildResult`."""
+        total_bytes = sum(layer.size_bytes for layer in set(self._layers))
+        output.step(
+            f"Image size is {slug.format_size(total_bytes)}; uploaded {len(self._uploaded_sizes_bytes)} of "
+            f"{len(self._layers)} layers ({slug.format_size(sum(self._uploaded_sizes_bytes))})"
+        )
+        return [asdict(layer) for layer in self._layers]
+
+
+def unpack_limit_bytes(tar_bytes: int, entry_count: int) -> int:
+    """Return a tight `LayerRef.unpacked_max_bytes` under which a host unpacks a tar of this size."""
+    return max(tar_bytes, entry_count * slug.BYTES_PER_ENTRY) + _READ_AHEAD_BYTES
+
+
+def publish_directory(directory: Path, work_dir: Path) -> dict[str, Any]:
+    """Upload an image in skopeo's `dir:` format, and return the `layers` and `image` fields of the `BuildResult`.
+
+    Unlike `oci:`, that format keeps Docker's configuration unchanged. Raises `BuildError`.
+    """
+
+    def blob(descriptor: Mapping[str, Any]) -> Path:
+        return directory / str(descriptor["digest"]).removeprefix("sha256:")
+
+    manifest = json.loads((directory / "manifest.json").read_bytes())
+    uploader = LayerUploader(len(manifest.get("layers") or ()))
+    accounts = work_dir / "accounts"
+    (accounts / "etc").mkdir(parents=True)
+    for descriptor in manifest["layers"]:
+        file = blob(descriptor)
+        limit_bytes = _scan_layer(file, accounts)
+        uploader.add(PackedLayer(descriptor["digest"], file.stat().st_size, descriptor["mediaType"], limit_bytes), file)
+    config = json.loads(blob(manifest["config"]).read_bytes()).get("config") or {}
+    return {"layers": uploader.finish(), "image": image_defaults(config, [accounts])}
+
+
+def _scan_layer(file: Path, accounts: Path) -> int:
+    """Return a layer's unpack limit in bytes, and copy its user and group databases into `accounts`."""
+    # With -f, zstd also reads gzip and passes an uncompressed tar through.
+    with file.open("rb") as source, subprocess.Popen(["zstd", "-qdcf"], stdin=source, stdout=subprocess.PIPE) as zstd:
+        try:
+            with tarfile.open(fileobj=zstd.stdout, mode="r|") as tar:
+                for member in tar:
+                    name = posixpath.normpath(member.name).lstrip("/")
+                    if name in _ACCOUNT_FILES and member.isreg() and (content := tar.extractfile(member)):
+                        (accounts / name).write_bytes(content.read())
+                return unpack_limit_bytes(tar.offset, len(tar.getmembers()))
+        except tarfile.TarError as error:
+            raise BuildError(f"Layer {file.name[:12]} of the image is not a valid tar archive: {error}") from error
+
+
+def image_defaults(config: Mapping[str, Any], layer_dirs: Sequence[Path], dockerfile: str = "") -> dict[str, Any]:
+    """Translate the `config` object of a Docker or OCI image to `ImageDefaults`. Raises `BuildError`.
+
+    The user is looked up in `layer_dirs`, lowest first. The text of the `dockerfile` helps to choose the HTTP port.
+    """
+    env = {name: value for name, _, value in (entry.partition("=") for entry in config.get("Env") or [])}
+    try:
+        user = find_user(layer_dirs, config.get("User") or "0")
+    except NameInvalid as error:
+        raise BuildError(f"USER: {error}", error.hint) from error
+    exposed_ports = sorted(config.get("ExposedPorts") or ())
+    if "PORT" not in env and (port := web_port(exposed_ports, dockerfile)):
+        output.detail(f"The image exposes port {port}. To route to another port: flynn env set PORT=NUMBER")
+        env["PORT"] = str(port)
+    return {
+        "entrypoint": config.get("Entrypoint") or [],
+        "cmd": config.get("Cmd") or [],
+        "env": {"HOME": user.home or "/", **env},
+        "working_dir": posixpath.normpath(posixpath.join("/", config.get("WorkingDir") or "")),
+        "user": f"{user.uid}:{','.join(map(str, (user.gid, *user.groups)))}",
+        "volumes": sorted(config.get("Volumes") or ()),
+        "exposed_ports": exposed_ports,
+        "stop_signal": config.get("StopSignal") or "",
+    }
+
+
+def default_processes(defaults: Mapping[str, Any]) -> dict[str, str]:
+    """Return a `web` process type that runs the image's default command, if it has one."""
+    return {"web": ""} if defaults["entrypoint"] or defaults["cmd"] else {}
+
+
+def web_port(exposed_ports: Iterable[str], dockerfile: str) -> int | None:
+    """Choose the HTTP port among an image's exposed ports, each of the form `80/tcp`.
+
+    Prefer the first port that the Dockerfile exposes, then the lowest port of the base image. Never choose 22 or 443.
+    """
+    ports = {int(text) for port in exposed_ports if (text := port.removesuffix("/tcp")).isdecimal()} - {22, 443}
+    expose_args = " ".join(_EXPOSE_INSTRUCTION.findall(dockerfile))
+    for name in re.findall(r"\$\{?(\w+)", expose_args):  # resolve variables set by ARG or ENV
+        expose_args += " " + " ".join(re.findall(rf"\b{name}[= ]\W?(\d+)", dockerfile))
+    declared_ports = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in ports]
+    return declared_ports[0] if declared_ports else min(ports, default=None)
