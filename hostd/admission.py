@@ -22,6 +22,7 @@ from hostd.types import (
     JobSpec,
     Port,
     SecretFile,
+    check_link_names,
     check_mounts,
     check_resources,
     parse_job_id,
@@ -78,6 +79,7 @@ def check(spec: JobSpec) -> None:
     store_paths = STORE_FILES.values() if spec.store_prefixes else ()
     check_secrets((*spec.secrets, *(SecretFile(path=path) for path in store_paths)))
     _check_ports(spec.ports, has_host_network=spec.has_host_network)
+    _check_links(spec)
     with _as_invalid_spec():
         check_resources(spec.resources)
     if not 1 <= spec.stop_signal <= 64:
@@ -90,6 +92,19 @@ def check(spec: JobSpec) -> None:
     if sum(len((key + value).encode(errors="replace")) for key, value in spec.labels.items()) > _LABEL_MAX_BYTES:
         raise _invalid_field("labels", f"{len(spec.labels)} labels", f"at most {_LABEL_MAX_BYTES} bytes in total")
     capabilities_of(spec)
+
+
+def _check_links(spec: JobSpec) -> None:
+    links = spec.links or ()
+    if links and spec.has_host_network:
+        raise _invalid_field("links", f"{len(links)} links", "none on the host's network")
+    with _as_invalid_spec():
+        check_link_names([(link.hostname, link.port) for link in links])
+    for link in links:
+        if link.service and not _SERVICE_NAME.fullmatch(link.service):
+            raise _invalid_field("links.service", link.service, "a DNS label")
+        if not link.service and link.internal_port not in INTERNAL_ROUTER_PORTS:
+            raise _invalid_field("links.internal_port", link.internal_port, "the port of an internal route")
 
 
 def check_exec(spec: ExecSpec) -> None:

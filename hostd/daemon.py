@@ -118,6 +118,7 @@ class HostDaemon:
         group.create_task(context.conditions.publish(self._instance, context.registry.register_nowait))
         group.create_task(self.host.counters.follow(context.records))
         group.create_task(context.network.run())
+        group.create_task(context.network.link_forwarder.run())
         group.create_task(dirs.rotate_logs(context.config))
         group.create_task(self.host.gc.run())
         group.create_task(context.storage.unpack_images())
@@ -221,6 +222,7 @@ def _open_clients(
     stack.push_async_callback(registry.close)
     services = Services(f"unix://{config.discovery_socket}")
     stack.push_async_callback(services.close)
+    network.link_forwarder.services = services
     cluster = ClusterView(config, network.set_members)
     stack.push_async_callback(cluster.close)
     join_server = JoinServer(config, cluster)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Sequence
-from ipaddress import IPv4Address
+from ipaddress import IPv4Address, IPv4Network
 from typing import Literal, NamedTuple, NewType
 
 import msgspec
@@ -185,6 +185,44 @@ class Port(StrictStruct, frozen=True, kw_only=True):
     is_shared: bool = False
     ranges: tuple[tuple[int, int], ...] = ()
     target: int = 0
+
+
+class JobLink(StrictStruct, frozen=True, kw_only=True):
+    """A host name and TCP port at which a job reaches another service.
+
+    Connections go to a random instance of `service`. Without a service, they go to `internal_port` of
+    `INTERNAL_ROUTER_HOST`.
+    """
+
+    hostname: str
+    port: int
+    service: str = ""
+    internal_port: int = 0
+
+
+LINKS_MAX = 200
+_LINK_NETWORK = IPv4Network("198.19.255.0/24")
+"""Virtual addresses that never leave a job's namespace. RFC 2544 reserves the range, so it hides no real server."""
+_LINK_HOSTNAME = re.compile(r"(?![0-9.]+$)[a-z0-9][a-z0-9._-]{0,252}")
+
+
+def check_link_names(names: Sequence[tuple[str, int]]) -> None:
+    """Validate the host name and port of each link. Raises `Invalid`."""
+    if len(names) > LINKS_MAX:
+        raise Invalid(f"{len(names)} links exceed the limit of {LINKS_MAX}", hint="remove unused links", field="links")
+    for hostname, port in names:
+        if not _LINK_HOSTNAME.fullmatch(hostname) or hostname in ("localhost", INTERNAL_ROUTER_HOST):
+            hint = "use a name such as api, with lowercase letters, digits, dots, dashes and underscores"
+            raise Invalid(f"{hostname[:80]!r} is not allowed as the host name of a link", hint=hint, field="links")
+        if not 1 <= port <= 65535:
+            raise Invalid(f"link {hostname} has the invalid port {port}", hint="use 1 to 65535", field="links")
+        if names.count((hostname, port)) > 1:
+            raise Invalid(f"link {hostname}:{port} is defined twice", hint="remove one definition", field="links")
+
+
+def link_addresses(links: Sequence[JobLink]) -> dict[str, IPv4Address]:
+    """Return the virtual address of each host name. Running jobs rely on this order across updates of hostd."""
+    return dict(zip(sorted({link.hostname for link in links}), _LINK_NETWORK.hosts(), strict=False))
 
 
 class LayerRef(StrictStruct, frozen=True, kw_only=True):
@@ -379,6 +417,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
         has_stdin: Keep stdin open until an attached client closes it.
         attach_timeout_s: The time that a job with `has_tty` or `has_stdin` waits for its first client before it starts.
         has_log: If false, output goes only to attached clients.
+        links: Names for other services. A name whose links all lead to the job's own ports is the job's own address.
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
         can_bind_mount: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
@@ -409,6 +448,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
     has_log: bool = True
     attach_timeout_s: float = 30.0
     ports: tuple[Port, ...] = ()
+    links: tuple[JobLink, ...] | msgspec.UnsetType = msgspec.UNSET
     volumes: tuple[VolumeMount, ...] = ()
     mounts: tuple[BindMount, ...] = ()
     secrets: tuple[SecretFile, ...] = ()

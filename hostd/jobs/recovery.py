@@ -50,7 +50,7 @@ class JobRecovery:
         await context.store.save(metadata={"boot_id": boot_id}, may_defer=True)
 
     def _reserve_resources(self, listing: SpawnerListing) -> None:
-        """Reserve the UID ranges, disks and volumes of existing jobs."""
+        """Reserve the UID ranges, disks and volumes of existing jobs, and adopt their links."""
         records, uid_allocator = self._context.records, self._context.launcher.uid_allocator
         for child in listing.children:
             if is_exec(child.id):
@@ -61,6 +61,7 @@ class JobRecovery:
                 launch_record = self._context.launcher.read_record(child.id)
                 device = "" if launch_record is None else launch_record.device
                 self._context.storage.adopt(records.get(child.id).job.spec, child.pid, device)
+                self._context.launcher.adopt_links(records.get(child.id).job.spec)
         for record in records.active():
             uid_allocator.reserve(record.job.spec.id, record.uid_base)
 

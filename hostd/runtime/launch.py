@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +33,7 @@ from hostd.runtime.spawner.connection import close_fds
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, AdoptionInfo, ExecRequest, SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import StorageState, StorageStep
 from hostd.types import ExecSpec, JobSpec, SecretFile
+from netns.syscalls import closing
 
 _RECORD_ENCODER = msgspec.json.Encoder()
 _LOG = logging.getLogger(__name__)
@@ -129,6 +131,7 @@ class Launcher:
                     spec.id,
                     spec.ports,
                     spec.has_host_network,
+                    job_links=spec.links or (),
                     allow_metadata_access=spec.allow_metadata_access,
                     allow_store_access=bool(spec.store_prefixes),
                     has_network_capabilities=not NETWORK_CAPABILITIES.isdisjoint(policy_capabilities),
@@ -203,6 +206,17 @@ class Launcher:
             return await self.process.adopt(job_id, handle, info)
         finally:
             close_fds(streams.values())
+
+    def adopt_links(self, spec: JobSpec) -> None:
+        """Resume maintaining the links of a job that an earlier hostd started, unless the job has exited."""
+        if spec.links and (handle := self.find(spec.id)):
+            with (
+                closing(handle.pidfd),
+                contextlib.suppress(FileNotFoundError, ProcessLookupError),
+                closing(os.open(f"/proc/{handle.pid}/ns/net", os.O_RDONLY)) as netns_fd,
+            ):
+                if not handle.has_exited:  # Otherwise the PID may have been reused.
+                    self.network.link_forwarder.adopt(spec.id, spec.links, netns_fd)
 
     def read_record(self, job_id: str) -> LaunchRecord | None:
         """Return the job's launch record, or None if the launch did not reach the process step."""

@@ -24,9 +24,10 @@ from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
 from hostd.errors import HostFull
 from hostd.runtime.network import subnet
+from hostd.runtime.network.link_forwarder import LinkForwarder
 from hostd.runtime.network.ports import PortAllocator
 from hostd.runtime.spawner.client import Spawner
-from hostd.types import APP_PORTS, INTERNAL_ROUTER_PORTS, Port
+from hostd.types import APP_PORTS, INTERNAL_ROUTER_PORTS, JobLink, Port
 from netns import nat_legacy, nat_nft, sysctls
 from netns.addresses import AddressPool
 from netns.errors import KernelError, PoolExhausted
@@ -34,7 +35,7 @@ from netns.firewalls import Firewalls
 from netns.links import Links, device_mtu, mac_address, open_links
 from netns.nat import JOB_SOURCE_PORTS, AddressPolicy, Nat, NatConfig, PortMapping, Transport
 from netns.nat_backends import open_nat
-from netns.redirect import Redirects, redirect
+from netns.redirect import redirect
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +47,9 @@ _ROUTES_JOB_IDS = {"tcp": "tcp.routes", "udp": "udp.routes"}
 """The pseudo job IDs that own the ports of routes. Real job IDs contain no dot."""
 _PENDING_DELETIONS_MAX = 64
 """The maximum number of namespaces queued for deletion. Beyond that, `undo` deletes the namespace itself."""
+
+NamespaceSetup = Callable[[int], Awaitable[None]]
+"""Installs a job's own rules, given the descriptor of its new namespace."""
 
 
 class NetworkState(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +112,7 @@ class NetworkStep:
         self._config = config
         self._subnet = IPv4Network(config.subnet)
         self._gateway = IPv4Interface(f"{config.gateway}/{self._subnet.prefixlen}")
+        self.link_forwarder = LinkForwarder(self._gateway.ip)
         self._host_ip = IPv4Address(config.host_ip)
         self._link_prefix = f"{config.bridge[:6]}-"  # link names have at most 15 characters, and 8 are random
         self._addresses = AddressPool(self._subnet, start=secrets.randbelow(self._subnet.num_addresses))
@@ -323,7 +328,7 @@ class NetworkStep:
             await links.remove(name)
         self._orphaned_links = frozenset(orphans)
 
-    async def _create_namespace(self, uid_base: int = 0, redirects: Redirects | None = None) -> _NetworkNamespace:
+    async def _create_namespace(self, uid_base: int = 0, setup: NamespaceSetup | None = None) -> _NetworkNamespace:
         """Create a namespace and connect it to the bridge. It is owned by the user namespace of `uid_base`."""
         links, _ = self._connections
         try:
@@ -337,7 +342,7 @@ class NetworkStep:
         namespace = _NetworkNamespace(self._link_prefix + secrets.token_hex(4), address)
         self._names_being_created.add(namespace.name)
         try:
-            await self._connect(links, namespace, uid_base, redirects)
+            await self._connect(links, namespace, uid_base, setup)
         except BaseException:
             self._addresses.release(address)
             await self._spawner.drop_netns(namespace.name)
@@ -347,12 +352,12 @@ class NetworkStep:
         return namespace
 
     async def _connect(
-        self, links: Links, namespace: _NetworkNamespace, uid_base: int, redirects: Redirects | None
+        self, links: Links, namespace: _NetworkNamespace, uid_base: int, setup: NamespaceSetup | None
     ) -> None:
         netns_fd, netlink_fd = await self._spawner.create_netns(namespace.name, uid_base)
         try:
-            if redirects:
-                await redirect(netns_fd, redirects)
+            if setup:
+                await setup(netns_fd)
         except BaseException:
             os.close(netns_fd)
             os.close(netlink_fd)
@@ -366,6 +371,7 @@ class NetworkStep:
         ports: tuple[Port, ...],
         has_host_network: bool,
         *,
+        job_links: tuple[JobLink, ...] = (),
         allow_metadata_access: bool = False,
         allow_store_access: bool = False,
         has_network_capabilities: bool = False,
@@ -386,9 +392,9 @@ class NetworkStep:
             raise ValueError(f"job {job_id} already has a network")
         try:
             numbers = self._ports.allocate(job_id, ports)
-            redirects = {(p.protocol, n): p.target for p, n in zip(ports, numbers, strict=True) if p.target}
+            setup = self._namespace_setup(job_id, zip(ports, numbers, strict=True), job_links)
             owner_uid_base = uid_base if has_network_capabilities else 0
-            namespace = None if has_host_network else await self._acquire_namespace(owner_uid_base, redirects)
+            namespace = None if has_host_network else await self._acquire_namespace(owner_uid_base, setup)
             state = NetworkState(
                 netns_name=namespace.name if namespace else None,
                 ip=str(namespace.address if namespace else self._host_ip),
@@ -409,9 +415,22 @@ class NetworkStep:
             raise
         return state
 
-    async def _acquire_namespace(self, uid_base: int, redirects: Redirects) -> _NetworkNamespace:
-        if uid_base or redirects:
-            return await self._create_namespace(uid_base, redirects)
+    def _namespace_setup(
+        self, job_id: str, published_ports: Iterable[tuple[Port, int]], job_links: tuple[JobLink, ...]
+    ) -> NamespaceSetup | None:
+        """Return None if the job needs no rules of its own, and can therefore use a pooled namespace."""
+        redirects = {(port.protocol, number): port.target for port, number in published_ports if port.target}
+
+        async def setup(netns_fd: int) -> None:
+            await redirect(netns_fd, redirects)
+            if job_links:
+                await self.link_forwarder.apply(job_id, job_links, netns_fd)
+
+        return setup if redirects or job_links else None
+
+    async def _acquire_namespace(self, uid_base: int, setup: NamespaceSetup | None) -> _NetworkNamespace:
+        if uid_base or setup:
+            return await self._create_namespace(uid_base, setup)
         self._wakeup.set()
         return self._pool.popleft() if self._pool else await self._create_namespace()
 
@@ -419,6 +438,7 @@ class NetworkStep:
         """Release a job's network resources. Safe to call twice, or without `apply`."""
         links, nat = self._connections
         state = self._jobs.pop(job_id, None)
+        self.link_forwarder.undo(job_id)
         async with AsyncExitStack() as cleanup:  # runs every callback in reverse order, even if one fails
             cleanup.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
@@ -504,6 +524,7 @@ class NetworkStep:
         """Close sockets and stop threads. The network stays configured for the next hostd process."""
         self._links = self._nat = self._firewalls = None
         self._ports.close()
+        self.link_forwarder.close()
         await self._resources.aclose()
 
     async def teardown(self) -> None:

@@ -46,7 +46,7 @@ from hostd.runtime.storage.temp_disks import (
 )
 from hostd.runtime.storage.volume_disks import DATA_DIR, VolumeDisk
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import INTERNAL_ROUTER_HOST, ImageUser, JobSpec, LayerRef, Resources, parse_job_id
+from hostd.types import INTERNAL_ROUTER_HOST, ImageUser, JobSpec, LayerRef, Resources, link_addresses, parse_job_id
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
@@ -184,6 +184,7 @@ class StorageStep:
                 host_layer = await asyncio.to_thread(self._host_layers.ensure, tuple(lower))
             lower.append(host_layer)
             etc = _etc_files(hostname, nameserver, ip)
+            etc["hosts"] += _link_hosts(spec, ip)
             if not self.disks.unavailable_reason:
                 self._keep_disk(spec.id, await self.disks.take(spec.resources.temp_disk_bytes))
             # These cases may sync a disk or access arbitrary paths, so they run in a thread.
@@ -512,6 +513,15 @@ def _etc_files(hostname: str, nameserver: str, ip: str) -> dict[str, str]:
         resolv_conf = path.read_text() if path.exists() else ""
     hosts += f"{job_ip}\t{hostname}\n"
     return {"hostname": f"{hostname}\n", "hosts": hosts, "resolv.conf": resolv_conf}
+
+
+def _link_hosts(spec: JobSpec, ip: str) -> str:
+    """Return the /etc/hosts lines of a job's links. A server may bind or check its own name before it is registered."""
+    links, own_ports = spec.links or (), {(port.service, port.target) for port in spec.ports if port.service}
+    remote_names = {link.hostname for link in links if (link.service, link.port) not in own_ports}
+    return "".join(
+        f"{address if name in remote_names else ip}\t{name}\n" for name, address in link_addresses(links).items()
+    )
 
 
 def _write_etc(etc: Path, files: Mapping[str, str]) -> None:

@@ -1,0 +1,135 @@
+"""Forward each link of a job to the current instances of its service.
+
+A link's host name has a virtual address in the job's /etc/hosts. NAT rules in the job's own namespace translate that
+address, so the traffic passes through no proxy, and the host's firewall treats it like any other connection of the job.
+While hostd or discovery is down, the last rules stay in effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import IPv4Address
+
+from discovery.client import Services
+from discovery.types import Instance
+from discovery.wire.errors import ServiceError
+from hostd.types import JobLink, link_addresses
+from netns.redirect import Forwards, SocketAddress, set_forwards
+
+_log = logging.getLogger(__name__)
+
+RETRY_DELAY_S = 1.0
+CONCURRENT_UPDATES_MAX = 8
+
+
+@dataclass
+class _LinkedJob:
+    links: Sequence[JobLink]
+    netns_fd: int
+    installed: Forwards | None = None
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+
+def tcp_addresses(instances: Iterable[Instance]) -> list[SocketAddress]:
+    """Return the sorted addresses of the TCP instances. Instances without an IPv4 address are skipped."""
+    addresses = set()
+    for instance in instances:
+        with suppress(ValueError):
+            if instance.protocol != "udp":
+                addresses.add((IPv4Address(instance.host), instance.port))
+    return sorted(addresses)
+
+
+class LinkForwarder:
+    """Maintains the NAT rules of this host's jobs with links. Without `services`, no service has instances."""
+
+    def __init__(self, gateway: IPv4Address) -> None:
+        self._gateway = gateway
+        self.services: Services | None = None
+        self._jobs: dict[str, _LinkedJob] = {}
+        self._outdated_job_ids: set[str] = set()
+        self._changed = asyncio.Event()
+        self._update_slots = asyncio.Semaphore(CONCURRENT_UPDATES_MAX)
+
+    def adopt(self, job_id: str, links: Sequence[JobLink], netns_fd: int) -> None:
+        """Maintain the rules of a job from now on. The caller keeps ownership of `netns_fd`."""
+        self._jobs[job_id] = _LinkedJob(links, os.dup(netns_fd))
+        self._mark_outdated(job_id)
+
+    async def apply(self, job_id: str, links: Sequence[JobLink], netns_fd: int) -> None:
+        """Install the rules of a new job. Raises `OSError`, or `Unavailable` if discovery does not respond."""
+        self.adopt(job_id, links, netns_fd)
+        await self._update(job_id)
+
+    def undo(self, job_id: str) -> None:
+        """Release a job's namespace, and with it the rules. Safe to call twice, or without `apply`."""
+        if job := self._jobs.pop(job_id, None):
+            os.close(job.netns_fd)
+
+    def close(self) -> None:
+        """Close all descriptors. The rules of running jobs stay in effect."""
+        for job_id in list(self._jobs):
+            self.undo(job_id)
+
+    async def run(self) -> None:
+        """Update the rules until cancelled. Discovery is watched only after the first job with links has started."""
+        await self._changed.wait()
+        async with asyncio.TaskGroup() as group:
+            if self.services is not None:
+                group.create_task(self._watch(self.services))
+            while True:
+                await self._changed.wait()
+                self._changed.clear()
+                job_ids, self._outdated_job_ids = self._outdated_job_ids, set()
+                await asyncio.gather(*map(self._update_or_retry, job_ids))
+
+    async def _watch(self, services: Services) -> None:
+        async for event in services.watch():
+            for job_id, job in self._jobs.items():
+                # An event without an instance ends the first snapshot, which does not report earlier removals.
+                if event.instance is None or any(link.service == event.instance.service for link in job.links):
+                    self._mark_outdated(job_id)
+
+    def _mark_outdated(self, job_id: str) -> None:
+        self._outdated_job_ids.add(job_id)
+        self._changed.set()
+
+    async def _update_or_retry(self, job_id: str) -> None:
+        try:
+            async with self._update_slots:
+                await self._update(job_id)
+        except (OSError, ServiceError) as error:
+            _log.warning("failed to update the links of job %s; retrying: %s", job_id, error)
+            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._mark_outdated, job_id)
+
+    async def _update(self, job_id: str) -> None:
+        if (job := self._jobs.get(job_id)) is None:
+            return
+        netns_fd = os.dup(job.netns_fd)  # `undo` may close the original at any await.
+        try:
+            async with job.lock:
+                forwards = await self._resolve(job.links)
+                if forwards != job.installed:
+                    job.installed = None  # unknown if the next call fails
+                    await set_forwards(netns_fd, forwards)
+                    job.installed = forwards
+        finally:
+            os.close(netns_fd)
+
+    async def _resolve(self, links: Sequence[JobLink]) -> Forwards:
+        targets_by_service = {
+            service: tcp_addresses(await self.services.instances(service) if self.services else ())
+            for service in {link.service for link in links if link.service}
+        }
+        addresses = link_addresses(links)
+        return {
+            (addresses[link.hostname], link.port): (
+                targets_by_service[link.service] if link.service else [(self._gateway, link.internal_port)]
+            )
+            for link in links
+        }
