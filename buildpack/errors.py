@@ -35,6 +35,12 @@ class DeploymentFailed(Conflict):
     code = "deployment_failed"
 
 
+class AppNotServing(Conflict):
+    """The new release is current, but a process is down or the app answers with a server error."""
+
+    code = "app_not_serving"
+
+
 class KeyNotAllowed(Forbidden):
     """An SSH key is limited to other apps."""
 

@@ -17,6 +17,7 @@ from controller.types import (
     App,
     AppDeleted,
     AppJob,
+    AppProbe,
     Artifact,
     ClusterInfo,
     Deployment,
@@ -28,7 +29,6 @@ from controller.types import (
     NewReviewApp,
     Release,
     ReviewResource,
-    RouteUrl,
     SshKey,
 )
 from discovery.client import resolve
@@ -129,9 +129,9 @@ class ControllerClient:
     async def cluster(self) -> ClusterInfo:
         return await self._request("GET", "/cluster", ClusterInfo)
 
-    async def urls(self, app: str) -> list[RouteUrl]:
-        """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
-        return await self._request("GET", f"/apps/{_quote_segment(app)}/urls", list[RouteUrl])
+    async def probe(self, app: str) -> AppProbe:
+        """Check that an app's processes are up, and request its URL."""
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/probe", AppProbe)
 
     async def delete_app(self, app: str, *, with_volumes: bool = False) -> AppDeleted:
         """Stop an app and delete everything that belongs to it.

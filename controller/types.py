@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from http import HTTPStatus
 from typing import Any, Literal
 
 import msgspec
@@ -84,10 +85,23 @@ def service_name(app_name: str, type: str) -> str:
     return f"{app_name}-{type}" if type == "web" else f"{app_name}--{type}"
 
 
+class Link(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+    """A host name and TCP port at which an app's jobs reach either a `service` or an attached resource.
+
+    `variable` identifies the resource by the variable that holds its URL.
+    """
+
+    hostname: str
+    port: int
+    service: str = ""
+    variable: str = ""
+
+
 class App(StrictStruct, frozen=True, kw_only=True):
     """An application.
 
     `release_id` is the current release, or empty if there is none yet. `meta["system"]` marks a system app.
+    Changes to `links` apply to jobs that start afterwards.
     """
 
     id: str
@@ -95,6 +109,7 @@ class App(StrictStruct, frozen=True, kw_only=True):
     release_id: str = ""
     meta: dict[str, str] = {}
     deploy_timeout_s: float = 120.0
+    links: tuple[Link, ...] | msgspec.UnsetType = msgspec.UNSET
     created_at: float = 0
     updated_at: float = 0
 
@@ -122,11 +137,12 @@ class ReviewResource(StrictStruct, frozen=True, kw_only=True):
     message: str = ""
 
 
-class AppChange(StrictStruct, frozen=True, kw_only=True):
+class AppChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     """An update to an app. Fields that are `None` are left unchanged."""
 
     meta: dict[str, str] | None = None
     deploy_timeout_s: float | None = None
+    links: tuple[Link, ...] | None = None
 
 
 class AppDeleted(StrictStruct, frozen=True, kw_only=True):
@@ -240,6 +256,12 @@ class Release(NewRelease, frozen=True, kw_only=True):
     outcome: Literal["", "served", "failed"] = ""
     error: str = ""
     created_at: float = 0
+
+
+def initial_counts(release: NewRelease, base: NewRelease | None) -> dict[str, int]:
+    """Return the processes that a deploy starts by itself: one `web` process when that type first appears."""
+    had_web = base is not None and bool(base.artifact_ids) and "web" in base.processes
+    return {"web": 1} if "web" in release.processes and not had_web else {}
 
 
 class ReleaseRef(StrictStruct, frozen=True, kw_only=True):
@@ -448,7 +470,7 @@ class Deployment(StrictStruct, frozen=True, kw_only=True):
 
 
 class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
-    """A request to deploy a release. `processes` are the initial counts if the app is not running yet."""
+    """A request to deploy a release. `processes` are the initial counts of types that are not running yet."""
 
     timeout_s: float = 0
     processes: dict[str, int] = {}
@@ -532,6 +554,33 @@ class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
     def is_wildcard(self) -> bool:
         """Whether the URL is a pattern, which a browser cannot open."""
         return "://*." in self.url
+
+
+class AppProbe(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether an app's current release serves.
+
+    `status` is the app's answer to a request for `path` at `url`, or 0 if there is none. `error` is set if a process is
+    down or the request failed. If all process types are scaled to zero, `stopped_type` is the one to suggest starting.
+    """
+
+    url: RouteUrl | None = None
+    path: str = ""
+    status: int = 0
+    error: str = ""
+    stopped_type: str = ""
+    is_asleep: bool = False
+
+    @property
+    def answer(self) -> str:
+        """The request and its status, as a sentence without a period."""
+        phrase = next((status.phrase for status in HTTPStatus if status == self.status), "")
+        return f"GET {self.path} answered {self.status} {phrase}".rstrip()
+
+    @property
+    def problem(self) -> str:
+        """The reason why the release does not count as deployed, or an empty string."""
+        reason = self.answer if self.status >= 500 else self.error
+        return f"{reason} at {self.url.url}" if reason and self.url else reason
 
 
 class NewCertificate(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):

@@ -216,8 +216,6 @@ def process_types(
     default_processes = {name: command for name, command in defaults.items() if name not in procfile_types}
     if default_processes:
         output.detail(f"Default types for {detection.display_name} -> {', '.join(default_processes)}")
-    if not procfile_types and not default_processes:
-        output.warn("No process types: add a Procfile with a line such as `web: COMMAND`")
     return {**procfile_types, **default_processes}
 
 

@@ -20,6 +20,7 @@ import msgspec
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
 from buildpack.receive.layers import commit_layers, reusable_layers
+from buildpack.receive.verification import verify
 from buildpack.types import LAYERS_MAX, BuildResult
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
@@ -40,6 +41,7 @@ from controller.types import (
     NewRelease,
     ProcessType,
     Release,
+    initial_counts,
     is_web,
     service_name,
 )
@@ -197,13 +199,12 @@ class Builder:
     async def deploy(self, source: BuildSource, build_output: BuildOutput, report: ProgressCallback) -> Release:
         """Create a release from the slug, deploy it, and return it once it is serving.
 
-        An app's first release is scaled to one web process. Raises `DeploymentFailed`.
+        The `web` type is scaled to one process when it first appears. Raises `DeploymentFailed` or `AppNotServing`.
         """
         await report("-----> Creating release...")
         # The configuration may have changed during the build.
         current_release = await self._current_release(source.app)
         release = await self._create_release(source, current_release, build_output)
-        process_types = release.processes.keys() - {RELEASE_PROCESS}
         if RELEASE_PROCESS in release.processes:
             await self._run_release_command(source.app, release, build_output.result, report)
         # If another deployment interferes, rebase the release on its result and retry.
@@ -217,15 +218,12 @@ class Builder:
         await self._follow_deployment(
             deployment, report, has_old_release=bool(current_release and current_release.artifact_ids)
         )
-        await report("=====> Application deployed")
-        if process_types and not any(deployment.processes.values()):
-            process_type = "web" if "web" in process_types else min(process_types)
-            await report(f"       No processes are running yet. To start one: flynn scale {process_type}=1")
+        await verify(self._controller, source.app, report, "Application deployed")
         return release
 
     async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
         """Start a deployment. Return `None` if another one is in progress or has replaced the base release."""
-        initial_scale = {"web": 1} if "web" in release.processes and not (base and base.artifact_ids) else {}
+        initial_scale = initial_counts(release, base)
         request = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=initial_scale)
         try:
             return await self._controller.create_deployment(release.app_id, request)
@@ -456,6 +454,13 @@ class Builder:
             type: _build_process_type(source.app, type, previous_processes.get(type, default_process), result)
             for type in sorted(result.processes)
         }
+        if not processes.keys() - {RELEASE_PROCESS}:
+            raise AppBuildFailed(
+                f"{source.app.name} has nothing to run, so nothing was released",
+                hint="give the image a CMD, or add a Procfile"
+                if result.image
+                else "add a Procfile with a line such as `web: COMMAND`",
+            )
         return await self._controller.create_release(
             source.app.id,
             NewRelease(

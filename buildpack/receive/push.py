@@ -25,6 +25,7 @@ from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
+from buildpack.receive.verification import verify
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
 from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App
@@ -300,25 +301,14 @@ class HookServer:
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
             await wait_for_resources(self._controller, app, report)
             chain = await self._build_and_deploy(push, app, target, refs, request, report)
-            await self._report_url(app, report)
         else:
             refs["HEAD"] = target.ref
             chain = await self._build_and_deploy(push, push.app, target, refs, request, report)
-            await self._report_url(push.app, report)
         if has_review_apps:
             await self._update_review_apps(push.app, branches(request.updates), target, report)
         await self._bundles.record(push.app.id, push.stored_chain, chain)
         with suppress(ServiceError):  # the push is recorded, so the next command will update this copy
             await self._repositories.set_head(push.repository, refs["HEAD"])
-
-    async def _report_url(self, app: App, report: ProgressCallback) -> None:
-        try:
-            urls = [url for url in await self._controller.urls(app.id) if not url.is_wildcard]
-        except ServiceError as error:  # The app is deployed, so the push must still succeed.
-            log.warning("failed to get the URL of %s: %s", app.name, error.message)
-            return
-        for url in urls[:1]:
-            await report(f"       {url.url}" + (f" (on a node: {url.local_url})" if url.local_url else ""))
 
     async def _update_review_apps(
         self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback
@@ -351,10 +341,11 @@ class HookServer:
         quarantine = request.quarantine
         if REBUILD_OPTION not in request.options and await self._is_built(push, app, target.commit, quarantine):
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
-            await report("=====> No changes affect this app, keeping the current release")
+            await report("-----> No changes affect this app, keeping the current release")
             await report(
                 f"       To force a build, push a new commit with: git push -o {REBUILD_OPTION} flynn {target.branch}"
             )
+            await verify(self._controller, app, report, "Application is up to date")
             return chain
         async with self._build_slots.slot(push.pusher.key.sha256, report_position):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)

@@ -27,6 +27,7 @@ from controller.types import (
     NewRelease,
     ProcessType,
     Release,
+    initial_counts,
     is_web,
     service_name,
 )
@@ -78,12 +79,11 @@ async def _is_code_release(request: ApiRequest[NewRelease]) -> bool:
 async def _is_code_deployment(request: ApiRequest[NewDeployment]) -> bool:
     # Comparing with `base_id` is safe, because the deployment is rejected later unless that is the current release.
     store, app, new = request.backend.store, request.app, request.body
-    if not isinstance(new.base_id, str) or new.processes not in ({}, {"web": 1}):
+    if not isinstance(new.base_id, str):
         return False
     base = await store.release(app.id, new.base_id) if new.base_id else None
-    if new.processes and base and base.artifact_ids:
-        return False
-    return changes_only_code(app, await store.release(app.id, new.release_id), base)
+    release = await store.release(app.id, new.release_id)
+    return new.processes in ({}, initial_counts(release, base)) and changes_only_code(app, release, base)
 
 
 async def _is_push_job(request: ApiRequest[None]) -> bool:

@@ -52,7 +52,9 @@ def plan(
     counts_by_release = {formation.release_id: formation.processes for formation in formations}
     old_id = app.release_id if app.release_id != release.id else ""
     old_counts = counts_by_release.get(old_id, {}) if old_id else {}
-    initial_counts = counts_by_release.get(release.id, {}) or ({} if any(old_counts.values()) else new.processes)
+    initial_counts = counts_by_release.get(release.id, {}) or {
+        type: count for type, count in new.processes.items() if not old_counts.get(type)
+    }
     targets = {
         type: min(max(old_counts.get(type, 0), initial_counts.get(type, 0)), process_count_max(process))
         for type, process in release.processes.items()
@@ -237,7 +239,9 @@ class Rollout:
             await self._report_waiting(release_id, type)
             await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
         await self._report_jobs(release_id, type, "up")
-        if count and type not in self._stable_types and self._deployment.old_processes.get(type):
+        # A job without a port is up as soon as it starts, which does not show that it works.
+        is_unchecked = any(not job.spec.ports for job in self._jobs(release_id, type))
+        if count and type not in self._stable_types and (is_unchecked or self._deployment.old_processes.get(type)):
             if await self._hosts.notifier.wait_until(lambda: not is_healthy(), MIN_UPTIME_S):
                 await self._wait_up(release_id, type, count)
             self._stable_types.add(type)
@@ -349,7 +353,18 @@ class Rollout:
             outcome = "ended with an unknown status"
         else:
             outcome = f"ended with status {job.exit_status} after {max(0, job.ended_at - job.started_at):.1f} s"
-        return f"{type} job {job.spec.id} {outcome}; {await self._log_tail(job)}"
+        return f"{type} job {job.spec.id} {outcome}; {await self._log_tail(job)}{self._overlap_hint(job)}"
+
+    def _overlap_hint(self, job: Job) -> str:
+        """Return a line of advice if a failed job shared a volume with an old job, which may hold a lock on it."""
+        type, volumes = job.spec.labels.get("type", ""), {mount.name for mount in job.spec.volumes}
+        old_jobs = filter(_is_up, self._jobs(self._deployment.old_release_id, type))
+        if not any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes):
+            return ""
+        return (
+            "\nThe old job was still using the same volume. "
+            f"If the app locks its files, stop the old job first on each deploy: flynn scale {type}=singleton"
+        )
 
     async def _log_tail(self, job: Job) -> str:
         lines = []
@@ -369,7 +384,8 @@ class Rollout:
         problem = f"did not {expectation} within {timeout_s:g} s"
         if not starting_jobs:
             return f"a new {type} job {problem}"
-        return f"{type} job {starting_jobs[0].spec.id} {problem}; {await self._log_tail(starting_jobs[0])}"
+        job = starting_jobs[0]
+        return f"{type} job {job.spec.id} {problem}; {await self._log_tail(job)}{self._overlap_hint(job)}"
 
 
 def cannot_overlap(type: str, releases: Iterable[Release | None]) -> bool:

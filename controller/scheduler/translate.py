@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from urllib.parse import urlsplit
@@ -34,7 +35,19 @@ from controller.types import (
 )
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
-from hostd.types import BindMount, HealthCheck, ImageDefaults, Job, JobSpec, LayerRef, Port, SecretFile
+from hostd.types import (
+    INTERNAL_ROUTER_HOST,
+    INTERNAL_ROUTER_PORTS,
+    BindMount,
+    HealthCheck,
+    ImageDefaults,
+    Job,
+    JobLink,
+    JobSpec,
+    LayerRef,
+    Port,
+    SecretFile,
+)
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 DEFAULT_RUN_DIR = "/run/hostd"
@@ -195,6 +208,20 @@ def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -
     return {name: RESOURCE_REFERENCE.sub(expand, value) for name, value in env.items()}
 
 
+def _links(app: App, env: Mapping[str, str]) -> tuple[JobLink, ...] | msgspec.UnsetType:
+    """Return an app's links for hostd. A link to a resource is omitted unless `env` has the resource's URL."""
+    links = []
+    for link in app.links or ():
+        if link.service:
+            links.append(JobLink(hostname=link.hostname, port=link.port, service=link.service))
+            continue
+        with suppress(ValueError):
+            url = urlsplit(env.get(link.variable, ""))
+            if url.hostname == INTERNAL_ROUTER_HOST and url.port and url.port in INTERNAL_ROUTER_PORTS:
+                links.append(JobLink(hostname=link.hostname, port=link.port, internal_port=url.port))
+    return tuple(links) or msgspec.UNSET
+
+
 def job_spec(
     *,
     app: App,
@@ -222,6 +249,7 @@ def job_spec(
         working_dir=process.working_dir or config.working_dir or "/",
         user=process.user if process.user != "0" else config.user or "0",
         ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
+        links=_links(app, release.env),
         volumes=process.volumes,
         secrets=process.files or (),
         mounts=_mounts(app, process, host),
@@ -268,6 +296,7 @@ def one_off_spec(
         columns=new.columns,
         has_stdin=not new.is_detached,
         has_log=new.has_log,
+        links=_links(app, inherited_env) if new.inherits_env else msgspec.UNSET,
         volumes=new.volumes,
         resources=new.resources,
         read_only_paths=(PLATFORM_CODE_DIR,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere

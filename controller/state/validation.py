@@ -11,7 +11,7 @@ import binascii
 import hashlib
 import re
 import secrets
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -24,6 +24,7 @@ from controller.types import (
     RELEASE_FILES_MAX_BYTES,
     App,
     Artifact,
+    Link,
     NewApp,
     NewArtifact,
     NewJob,
@@ -39,11 +40,19 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import BUILD_CACHE_VOLUME, INTERNAL_ROUTER_PORTS, BindMount, check_mounts, check_resources
+from hostd.types import (
+    BUILD_CACHE_VOLUME,
+    INTERNAL_ROUTER_PORTS,
+    BindMount,
+    check_link_names,
+    check_mounts,
+    check_resources,
+)
 from router.client import basic_auth_digest
 from router.errors import InvalidRoute
 from router.types import BasicAuthUser, Route
 
+_APP_SERVICE_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9-]*(-web|--[a-z0-9-]*[a-z0-9])")
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
@@ -113,6 +122,22 @@ def _check_meta(meta: Mapping[str, str]) -> None:
             "meta is too large",
             hint=f"use at most {META_ENTRIES_MAX} entries, with keys up to 256 and values up to 4096 characters",
         )
+
+
+def check_links(links: Sequence[Link]) -> None:
+    """Validate an app's links. Their targets need not exist yet."""
+    check_link_names([(link.hostname, link.port) for link in links])
+    for link in links:
+        name = f"link {link.hostname}:{link.port}"
+        if bool(link.service) == bool(link.variable):
+            raise Invalid(f"{name} needs exactly one target", hint="set either its service or its variable")
+        if link.service and not _APP_SERVICE_PATTERN.fullmatch(link.service):
+            raise Invalid(
+                f"{name}: {link.service[:80]!r} is not the service of an app",
+                hint="use APP-web, or a service that `flynn -a APP port` lists",
+            )
+        if link.variable and not re.fullmatch(r"[A-Za-z0-9_]{1,128}", link.variable):
+            raise Invalid(f"{name} has an invalid variable name", hint="use a name that `flynn resource` lists")
 
 
 def check_app_meta(meta: Mapping[str, str]) -> None:

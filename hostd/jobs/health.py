@@ -6,7 +6,7 @@ that a job is up milliseconds after it starts listening. After that there is one
 
 With the check kind `http-any`, a port comes up once it responds to a request, because many servers listen before they
 have loaded the app. It then stays up as long as it accepts connections, so that a busy app keeps receiving traffic.
-Status 500 counts as a failure only if another instance of the service passes the check. This keeps a broken release
+A 5xx status counts as a failure only if another instance of the service passes the check. This keeps a broken release
 from taking traffic from the previous one.
 """
 
@@ -43,7 +43,8 @@ _OUTPUT_TAIL_BYTES = 500
 _RETRY_DELAY_S = 0.05
 _REASON_REFUSED = "the connection was refused"
 _REASON_NO_RESPONSE = "the connection was closed without a response"
-_REASON_STATUS_500 = "the job responds with status 500"
+_REASON_SERVER_ERROR = "the job responds with status "
+_REASON_STATUS_500 = _REASON_SERVER_ERROR + "500"
 _STATUS_500_GRACE_S = 5.0
 """The grace period in which a new job may respond with status 500 while other instances of its service are healthy."""
 _PROBED_PEERS_MAX = 3
@@ -100,8 +101,8 @@ async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
         response = await reader.read(_READ_BYTES)
         if not response:
             return _REASON_NO_RESPONSE
-        if re.match(rb"HTTP/1\.[01] 500\b", response):
-            return _REASON_STATUS_500
+        if match := re.match(rb"HTTP/1\.[01] (5\d\d)\b", response):
+            return _REASON_SERVER_ERROR + match[1].decode()
         with contextlib.suppress(TimeoutError, OSError):
             async with asyncio.timeout(check.timeout_s):
                 while await reader.read(_READ_BYTES):
@@ -202,9 +203,9 @@ class HealthChecker:
         while problem := await self._probe(self.check):
             now_s = clock.monotonic_s()
             waited_s = now_s - started_at_s
-            if problem == _REASON_STATUS_500:
-                if not await self._has_healthy_peer():
-                    break
+            if problem.startswith(_REASON_SERVER_ERROR) and not await self._has_healthy_peer():
+                break
+            if problem == _REASON_STATUS_500:  # 502 and 503 often mean that the app is still starting.
                 status_500_since_s = status_500_since_s or now_s
                 if now_s - status_500_since_s > _STATUS_500_GRACE_S and not has_been_up:
                     status_500_since_s = now_s

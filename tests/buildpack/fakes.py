@@ -19,6 +19,7 @@ from controller.state import validation
 from controller.types import (
     App,
     AppJob,
+    AppProbe,
     Artifact,
     ClusterInfo,
     Deployment,
@@ -77,7 +78,7 @@ class FakeController:
             ("GET", "/cluster", self._cluster, None),
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/apps/{app}", self._app, None),
-            ("GET", "/apps/{app}/urls", self._urls, None),
+            ("GET", "/apps/{app}/probe", self._probe, None),
             ("GET", "/apps/{app}/release", self._current_release, None),
             ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
             ("GET", "/apps/{app}/jobs", self._running_jobs, None),
@@ -114,8 +115,8 @@ class FakeController:
     async def _cluster(self, _: RequestContext) -> ClusterInfo:
         return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
 
-    async def _urls(self, _: RequestContext) -> list[RouteUrl]:
-        return [RouteUrl(route_id="1", url="http://*.a.test"), RouteUrl(route_id="2", url="http://a.test")]
+    async def _probe(self, _: RequestContext) -> AppProbe:
+        return AppProbe(url=RouteUrl(route_id="1", url="http://a.test"), path="/", status=200)
 
     async def _key(self, call: RequestContext) -> SshKey:
         key = self.keys.get(call.path["fingerprint"])

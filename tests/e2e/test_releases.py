@@ -80,3 +80,26 @@ def test_broken_release_is_rejected_and_old_release_keeps_serving(
     failure_count = sum(count for code, count in counts.items() if code != "200")
     assert failure_count <= max_failure_ratio * sum(counts.values()), client.codes
     assert app.page() == "fine"
+
+
+def test_push_is_reported_as_deployed_only_after_the_app_answered(app: VersionedApp) -> None:
+    output = push(app, {"requirements.txt": "", "app.py": "", "Procfile": "release: true\n"})
+    assert "has nothing to run" in output
+
+    (app.directory / "Procfile").write_text("worker: sleep 600\n")
+    commit(app.sandbox, app.directory, "Add a worker")
+    result = app.push()
+    assert result.status == 0
+    assert "flynn scale worker=1" in result.text
+    assert "Application deployed" not in result.text
+    app.sandbox.run("flynn", "scale", "worker=1", cwd=app.directory)
+
+    procfile = GUNICORN_APP["Procfile"] + "worker: sleep 600\n"
+    output = push(app, LAZY_IMPORT_APP | {"Procfile": procfile, "page.py": "import nosuch\n"})
+    assert "GET / answered 500 Internal Server Error at http://" in output
+    assert "Application deployed" not in output
+
+    (app.directory / "page.py").write_text(LAZY_IMPORT_APP["page.py"])
+    commit(app.sandbox, app.directory, "Fix the page")
+    assert "GET / answered 200 OK" in app.push().text.partition("Application deployed")[2]
+    assert app.page() == "fine"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.api.routing import ApiRequest, EndpointGroup
@@ -42,8 +43,9 @@ async def get_app(request: ApiRequest[None]) -> App:
 
 @endpoints.add("POST", "/apps/{app}", Permission.APP_UPDATE)
 async def update_app(request: ApiRequest[AppChange]) -> App:
-    """Update an app's metadata or deploy timeout."""
+    """Update an app's metadata, deploy timeout or links."""
     change = request.body
+    validation.check_links(change.links or ())
     if change.meta is not None:
         validation.check_app_meta(change.meta)
     if change.deploy_timeout_s is not None and not 1 <= change.deploy_timeout_s <= DEPLOY_TIMEOUT_MAX_S:
@@ -55,7 +57,8 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
     def apply_change(app: App) -> App:
         meta = app.meta if change.meta is None else change.meta
         timeout_s = app.deploy_timeout_s if change.deploy_timeout_s is None else change.deploy_timeout_s
-        return replace(app, meta=meta, deploy_timeout_s=timeout_s)
+        links = app.links if change.links is None else change.links or UNSET
+        return replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
 
     return await request.backend.store.change_app(request.app.id, apply_change)
 

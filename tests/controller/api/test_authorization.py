@@ -49,6 +49,7 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
     "GET /cluster/ca",
     "GET /apps/{app}",
+    "GET /apps/{app}/probe",
     "GET /apps/{app}/urls",
     "GET /artifacts",
     "GET /keys/{fingerprint}",

@@ -94,6 +94,7 @@ HTTP2_SETTINGS = bytes.fromhex("000000040000000000")
     ("response", "problem"),
     [
         (b"HTTP/1.1 500 Internal Server Error\r\n\r\n", "the job responds with status 500"),
+        (b"HTTP/1.1 502 Bad Gateway\r\n\r\n", "the job responds with status 502"),
         (b"HTTP/1.1 404 Not Found\r\n\r\n", ""),
         (HTTP2_SETTINGS, ""),
         (b"", "the connection was closed without a response"),

@@ -8,12 +8,14 @@ from typing import TypeVar
 from msgspec.structs import asdict, replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.apps import probe
 from controller.auth.permissions import Permission
 from controller.edge import domains
-from controller.state import ownership, validation
+from controller.state import keyspace, ownership, validation
 from controller.state.store import ControllerStore, event_put
 from controller.types import (
     App,
+    AppProbe,
     NewCertificate,
     NewRoute,
     RouteChange,
@@ -22,7 +24,7 @@ from controller.types import (
 from hostd.client import NodeRecords
 from router.client import normalize_host
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
-from router.types import CertificateRecord, Route, RouteStatus
+from router.types import CertificateRecord, Route, RouteStatus, SleepState
 
 RouteT = TypeVar("RouteT", bound=Route)
 
@@ -51,6 +53,24 @@ async def list_urls(request: ApiRequest[None]) -> list[RouteUrl]:
     settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
     address = domains.choose_address(nodes, backend.hosts.by_id.keys(), request.http.query.get("address", ""))
     return await domains.route_urls(store, await backend.routes.list(request.app.id), settings, address)
+
+
+@endpoints.add("GET", "/apps/{app}/probe", Permission.DEPLOYMENT_WATCH)
+async def probe_app(request: ApiRequest[None]) -> AppProbe:
+    """Check that an app's processes are up, and request its URL."""
+    backend, app = request.backend, request.app
+    if not app.release_id:
+        return AppProbe(error="it has no release")
+    await backend.jobs.wait_for_hosts()
+    sleep_state = await backend.store.get(keyspace.sleep_state(app.id), SleepState)
+    return await probe.probe_release(
+        await backend.store.release(app.id, app.release_id),
+        await backend.store.formation(app.id, app.release_id),
+        urls=await list_urls(request),
+        routes=await backend.routes.list(app.id),
+        jobs=backend.hosts.jobs(),
+        is_asleep=sleep_state is not None and sleep_state[0].phase == "asleep",
+    )
 
 
 @endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)

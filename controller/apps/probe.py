@@ -1,0 +1,95 @@
+"""Request a page from an app's current release, to report whether a deploy really serves.
+
+The request goes directly to a job. A router could answer it without the app, with a redirect or a password prompt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from urllib.parse import urlsplit
+
+import h11
+
+from controller.scheduler import translate
+from controller.types import RELEASE_PROCESS, AppProbe, Formation, Release, RouteUrl, is_web
+from hostd.types import Job
+from router.types import Route
+
+TIMEOUT_S = 20.0
+_READ_BYTES = 65536
+
+
+async def probe_release(
+    release: Release,
+    formation: Formation,
+    *,
+    jobs: Iterable[Job],
+    routes: Sequence[Route],
+    urls: Sequence[RouteUrl],
+    is_asleep: bool,
+) -> AppProbe:
+    """Check that each scaled process type has a job that is up, and request the app's URL. Takes up to `TIMEOUT_S`."""
+    scaled_types = {type for type, count in formation.processes.items() if count}
+    if not scaled_types:
+        types = release.processes.keys() - {RELEASE_PROCESS}
+        return AppProbe(stopped_type="web" if "web" in types else min(types, default="web"))
+    up_jobs = [
+        job
+        for job in jobs
+        if (job.spec.labels.get("app"), job.spec.labels.get("release")) == (release.app_id, release.id)
+        and translate.state_of(job) == "up"
+    ]
+    for type in sorted(scaled_types - {job.spec.labels.get("type") for job in up_jobs}):
+        if not (is_asleep and is_web(type)):
+            return AppProbe(error=f"no {type} job is up")
+    if is_asleep:
+        return AppProbe(url=next((url for url in urls if not url.is_wildcard), None), is_asleep=True)
+    return await _request_first_url(up_jobs, routes, urls)
+
+
+async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls: Sequence[RouteUrl]) -> AppProbe:
+    """Request the first URL that one of the running `jobs` serves. The result has no URL if there is none."""
+    routes_by_id = {route.id: route for route in routes}
+    listeners = {
+        port.service: (job.host_ip, number, port.check)
+        for job in jobs
+        for port, number in zip(job.spec.ports, job.ports, strict=True)
+    }
+    for url in urls:
+        route = routes_by_id.get(url.route_id)
+        if route is None or url.is_wildcard or route.redirect_host or route.service not in listeners:
+            continue
+        host, port, check = listeners[route.service]
+        if route.backend_protocol != "http1":
+            return AppProbe(url=url)
+        path = check.path if check.kind == "http" else urlsplit(url.url).path or "/"
+        try:
+            return AppProbe(url=url, path=path, status=await _request_status(host, port, url.url, path))
+        except (OSError, h11.ProtocolError) as error:
+            # A TCP route or a custom TCP check declares that the port may use another protocol.
+            is_http = check.kind in ("http", "http-any") or isinstance(error, ConnectionRefusedError)
+            return AppProbe(url=url, path=path, error=_describe(error)) if is_http else AppProbe()
+    return AppProbe()
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no response in {TIMEOUT_S:g} s"
+    return "the connection was refused" if isinstance(error, ConnectionRefusedError) else "no valid HTTP/1.1 response"
+
+
+async def _request_status(host: str, port: int, url: str, path: str) -> int:
+    """Send the request that a router would forward for `url`, and return the status of the final response."""
+    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT)
+    headers = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Accept": "*/*", "User-Agent": "hostd"}
+    async with asyncio.timeout(TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(host, port)
+        with closing(writer):
+            writer.write(connection.send(h11.Request(method="GET", target=path, headers=list(headers.items()))))
+            while not isinstance(event := connection.next_event(), h11.Response):
+                if event is h11.NEED_DATA:
+                    await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
+                    connection.receive_data(await reader.read(_READ_BYTES))
+            return event.status_code
