@@ -35,6 +35,10 @@ REVIEW_COPY_META_KEY = "review.copy"
 REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack/pushes/"
 """Store prefixes of git-receive, each followed by an app ID: the repository's bundles, and the push in progress."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
+BUILD_MEMORY_META_KEY = "build.memory_bytes"
+"""Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
+APP_ENV_MAX_BYTES = 100 * 1024
+"""The limit for an app's variables as JSON. A build receives them in one variable, which Linux limits to 128 KiB."""
 RELEASE_PROCESS = "release"
 """The process type that runs once before a release is deployed."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")

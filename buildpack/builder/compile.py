@@ -6,6 +6,7 @@ this package can import only the standard library and `packaging`.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
+    BUILD_MEMORY_BYTES, PLACEHOLDER_ENV: see `controller.apps.builds`. APP_ENV overrides the placeholders.
     KEEPS_BUILDPACK: `true` or `false`; see `buildpack.types.BuildResult`.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.
@@ -29,7 +30,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from buildpack.builder import context, debian, detect, launcher, output, procfile, slug, source, transfer
+from buildpack.builder import context, debian, detect, diagnosis, launcher, output, procfile, slug, source, transfer
 from buildpack.builder.errors import BuildError
 
 CACHE_MAX_BYTES = 2 * 1024**3
@@ -37,9 +38,9 @@ SLUG_MAX_BYTES = 1024**3
 HEROKU_STACK = "heroku-24"
 """Heroku's buildpacks select downloads by this name. It is the newest Heroku stack no newer than our base OS."""
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
-_INHERITED_VARIABLES = ("PATH", "LANG", "TZ")
+_INHERITED_VARIABLES = ("PATH", "LANG", "TZ", "BUILD_MEMORY_BYTES")
 _PROXY_VARIABLE = re.compile(r"(?:https?|no|all|ftp)_proxy", re.IGNORECASE)
-_RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|PYTHON|BASH|DYLD)_?.*")
+_RESERVED_VARIABLES = re.compile(r"PATH|HOME|SHELL|IFS|GIT_DIR|CPATH|CPPATH|(?:LD|BASH|DYLD)_.*|BASHOPTS|PYTHON[A-Z]*")
 _CRON_SCHEDULE_PATTERN = re.compile(r"([\d*/,-]+\s+){3}")
 _ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 
@@ -71,7 +72,8 @@ class BuildTask:
     @classmethod
     def read(cls, environment: Mapping[str, str]) -> BuildTask:
         """Read the task from the job's environment. Raises `KeyError` if a required variable is missing."""
-        app_environment = json.loads(environment.get("APP_ENV", "{}"))
+        app_environment = json.loads(environment.get("PLACEHOLDER_ENV", "{}"))
+        app_environment |= json.loads(environment.get("APP_ENV", "{}"))
         return cls(
             app_name=environment["APP_NAME"],
             source_url=environment["SOURCE_URL"],
@@ -198,6 +200,8 @@ def write_env_dir(directory: Path, environment: Mapping[str, str]) -> None:
     for name, value in environment.items():
         if _ENV_NAME.fullmatch(name) and not _RESERVED_VARIABLES.fullmatch(name):
             (directory / name).write_text(value, encoding="utf-8")
+        else:
+            output.detail(f"{name} is set only at run time, because it could disturb the build tools")
 
 
 def process_types(
@@ -323,7 +327,8 @@ def main() -> int:
         task = BuildTask.read(os.environ)
         build(task, os.environ)
     except BuildError as error:
-        output.print_error(error)
+        cause = diagnosis.recognize(output.failure_lines, int(os.environ.get("BUILD_MEMORY_BYTES", "0")))
+        output.print_error(BuildError(error.message, cause or error.hint))
         return 1
     except OSError as error:
         if error.errno not in (errno.ENOSPC, errno.EDQUOT):

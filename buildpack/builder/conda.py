@@ -44,4 +44,5 @@ def install(name: str, versions: Sequence[str], target: Path, ctx: context.Build
         f"Failed to install {name} {versions[0]}",
         "Request another version, or use a Dockerfile.",
         cwd=ctx.cache,
+        hint_if="has no such version",
     )

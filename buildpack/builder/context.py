@@ -6,6 +6,7 @@ buildpack API.
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -48,12 +49,23 @@ class BuildContext:
         return replace(self, environment={**self.environment, **variables})
 
     def run(
-        self, command: Sequence[str], message: str, hint: str = "", *, cwd: Path | None = None, silent: bool = False
+        self,
+        command: Sequence[str],
+        message: str,
+        hint: str = "",
+        *,
+        cwd: Path | None = None,
+        silent: bool = False,
+        hint_if: str = "",
     ) -> None:
-        """Run a program, by default in the app directory. Raises `BuildError` with `message` and `hint` on failure."""
+        """Run a program, by default in the app directory. Raises `BuildError` with `message` and `hint` on failure.
+
+        The hint is given only if the end of the program's output matches the regular expression `hint_if`.
+        """
         status = output.run(command, cwd=cwd or self.app, environment=self.environment, silent=silent)
         if status != 0:
-            raise BuildError(f"{message} (exit status {status})", hint)
+            is_recognized = re.search(hint_if, "".join(output.failure_lines))
+            raise BuildError(f"{message} (exit status {status})", hint if is_recognized else "")
 
     def capture(self, *command: str, cwd: Path | None = None, **options: Any) -> subprocess.CompletedProcess[str]:
         """Run a program and capture its output. By default it runs in the cache, to avoid the app's config files."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections import deque
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from buildpack.builder.errors import BuildError
 STEP_PREFIX = "-----> "
 DETAIL_PREFIX = "       "
 WARNING_PREFIX = " !     "
+failure_lines: deque[str] = deque(maxlen=80)
+"""The last lines of output of the most recent program, if it failed."""
 
 
 def _print(prefix: str, text: str) -> None:
@@ -60,11 +63,12 @@ def run(
     given. Raises `BuildError` if the program cannot be started.
     """
     buffered_lines: list[str] = []
+    failure_lines.clear()
     try:
         process = subprocess.Popen(
             command,
             cwd=cwd,
-            env=dict(environment),
+            env={**environment, "PWD": str(cwd)},  # Yarn's built-in shell does not set PWD
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -77,13 +81,16 @@ def run(
     with process:
         assert process.stdout is not None
         for line in process.stdout:
+            failure_lines.append(line)
             if captured_lines is not None:
                 captured_lines.append(line)
             if silent:
                 buffered_lines.append(line)
             else:
                 _print(prefix, line.rstrip("\r\n"))
-    if process.returncode != 0:
+    if process.returncode == 0:
+        failure_lines.clear()
+    else:
         for line in buffered_lines:
             _print(prefix, line.rstrip("\r\n"))
     return process.returncode

@@ -28,6 +28,7 @@ from controller.blobstore.types import part_name
 from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
+    APP_ENV_MAX_BYTES,
     BUILD_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
@@ -77,7 +78,7 @@ class BuildSettings:
 
     build_artifact: str
     stack_artifact: str
-    memory_bytes: int = 2048 * MIB
+    memory_bytes: int = 2048 * MIB  # replaced by `controller.apps.builds`, except by an older controller
     cpu_weight: int = 500
     pids_max: int = 2048
     temp_disk_bytes: int = 16384 * MIB
@@ -296,9 +297,9 @@ class Builder:
     async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:
         settings, blobstore = self._settings, self._blobstore
         app_environment = json.dumps(env)
-        if len(app_environment.encode()) > ENVIRONMENT_MAX_BYTES:
+        if len(app_environment.encode()) > APP_ENV_MAX_BYTES:
             raise AppBuildFailed(
-                f"the app's environment is too large for a build (over {ENVIRONMENT_MAX_BYTES} bytes)",
+                f"the app's environment is too large for a build (over {APP_ENV_MAX_BYTES} bytes)",
                 hint="remove unused variables: flynn env unset NAME",
             )
         if len(source.submodules) > ENVIRONMENT_MAX_BYTES:
@@ -546,7 +547,8 @@ def _check_build_job(job: AppJob) -> None:
         raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="push again")
     if job.exit_status == 137:
         raise AppBuildFailed(
-            "the build was killed", hint="it probably exceeded the build memory limit; see its output above"
+            "the build was killed",
+            hint="if the output above says that it ran out of memory: flynn limit set build memory=SIZE",
         )
     if job.exit_status != 0:
         raise AppBuildFailed("the build failed", hint="see the output above; nothing was released")

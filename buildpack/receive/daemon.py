@@ -15,7 +15,6 @@ Environment (defaults in parentheses):
     STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: access to `/buildpack/` in the discovery store.
     BUILD_ARTIFACT, STACK_ARTIFACT: the artifact IDs of the `build` and `stack` images.
     GIT_DATA (/data/repos), GIT_RESERVE_MIB (256): where repositories are stored, and the free space to keep.
-    BUILD_MEMORY_MIB: the memory limit of a build (2048).
     BUILD_DISK_MIB: the disk limit of a build (16384).
     BUILD_CACHE_MIB: the size limit of each app's build cache (4096).
     SLUG_UNPACKED_MIB: the size limit of an unpacked slug (4096).
@@ -124,7 +123,6 @@ class ReceiveSettings:
         """Read the settings from the job's environment. Raises `Invalid`."""
         get = environment.get
         try:
-            build_memory_bytes = int(get("BUILD_MEMORY_MIB", "2048")) * MIB
             return cls(
                 host_keys=environment["SSH_PRIVATE_KEYS"],
                 controller_url=get("CONTROLLER_URL", "https://controller.discoverd"),
@@ -137,12 +135,11 @@ class ReceiveSettings:
                 blobstore_peer=ServicePeer.from_environment("blobstore", environment),
                 data_dir=Path(get("GIT_DATA", "/data/repos")),
                 reserve_bytes=int(get("GIT_RESERVE_MIB", "256")) * MIB,
-                builds_max=int(get("BUILDS_MAX", "0")) or default_builds_max(build_memory_bytes),
+                builds_max=int(get("BUILDS_MAX", "0")) or default_builds_max(),
                 router_token=get("ROUTER_TOKEN", ""),
                 build=BuildSettings(
                     build_artifact=environment["BUILD_ARTIFACT"],
                     stack_artifact=environment["STACK_ARTIFACT"],
-                    memory_bytes=build_memory_bytes,
                     temp_disk_bytes=int(get("BUILD_DISK_MIB", "16384")) * MIB,
                     cache_bytes=int(get("BUILD_CACHE_MIB", "4096")) * MIB,
                     slug_unpacked_max_bytes=int(get("SLUG_UNPACKED_MIB", "4096")) * MIB,
@@ -161,10 +158,10 @@ def _store_tls(environment: Mapping[str, str]) -> ssl.SSLContext | None:
     return client_context(environment["STORE_CERT"], environment["STORE_KEY"], ca_pem)
 
 
-def default_builds_max(build_memory_bytes: int) -> int:
-    """Return the default number of concurrent builds: two per core, within half of the memory, and at least three."""
+def default_builds_max() -> int:
+    """Return the default number of concurrent builds: two per core, at most one per 4 GiB, and at least three."""
     memory_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return max(3, min(2 * (os.cpu_count() or 1), memory_bytes // (2 * build_memory_bytes)))
+    return max(3, min(2 * (os.cpu_count() or 1), memory_bytes // (4096 * MIB)))
 
 
 def host_keys(text: str) -> list[asyncssh.SSHKey]:

@@ -15,6 +15,7 @@ from contextlib import suppress
 import msgspec
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
+from controller.apps import builds
 from controller.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
 from controller.scheduler import translate
 from controller.scheduler.hosts import HostTracker
@@ -23,13 +24,13 @@ from controller.scheduler.placement import PlacementConstraints, explain_unplace
 from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
-from controller.types import App, AppJob, NewJob, Release
+from controller.types import BUILD_COMMAND, REVIEW_PARENT_META_KEY, App, AppJob, NewJob, Release
 from discovery.wire import clock
 from discovery.wire.attach import frames
-from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import MessageSocket, iter_messages, transport_of
 from hostd.errors import HostFull
-from hostd.types import BUILD_CACHE_VOLUME, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
+from hostd.types import BUILD_CACHE_VOLUME, MIB, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
 
 HOSTS_TIMEOUT_S = 10.0
 _POLL_INTERVAL_S = 30.0
@@ -153,7 +154,10 @@ class AppJobs:
             volume_hosts=volume_hosts_of(records),
             failures=self._hosts.failures((app.id, "")),
         )
-        host_id = self._choose_host(constraints)
+        if new.args == BUILD_COMMAND:
+            host_id, new = await self._place_build(app, new, constraints)
+        else:
+            host_id = self._choose_host(constraints)
         spec = translate.one_off_spec(
             app=app,
             release=release,
@@ -164,6 +168,31 @@ class AppJobs:
         )
         return host_id, await self._volumes.attach(app, host_id, spec, names)
 
+    def check_build_memory(self, memory_bytes: int) -> None:
+        """Raise `Invalid` if no node has this much memory."""
+        node_bytes = max((host.info.memory_bytes for host in self._hosts.fleet.hosts.values()), default=0)
+        if 0 < node_bytes < memory_bytes:
+            raise Invalid(
+                f"a build cannot have {memory_bytes // MIB} MiB: the largest node has {node_bytes // MIB} MiB",
+                hint="set a lower limit, or add a larger node",
+            )
+
+    async def _place_build(self, app: App, new: NewJob, constraints: PlacementConstraints) -> tuple[str, NewJob]:
+        """Return a host for a build, preferably one with the configured memory, and the job to run there."""
+        configured_bytes = validation.build_memory_bytes(app.meta)
+        if not configured_bytes and (parent_id := app.meta.get(REVIEW_PARENT_META_KEY)):
+            configured_bytes = validation.build_memory_bytes((await self._store.app(parent_id)).meta)
+        resource_env = await self._store.resource_env(app.id)
+        hosts = self._hosts.fleet.hosts
+        host_id = self._choose_host(constraints)
+        if hosts[host_id].info.memory_bytes < configured_bytes:
+            large_hosts = [
+                host for host in self._hosts.fleet.hosts_by_load() if host.info.memory_bytes >= configured_bytes
+            ]
+            host_id = place(_without_build_cache(constraints), large_hosts) or host_id
+        memory_bytes = builds.memory_limit_bytes(configured_bytes, hosts[host_id].info.memory_bytes)
+        return host_id, builds.complete_build_job(new, memory_bytes, resource_env)
+
     def _choose_host(self, constraints: PlacementConstraints) -> str:
         """Return the host for a one-off job. The build cache is optional, so it never pins the job to an unfit host."""
         cache_name = f"{constraints.workload[0]}.{BUILD_CACHE_VOLUME}"
@@ -173,8 +202,7 @@ class AppJobs:
         )
         host_id = place(constraints, self._hosts.fleet.hosts_by_load())
         if (host_id is None or avoids_cache_host) and constraints.volume_hosts.get(cache_name):
-            other_volumes = {name: id for name, id in constraints.volume_hosts.items() if name != cache_name}
-            constraints = dataclasses.replace(constraints, volume_hosts=other_volumes)
+            constraints = _without_build_cache(constraints)
             host_id = place(constraints, self._hosts.fleet.hosts_by_load()) or host_id
         if host_id is None:
             raise NoHosts(
@@ -241,6 +269,12 @@ class AppJobs:
                     await upstream.send_bytes(frames.encode(frames.SignalFrame(signal.SIGHUP)))
             with suppress(ServiceError):  # The job may have just ended.
                 await self.stop(app, job.spec.id)
+
+
+def _without_build_cache(constraints: PlacementConstraints) -> PlacementConstraints:
+    cache_name = f"{constraints.workload[0]}.{BUILD_CACHE_VOLUME}"
+    other_volumes = {name: id for name, id in constraints.volume_hosts.items() if name != cache_name}
+    return dataclasses.replace(constraints, volume_hosts=other_volumes)
 
 
 def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:

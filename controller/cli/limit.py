@@ -12,7 +12,7 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import NewRelease, ProcessType, Release, parse_process_type
+from controller.types import BUILD_MEMORY_META_KEY, App, AppChange, NewRelease, ProcessType, Release, parse_process_type
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -75,6 +75,8 @@ def list_limits(session: Session, is_json: bool) -> None:
         counts = [str(getattr(resources, field)) for field in _COUNT_FIELDS.values()]
         rows.append((name, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s"))
     output.print_table(("TYPE", *map(str.upper, _LIMIT_NAMES)), rows)
+    if memory := session.request("GET", session.app_path(), App).meta.get(BUILD_MEMORY_META_KEY):
+        print(f"Build memory: {format_size(int(memory))}")
 
 
 @group.command("set", example="flynn limit set web memory=512M stop-timeout=30")
@@ -94,13 +96,31 @@ def set_limits(session: Session, process_type: str, limits: tuple[str, ...]) -> 
       processes=1024   Processes and threads.
       files=10000      Open files per process.
       stop-timeout=30  Seconds between SIGTERM and SIGKILL.
+
+    `flynn limit set build memory=4G` sets the memory of the app's builds, and `memory=auto` restores the default, which
+    depends on the node.
     """  # noqa: D301 - click does not rewrap a paragraph that starts with \b.
     current = current_release(session)
+    if process_type == "build" and not (current and "build" in current.processes):
+        _set_build_memory(session, limits)
+        return
     process = get_process_type(current, process_type)
     for limit in limits:
         name, _, value = limit.partition("=")
         process = with_limit(process, name, value)
     update_process_type(session, current, process_type, process)
+
+
+def _set_build_memory(session: Session, limits: tuple[str, ...]) -> None:
+    name, _, value = limits[0].partition("=")
+    if name != "memory" or len(limits) > 1:
+        raise Invalid("only the memory of a build can be set", hint="for example: flynn limit set build memory=4G")
+    meta = dict(session.request("GET", session.app_path(), App).meta)
+    meta.pop(BUILD_MEMORY_META_KEY, None)
+    if value != "auto":
+        meta[BUILD_MEMORY_META_KEY] = str(with_limit(ProcessType(), name, value).resources.memory_bytes)
+    session.request("POST", session.app_path(), App, AppChange(meta=meta))
+    print(f"Build memory is {value}, starting with the next build")
 
 
 def get_process_type(release: Release | None, name: str) -> ProcessType:

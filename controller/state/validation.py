@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import binascii
 import hashlib
+import json
 import re
 import secrets
 from collections.abc import Mapping, Sequence
@@ -18,7 +19,9 @@ import msgspec
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
 from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
 from controller.types import (
+    APP_ENV_MAX_BYTES,
     BASIC_AUTH_PASSWORD_LENGTH_MIN,
+    BUILD_MEMORY_META_KEY,
     PROCESS_COUNT_MAX,
     PROCESS_FILES_MAX,
     RELEASE_FILES_MAX_BYTES,
@@ -43,6 +46,7 @@ from discovery.wire.errors import Invalid
 from hostd.types import (
     BUILD_CACHE_VOLUME,
     INTERNAL_ROUTER_PORTS,
+    MIB,
     BindMount,
     check_link_names,
     check_mounts,
@@ -54,6 +58,7 @@ from router.types import BasicAuthUser, Route
 
 _APP_SERVICE_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9-]*(-web|--[a-z0-9-]*[a-z0-9])")
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
+BUILD_MEMORY_MIN_BYTES = 128 * MIB
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
 SYSTEM_META_KEY = "system"
@@ -140,9 +145,18 @@ def check_links(links: Sequence[Link]) -> None:
             raise Invalid(f"{name} has an invalid variable name", hint="use a name that `flynn resource` lists")
 
 
+def build_memory_bytes(meta: Mapping[str, str]) -> int:
+    """Return the build memory limit in an app's metadata, or 0 if there is none."""
+    text = meta.get(BUILD_MEMORY_META_KEY)
+    if text is not None and not (re.fullmatch(r"[0-9]{1,24}", text) and int(text) >= BUILD_MEMORY_MIN_BYTES):
+        raise Invalid(f"the build memory limit must be a size of at least {BUILD_MEMORY_MIN_BYTES // MIB} MiB")
+    return int(text or 0)
+
+
 def check_app_meta(meta: Mapping[str, str]) -> None:
     """Reject oversized metadata and the `system` key, which would allow the app to access the host."""
     _check_meta(meta)
+    build_memory_bytes(meta)
     if SYSTEM_META_KEY in meta:
         raise Invalid(
             f"meta key {SYSTEM_META_KEY!r} is reserved for system apps",
@@ -190,6 +204,17 @@ def check_env(env: Mapping[str, str]) -> None:
             )
         if "\0" in value or len(value.encode("utf-8", "surrogateescape")) >= ENV_MAX_BYTES:
             raise Invalid(f"the value of {name} contains a NUL byte or exceeds {ENV_MAX_BYTES // 1024} KiB")
+
+
+def check_env_size(env: Mapping[str, str], previous: Mapping[str, str]) -> None:
+    """Reject variables too large for a build. An app that already exceeds the limit may keep or reduce them."""
+    size_bytes = len(json.dumps(env))
+    if size_bytes > max(APP_ENV_MAX_BYTES, len(json.dumps(previous))):
+        largest = max(env, key=lambda name: len(json.dumps(env[name])))
+        raise Invalid(
+            f"the app's variables would take {size_bytes} bytes, and the limit is {APP_ENV_MAX_BYTES}",
+            hint=f"the largest is {largest}; store large values in a file, a volume or a database",
+        )
 
 
 def _check_process(owner: App, name: str, process: ProcessType) -> None:

@@ -65,10 +65,13 @@ async def test_flask_example_builds_and_serves(
 async def test_debian_language_example_builds_and_serves(
     image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path, language: str
 ) -> None:
-    status, text = await push(image_server, example_files(language))
+    has_assets = language in ("ruby", "php")
+    assets = {"package.json": '{"scripts": {"build": "touch built"}}'} if has_assets else {}
+    status, text = await push(image_server, example_files(language) | assets)
     assert status == 0, text
     assert "-----> Installing Debian packages:" in text
     slug = unpack_slug(image_server, tmp_path / "slug")
+    assert (slug / "app/built").exists() == has_assets
     assert await request_paths(image_chroot, slug, ["/"]) == {"/": (200, "Hello from Flynn on port PORT\n")}
 
 

@@ -79,7 +79,7 @@ async def test_outdated_lock_file_fails_push(image_server: GitTestServer, manage
     app = _app(manager, lock, dependencies={"ms": "2.1.2"})
     status, text = await push(image_server, app)
     assert status != 0
-    assert f"is out of date, run `{manager} install` and commit " in text
+    assert f"is out of date. Run `{manager} install` and commit " in text
 
 
 async def test_heroku_scripts_run_in_order_and_second_push_uses_cache(

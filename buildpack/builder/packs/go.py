@@ -23,7 +23,7 @@ def compile(ctx: context.BuildContext) -> None:
         GOCACHE=str(ctx.cache / "build"),
         GOMODCACHE=str(ctx.cache / "modules"),
         GOFLAGS="-buildvcs=false -modcacherw " + ctx.app_environment.get("GOFLAGS", ""),
-    ).run(["go", "build", "-o", "bin/", "./..."], "Failed to compile the app", "See the compiler's output above.")
+    ).run(["go", "build", "-o", "bin/", "./..."], "go build failed")
     ctx.write_profile("go", 'export PATH="$PATH:$HOME/bin"\n')  # Heroku Procfiles name the program without a path
 
 

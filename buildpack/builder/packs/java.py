@@ -39,7 +39,6 @@ def compile(ctx: context.BuildContext) -> None:
         ("Maven", _maven_command(ctx)) if (ctx.app / "pom.xml").is_file() else ("Gradle", _gradle_command(ctx, version))
     )
     output.step(f"Building with {build_tool} and Java {version}")
-    hint = "See the output above. To select another Java version, set java.runtime.version in system.properties."
     ctx.with_app_env(
         JAVA_HOME=str(home),
         PATH=f"{home}/bin:{ctx.environment['PATH']}",
@@ -47,7 +46,7 @@ def compile(ctx: context.BuildContext) -> None:
         MAVEN_OPTS=f"-Duser.home={ctx.cache} {ctx.app_environment.get('MAVEN_OPTS', '')}",
         MAVEN_USER_HOME=str(ctx.cache / ".m2"),
         GRADLE_USER_HOME=str(ctx.cache / "gradle"),
-    ).run(command, f"{build_tool} failed to build the app", hint)
+    ).run(command, f"{build_tool} failed to build the app")
     ctx.write_profile("java", _PROFILE_SCRIPT % shlex.quote(str(home)))
 
 

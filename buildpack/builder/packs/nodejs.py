@@ -17,8 +17,8 @@ from typing import Any
 
 from buildpack.builder import context, output, procfile
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import python, static
-from buildpack.builder.packs.node import manager, runtime, workspace
+from buildpack.builder.packs import pythondeps, static
+from buildpack.builder.packs.node import manager, runtime, servers, workspace
 from buildpack.builder.packs.node.packages import INSTALL_SCRIPTS, NodeDependencies
 
 _PROFILE_SCRIPT = """\
@@ -39,27 +39,42 @@ _SITE_GENERATORS = frozenset(
     "svelte-kit vite vitepress vue-cli-service vuepress webpack webpack-dev-server".split()
 )
 """Tools whose `start` script runs a development server. Their build output is static or needs a different server."""
+_DEVELOPMENT_SERVERS = _SITE_GENERATORS | {"nest", "nodemon", "react-router", "remix", "ts-node-dev", "vinxi"}
+_PYTHON_SERVER = re.compile(r"\b(?:python3?|gunicorn|uvicorn|daphne|hypercorn|granian|waitress-serve|uwsgi|flask)\b")
 
 
 def detect(app: Path) -> str | None:
     """Detect an app with a package.json. If it is also a Python app, require that it defines a Node.js server."""
     if not (app / "package.json").is_file():
         return None
-    is_python = python.detect(app) and not has_server(app, context.section(read_package(app), "scripts"))
-    return None if is_python else "Node.js"
+    if not pythondeps.has_dependency_file(app):
+        return "Node.js"
+    web = procfile.read(app).get("web", "")
+    is_python = _PYTHON_SERVER.search(web) if web else (app / "manage.py").is_file()
+    return "Node.js" if not is_python and has_server(app, context.section(read_package(app), "scripts")) else None
+
+
+def install_tools(ctx: context.BuildContext) -> NodeDependencies:
+    """Install Node and the package manager, and return the app's dependencies. Raises `BuildError`."""
+    root = workspace.root_of(ctx.app) or ctx.app
+    package, project = read_package(ctx.app), read_package(root)
+    version_range = runtime.requested_range(ctx.app, package) or runtime.requested_range(root, project)
+    node = runtime.ensure_node_runtime(ctx, version_range)
+    package_manager = manager.ensure_package_manager(ctx, root, manager.requested_manager(root, project))
+    environment = runtime.environment(ctx, node, root) | manager.environment(package_manager, root, ctx)
+    if "@sveltejs/adapter-auto" in context.section(package, "devDependencies"):
+        # SvelteKit's default adapter builds nothing on an unknown platform. On this one, it installs adapter-node.
+        environment["GCP_BUILDPACKS"] = "true"
+        if package_manager.name == "pnpm":
+            environment |= dict.fromkeys(("npm_config_store_dir", "pnpm_config_store_dir"), str(ctx.cache / "pnpm"))
+    return NodeDependencies(replace(ctx, environment=environment), root, project, package_manager, node.version)
 
 
 def compile(ctx: context.BuildContext) -> None:
     """Install Node, the package manager and dependencies, and run the app's scripts in Heroku's order."""
     app = ctx.app
     scripts = context.section(read_package(app), "scripts")
-    root = workspace.root_of(app) or app
-    project = read_package(root)
-    version_range = runtime.requested_range(app, read_package(app)) or runtime.requested_range(root, project)
-    node = runtime.ensure_node_runtime(ctx, version_range)
-    package_manager = manager.ensure_package_manager(ctx, root, manager.requested_manager(root, project))
-    environment = runtime.environment(ctx, node, root) | manager.environment(package_manager, root, ctx)
-    packages = NodeDependencies(replace(ctx, environment=environment), root, project, package_manager, node.version)
+    packages = install_tools(ctx)
     old_page_mtimes_ns = _page_mtimes_ns(app)
     should_prune = build(packages, scripts)
     built_pages = [page for page, mtime_ns in _page_mtimes_ns(app).items() if old_page_mtimes_ns.get(page) != mtime_ns]
@@ -68,28 +83,74 @@ def compile(ctx: context.BuildContext) -> None:
     is_static_site = "web" not in procfile_types and is_served_by_nginx(app, scripts, site)
     is_nginx_only = is_static_site and site is not None and not procfile_types
     if should_prune and not is_nginx_only:
-        packages.prune()
+        prune_unless_needed(packages, {} if is_static_site else release(app))
     if "heroku-cleanup" in scripts:
         packages.run("heroku-cleanup", app)
     output.step("Building runtime environment")
-    profile = _PROFILE_SCRIPT % os.path.relpath(root, app)
-    ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if package_manager.is_modern_yarn else ""))
+    write_profile(packages)
+    if not is_static_site and (server := servers.find(app)):
+        output.detail(f"Found the server that {server.framework} built")
+        servers.add_standalone_assets(app)
+        ctx.write_profile("nodejs-server", server.profile)
     if is_static_site:
         static.serve(app, site)
     if is_nginx_only:  # Node.js is not needed at run time
-        for directory in (app / "node_modules", root / "node_modules", app / runtime.NODE_DIR):
+        for directory in (app / "node_modules", packages.root / "node_modules", app / runtime.NODE_DIR):
             shutil.rmtree(directory, ignore_errors=True)
 
 
+def prune_unless_needed(packages: NodeDependencies, default_processes: Mapping[str, str]) -> None:
+    """Remove devDependencies, unless a process type runs one of them."""
+    app = packages.ctx.app
+    commands = list({**default_processes, **procfile.read(app)}.values())
+    if names := packages.dev_dependencies_used_by(commands, read_package(app)):
+        output.step(f"Keeping devDependencies, because the app runs {', '.join(names)}")
+    else:
+        packages.prune()
+
+
+def write_profile(packages: NodeDependencies) -> None:
+    """Make Node, the package manager and the dependencies available to the app's processes."""
+    profile = _PROFILE_SCRIPT % os.path.relpath(packages.root, packages.ctx.app)
+    packages.ctx.write_profile("nodejs", profile + (_MODERN_YARN_PROFILE if packages.manager.is_modern_yarn else ""))
+
+
 def release(app: Path) -> Mapping[str, str]:
-    """Return the default `web` process type: nginx for a static site, the `start` script, or `server.js`."""
+    """Return the default `web` process type: nginx, a production script, a framework's server, or the main module."""
     if (app / static.START_SCRIPT).is_file():
         return static.release(app)
     package = read_package(app)
-    if "start" in context.section(package, "scripts"):
-        has_modules = not ((workspace.root_of(app) or app) / ".pnp.cjs").is_file()
+    scripts = context.section(package, "scripts")
+    has_modules = not ((workspace.root_of(app) or app) / ".pnp.cjs").is_file()
+    if not _has_production_start(app, scripts):
+        run, server = "npm run" if has_modules else "yarn", servers.find(app)
+        prestart = f"{run} prestart && " if "prestart" in scripts else ""
+        if "start:prod" in scripts and not (server and _runs_missing_file(app, str(scripts["start:prod"]).split())):
+            return {"web": f"{run} start:prod"}
+        if server:
+            return {"web": prestart + server.command}
+    if "start" in scripts:
         return {"web": _npm_start(app, package) if has_modules else "yarn start"}
-    return {"web": "node server.js"} if (app / "server.js").is_file() else {}
+    if (app / "server.js").is_file():
+        return {"web": "node server.js"}
+    modules = () if (app / "Procfile").is_file() else (str(package.get("main", "")), "index.js", "app.js")
+    main = next((name for name in modules if ".listen(" in context.read_optional(app / name)), "")
+    return {"web": f"node {shlex.quote(main)}"} if main else {}
+
+
+def _has_production_start(app: Path, scripts: Mapping[str, Any]) -> bool:
+    """Return whether `npm start` is the way to run the built app in production."""
+    argv = _start_argv(scripts)
+    if not argv:
+        return (app / "server.js").is_file()
+    if argv[:2] == ["next", "start"] or "&&" in argv:
+        return True
+    return argv[0] not in _DEVELOPMENT_SERVERS and not _runs_missing_file(app, argv)
+
+
+def _runs_missing_file(app: Path, argv: list[str]) -> bool:
+    """Return whether a command is `node FILE` without that file. AdonisJS's is relative to the build directory."""
+    return len(argv) == 2 and argv[0] == "node" and not any((app / f"{argv[1]}{end}").exists() for end in ("", ".js"))
 
 
 def _npm_start(app: Path, package: dict[str, Any]) -> str:
@@ -152,19 +213,26 @@ def dev_dependency_policy(environment: Mapping[str, str], *, has_build_scripts: 
 def is_served_by_nginx(app: Path, scripts: Mapping[str, Any], build_output: Path | None) -> bool:
     """Return whether nginx serves the app: it has a Staticfile, or it has a static site and no server."""
     has_static_site = build_output is not None or ("start" not in scripts and static.detect(app) is not None)
-    return (app / "Staticfile").is_file() or (has_static_site and not has_server(app, scripts))
+    return (app / "Staticfile").is_file() or (
+        has_static_site and not has_server(app, scripts) and not servers.find(app)
+    )
 
 
 def has_server(app: Path, scripts: Mapping[str, Any]) -> bool:
     """Return whether the app defines a server other than a site generator's development server."""
+    argv = _start_argv(scripts)
+    return (bool(argv) and argv[0] not in _SITE_GENERATORS) or (app / "server.js").is_file()
+
+
+def _start_argv(scripts: Mapping[str, Any]) -> list[str]:
+    """Return the words of the `start` script, or of the script that it calls, without assignments and wrappers."""
     script = str(scripts.get("start", ""))
     alias = re.fullmatch(r"(?:npm|yarn|pnpm)(?: run)? ([\w:-]+)", script)
-    argv = str(scripts.get(alias[1], "") if alias else script).split()
-    program = next((word for word in argv if "=" not in word and word not in ("cross-env", "npx")), "")
-    return (bool(script) and program not in _SITE_GENERATORS) or (app / "server.js").is_file()
+    argv = str(scripts.get(alias[1], script) if alias else script).split()
+    return [word for word in argv if "=" not in word and word not in ("cross-env", "npx")]
 
 
 def _page_mtimes_ns(app: Path) -> dict[Path, int]:
     """Return the modification time in nanoseconds of each index.html in the app."""
-    pages = (directory / "index.html" for directory in workspace.directories(app))
+    pages = (directory / "index.html" for directory in (*workspace.directories(app), app / ".output/public"))
     return {page: page.stat().st_mtime_ns for page in pages if page.is_file()}

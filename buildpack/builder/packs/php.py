@@ -14,6 +14,7 @@ from pathlib import Path
 
 from buildpack.builder import conda, context, debian, output, procfile
 from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import assets
 
 DEFAULT_EXTENSIONS = ("bcmath", "curl", "gd", "intl", "mbstring", "mysql", "pgsql", "sqlite3", "xml", "zip")
 CONDA_PHP_DIR = Path(".hostd/php/conda")
@@ -122,8 +123,11 @@ def compile(ctx: context.BuildContext) -> None:
         ).run(
             [*composer, "install", "--no-dev", "--prefer-dist", "--optimize-autoloader", "--no-interaction"],
             "Failed to install dependencies from composer.json",
-            "See Composer's output above. For an unavailable PHP version or extension, use a Dockerfile.",
+            "Add a missing extension to `require` in composer.json. For an older PHP, use a Dockerfile.",
+            hint_if="your php version|is missing from your system",
         )
+    with assets.built(ctx.with_env(PATH=f"{ctx.app / CONDA_PHP_DIR}/bin:{ctx.environment['PATH']}")):
+        pass  # PHP frameworks have no asset step of their own
     root = document_root(ctx.app)
     output.step(f"Serving {'the app directory' if root == '.' else root + '/'} with nginx and PHP")
     nginx = _NGINX_CONFIG % {"temp_paths": context.NGINX_TEMP_PATHS, "root": root}

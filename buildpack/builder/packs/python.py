@@ -1,7 +1,7 @@
 """Python buildpack: select an interpreter, create a virtual environment and install the dependencies.
 
 The version comes from `.python-version`, `runtime.txt` or the project's metadata. The stack's Python is used if it
-matches. Otherwise uv downloads one of its managed builds.
+matches. Other versions come from conda-forge.
 """
 
 from __future__ import annotations
@@ -17,13 +17,18 @@ from pathlib import Path
 from packaging.specifiers import InvalidSpecifier, Specifier
 from packaging.version import Version
 
-from buildpack.builder import context, output
+from buildpack.builder import conda, context, output
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import pythondeps
+from buildpack.builder.packs import assets, pythondeps
 
 STACK_PYTHON = "/usr/bin/python3"
 VENV_DIR = Path(".hostd/python")
 """The location of the virtual environment in the app."""
+CONDA_PYTHON_DIR = Path(".hostd/conda-python")
+_MINOR_VERSION_MIN = 8
+"""The oldest Python 3 that uv supports."""
+_VERSION_PART_MAX = 40
+"""An upper bound for minor and patch numbers, used to enumerate the versions in a range."""
 _VERSION_FIELDS = (
     ("pyproject.toml", "project", "requires-python"),
     ("pyproject.toml", "tool", "poetry", "dependencies", "python"),
@@ -37,6 +42,7 @@ _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
 _PROFILE_SCRIPT = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
 export PATH="$VIRTUAL_ENV/bin:$PATH"
+export UV_PROJECT_ENVIRONMENT="$VIRTUAL_ENV" UV_PYTHON="$VIRTUAL_ENV/bin/python" UV_NO_SYNC=1 # for `uv run`
 export PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$HOME"
 export PYTHONUNBUFFERED="${PYTHONUNBUFFERED:-1}"
 export LANG="${LANG:-C.UTF-8}"
@@ -48,15 +54,16 @@ export FORWARDED_ALLOW_IPS="${FORWARDED_ALLOW_IPS:-*}"
 
 def detect(app: Path) -> str | None:
     """Detect an app with a Python dependency file."""
-    return "Python" if any((app / name).is_file() for name in (*pythondeps.DEPENDENCY_FILES, "Pipfile")) else None
+    return "Python" if pythondeps.has_dependency_file(app) else None
 
 
 def compile(ctx: context.BuildContext) -> None:
     """Create the virtual environment and install the app's dependencies."""
+    install_requirements(ctx, ensure_python(ctx))
     ctx = _with_python_env(ctx)
-    create_virtualenv(ctx, ensure_python(ctx))
-    pythondeps.install(ctx)
-    collect_static(ctx)
+    pythondeps.install_procfile_tools(ctx)
+    with assets.built(ctx) as assets_ctx:
+        collect_static(assets_ctx)
     output.step("Building runtime environment")
     ctx.write_profile("python", _PROFILE_SCRIPT)
 
@@ -88,7 +95,7 @@ def _with_python_env(ctx: context.BuildContext) -> context.BuildContext:
         PIP_NO_INPUT="1",
         PIP_ROOT_USER_ACTION="ignore",
         UV_CACHE_DIR=str(ctx.cache / "uv"),
-        UV_PYTHON_INSTALL_DIR=str(ctx.app / ".hostd" / "pythons"),
+        UV_PYTHON=str(home / "bin/python"),  # overrides .python-version, whose patch release may be unavailable
         UV_PROJECT_ENVIRONMENT=str(home),
         UV_LINK_MODE="copy",
         UV_NO_PROGRESS="1",
@@ -134,7 +141,7 @@ def satisfies(version: str, constraint: str) -> bool:
 
 
 def ensure_python(ctx: context.BuildContext) -> str:
-    """Return the stack's interpreter if it matches, or else install one in the app with uv. Raises `BuildError`."""
+    """Return the stack's interpreter if it matches, or else install one in the app. Raises `BuildError`."""
     stack_version = _version_of(STACK_PYTHON)
     constraint, source = requested_version(ctx.app)
     if not constraint:
@@ -144,7 +151,12 @@ def ensure_python(ctx: context.BuildContext) -> str:
     if satisfies(stack_version, constraint):
         output.step(f"Using Python {stack_version}")
         return STACK_PYTHON
-    return _managed_python(ctx, constraint, stack_version)
+    if not (versions := matching_versions(constraint, stack_version)):
+        raise BuildError(
+            f"Python {constraint} is not available",
+            f"The default version is {stack_version}, and the oldest supported one is 3.{_MINOR_VERSION_MIN}.",
+        )
+    return _conda_python(ctx, versions)
 
 
 @cache
@@ -155,33 +167,52 @@ def _version_of(interpreter: str) -> str:
     return subprocess.check_output([interpreter, "-SIc", script], text=True).strip()
 
 
-def _managed_python(ctx: context.BuildContext, constraint: str, stack_version: str) -> str:
-    output.step(f"Installing Python {constraint}")
-    cached_interpreters, target = ctx.cache / "pythons", ctx.app / ".hostd" / "pythons"
-    target.parent.mkdir(parents=True, exist_ok=True)
-    if cached_interpreters.is_dir():
-        shutil.copytree(cached_interpreters, target, symlinks=True, dirs_exist_ok=True)
-    install = ["uv", "python", "install", "--no-bin", constraint]
-    status = output.run(install, cwd=ctx.cache, environment=ctx.environment, silent=True)
-    result = ctx.with_env(VIRTUAL_ENV="").capture(
-        "uv", "python", "find", "--managed-python", "--no-project", constraint
-    )
-    if status != 0 or result.returncode != 0:
-        raise BuildError(
-            f"Python {constraint} is not available",
-            f"The default version is {stack_version}.{_downloadable_versions(ctx)}",
-        )
-    shutil.rmtree(cached_interpreters, ignore_errors=True)
-    shutil.copytree(target, cached_interpreters, symlinks=True)
-    output.step(f"Using Python {_version_of(result.stdout.strip())}")
-    return result.stdout.strip()
+def matching_versions(constraint: str, stack_version: str) -> list[str]:
+    """Return the version prefixes to try for a constraint, starting with the series closest to the stack's.
+
+    A pinned patch release is followed by its series, because conda-forge does not have every patch release.
+    """
+    stack_minor = Version(stack_version).minor
+    versions = []
+    for minor in sorted(range(_MINOR_VERSION_MIN, _VERSION_PART_MAX), key=lambda minor: abs(minor - stack_minor)):
+        patches = [patch for patch in range(_VERSION_PART_MAX + 1) if satisfies(f"3.{minor}.{patch}", constraint)]
+        if patches:
+            versions += [f"3.{minor}"] if _VERSION_PART_MAX in patches else [f"3.{minor}.{patches[-1]}", f"3.{minor}"]
+    return versions
 
 
-def _downloadable_versions(ctx: context.BuildContext) -> str:
-    """Return a sentence that lists the versions that uv can download, or an empty string."""
-    result = ctx.capture("uv", "python", "list", "--only-downloads")
-    versions = re.findall(r"^cpython-(3\.\d+\.\d+)-", result.stdout, re.MULTILINE)
-    return f" With network access, uv can install {', '.join(dict.fromkeys(versions))}." if versions else ""
+def _conda_python(ctx: context.BuildContext, versions: list[str]) -> str:
+    home = ctx.app / CONDA_PYTHON_DIR
+    shutil.rmtree(home, ignore_errors=True)
+    _version_of.cache_clear()
+    conda.install("python", versions, home, ctx)
+    for linker in home.glob("**/*compiler_compat/ld"):  # it does not find Debian's libraries
+        linker.unlink()
+    return str(home / "bin/python3")
+
+
+def install_requirements(ctx: context.BuildContext, interpreter: str) -> None:
+    """Install the requirements in a new virtual environment. Raises `BuildError`.
+
+    Pinned packages often predate the default Python and do not compile with it. If an older Python has a wheel of the
+    failed package, and the app allows that version, start again with it.
+    """
+    python_ctx = _with_python_env(ctx)
+    create_virtualenv(python_ctx, interpreter)
+    try:
+        pythondeps.install(python_ctx)
+    except pythondeps.RequirementFailed as error:
+        requirement, minor = error.requirement, Version(_version_of(interpreter)).minor
+        candidates = [f"3.{number}" for number in range(minor, _MINOR_VERSION_MIN - 1, -1)] if requirement else []
+        series = next((name for name in candidates if pythondeps.has_wheel(python_ctx, requirement, name)), None)
+        if series is None or series == candidates[0]:
+            raise
+        cause = f"{requirement} has no wheel for Python 3.{minor}."
+        constraint, source = requested_version(ctx.app)
+        if constraint and not satisfies(f"{series}.{_VERSION_PART_MAX}", constraint):
+            raise BuildError(error.message, f"{cause} Upgrade it, or request Python {series} in {source}.") from error
+        output.warn(f"{cause} Trying Python {series}.\nTo skip the failed attempt, write {series} to .python-version.")
+        install_requirements(ctx, _conda_python(ctx, [series]))
 
 
 def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:

@@ -11,15 +11,16 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from buildpack.builder import context, output
+from buildpack.builder import context, output, procfile
 from buildpack.builder.errors import BuildError
 
 _PIP_INSTALL = ("uv", "pip", "install", "--compile-bytecode")
 # Search all indexes, as pip and Poetry do. The lock file's hashes verify the result.
 _INDEX_STRATEGY = "--index-strategy=unsafe-best-match"
-_PIPENV = "uvx --python /usr/bin/python3 pipenv==2026.14.2"
+_TOOLS = {"pipenv": "pipenv==2026.14.2", "poetry": "poetry==2.5.3"}
+_PIPENV = f"uvx --python /usr/bin/python3 {_TOOLS['pipenv']}"
 _EXPORT_COMMANDS = {
-    "poetry.lock": "uvx --python /usr/bin/python3 --from poetry==2.5.3 --with poetry-plugin-export==1.10.1 "
+    "poetry.lock": f"uvx --python /usr/bin/python3 --from {_TOOLS['poetry']} --with poetry-plugin-export==1.10.1 "
     'poetry --no-interaction --no-ansi export --with-credentials --output "$1"',
     "Pipfile.lock": f'{_PIPENV} verify && {_PIPENV} requirements --hash > "$1"',
 }
@@ -56,7 +57,43 @@ _BUILD_DEPS_BY_PACKAGE = {
     "xmlsec": "libxmlsec1-dev",
 }
 """The Debian packages, missing from the stack, that these Python packages need when compiled from source."""
-_BUILD_FAILURE = re.compile(r"Failed to build `([\w.-]+)")
+_BUILD_FAILURE = re.compile(r"Failed to (?:download and )?build `(\w[\w.-]*)(==[\w.+!]+)?")
+_NO_WHEEL = re.compile(r"(\w[\w.-]*)(==[\w.+!]+)(?: has no wheels with a matching Python| @ \S+ can't be installed)")
+_MISSING_HEADER = re.compile(r"fatal error: (\S+\.h): No such file")
+
+
+class RequirementFailed(BuildError):
+    """An install failed. `requirement` is the `NAME==VERSION` that has no usable wheel, if that was the cause."""
+
+    def __init__(self, message: str, installer_output: str) -> None:
+        text = " ".join(installer_output.split())  # uv wraps its messages
+        super().__init__(message, _install_hint(text))
+        match = _BUILD_FAILURE.search(text) or _NO_WHEEL.search(text)
+        self.requirement = match[1] + match[2] if match and match[2] else ""
+
+
+def has_dependency_file(app: Path) -> bool:
+    """Return whether the app has a file that can list Python dependencies."""
+    return any((app / name).is_file() for name in (*DEPENDENCY_FILES, "Pipfile"))
+
+
+def has_wheel(ctx: context.BuildContext, requirement: str, series: str) -> bool:
+    """Return whether the package index has a wheel of a requirement for a Python series such as `3.12`."""
+    options = ("--no-deps", "--only-binary=:all:", "--python=/usr/bin/python3", f"--python-version={series}")
+    return ctx.capture("uv", "pip", "compile", *options, "-", input=requirement).returncode == 0
+
+
+def install_procfile_tools(ctx: context.BuildContext) -> None:
+    """Install pipenv or Poetry, apart from the app's packages, if the Procfile runs them. Raises `BuildError`."""
+    commands = "\n".join(procfile.read(ctx.app).values())
+    bin_dir = Path(ctx.environment["VIRTUAL_ENV"], "bin")
+    for name, requirement in _TOOLS.items():
+        if f"{name} run " in commands and not (bin_dir / name).exists():
+            output.step(f"Installing {name}, which the Procfile runs")
+            ctx.with_env(UV_TOOL_DIR=str(ctx.app / ".hostd/tools"), UV_TOOL_BIN_DIR=str(bin_dir)).run(
+                ["uv", "tool", "install", "--quiet", "--python=/usr/bin/python3", requirement],
+                f"Failed to install {name}",
+            )
 
 
 def read_toml(file: Path) -> dict[str, Any]:
@@ -91,7 +128,7 @@ def install(ctx: context.BuildContext) -> None:
     command = _INSTALL_COMMANDS.get(source) or _export_requirements(ctx, source)
     lines: list[str] = []
     if output.run(command, cwd=ctx.app, environment=ctx.environment, captured_lines=lines) != 0:
-        raise BuildError(f"Failed to install requirements from {source}", _install_hint("".join(lines)))
+        raise RequirementFailed(f"Failed to install requirements from {source}", "".join(lines))
     if source in _PROJECT_FILES and is_package(ctx.app):
         _install_app(ctx)
 
@@ -111,7 +148,9 @@ def _install_hint(installer_output: str) -> str:
         return "See the installer's output above."
     if libraries := _BUILD_DEPS_BY_PACKAGE.get(match[1].lower().replace("_", "-")):
         return f"To compile {match[1]}, add these packages to an Aptfile, one per line: {libraries}"
-    return f"See the compiler's output above. If {match[1]} needs a library, add its Debian package to an Aptfile."
+    if header := _MISSING_HEADER.search(installer_output):
+        return f"To compile {match[1]}, add the Debian package that provides {header[1]} to an Aptfile."
+    return f"{match[1]} could not be built from source. See its output above."
 
 
 def is_package(app: Path) -> bool:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from buildpack.builder import conda, context, debian, output
+from buildpack.builder.packs import assets
 
 DEBIAN_PACKAGES = ("ruby", "ruby-dev", "bundler", "libyaml-dev")
 GEMS_DIR = Path(".hostd/gems")
@@ -61,8 +62,13 @@ def compile(ctx: context.BuildContext) -> None:
     if gems.is_dir():
         shutil.copytree(gems, cached_gems, symlinks=True)
     ctx.write_profile("ruby", _PROFILE_SCRIPT)
-    if (ctx.app / "bin/rails").is_file():
-        _prepare_rails(ruby_ctx)
+    is_rails = (ctx.app / "bin/rails").is_file()
+    if is_rails:
+        defaults = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
+        ruby_ctx = replace(ruby_ctx, environment={**defaults, **ruby_ctx.environment})
+    with assets.built(ruby_ctx, needs_modules=is_rails) as assets_ctx:
+        if is_rails:
+            _prepare_rails(assets_ctx)
 
 
 def requested_version(app: Path) -> str:
@@ -96,8 +102,6 @@ def _remove_matches(pattern: str, file: Path) -> None:
 
 def _prepare_rails(ctx: context.BuildContext) -> None:
     """Generate a secret if the Rails app has none, and precompile its assets, as Heroku does."""
-    defaults = {"RAILS_ENV": "production", "SECRET_KEY_BASE": "only for the build"}
-    ctx = replace(ctx, environment={**defaults, **ctx.environment})
     if not {"SECRET_KEY_BASE", "RAILS_MASTER_KEY"} & ctx.app_environment.keys():
         secret_file = ctx.cache / "secret_key_base"
         secret = context.read_optional(secret_file) or secrets.token_hex(64)

@@ -32,9 +32,7 @@ def compile(ctx: context.BuildContext) -> None:
         PATH=f"{home}/bin:{ctx.environment['PATH']}",
         CARGO_HOME=str(ctx.cache / "home"),
         CARGO_TARGET_DIR=str(ctx.cache / "target"),
-    ).run(
-        ["cargo", "build", "--release", *lock_options], "Failed to compile the app", "See the compiler's output above."
-    )
+    ).run(["cargo", "build", "--release", *lock_options], "cargo build failed")
     (ctx.app / "bin").mkdir(exist_ok=True)
     for path in _executables(ctx.cache / "target" / "release"):
         shutil.copy2(path, ctx.app / "bin")

@@ -48,6 +48,10 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
     validation.check_links(change.links or ())
     if change.meta is not None:
         validation.check_app_meta(change.meta)
+        if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(
+            request.app.meta
+        ):
+            request.backend.jobs.check_build_memory(memory_bytes)
     if change.deploy_timeout_s is not None and not 1 <= change.deploy_timeout_s <= DEPLOY_TIMEOUT_MAX_S:
         raise Invalid(
             f"deploy_timeout_s={change.deploy_timeout_s:g} is out of range",

@@ -41,7 +41,9 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     }
     release = replace(release, processes=processes)
     await request.backend.volumes.check_release(app, release)
-    reason = release_history.creation_reason(release, await current_release(store, app) if app.release_id else None)
+    current = await current_release(store, app) if app.release_id else None
+    validation.check_env_size(release.env, current.env if current else {})
+    reason = release_history.creation_reason(release, current)
     return await store.create_release(replace(release, reason=reason))
 
 

@@ -69,9 +69,21 @@ def test_rejected_token_is_not_printed(tmp_path: Path, capfd: pytest.CaptureFixt
 
 
 def test_env_dir_omits_variables_that_affect_tools(tmp_path: Path) -> None:
-    names = ["A", "DATABASE_URL", "PATH", "LD_PRELOAD", "PYTHONPATH", "GIT_DIR", "HOME", "../x", "a b", "BASH_ENV"]
+    names = [
+        "A",
+        "LDAP_URL",
+        "PYTHON_ENV",
+        "PATH",
+        "LD_PRELOAD",
+        "PYTHONPATH",
+        "GIT_DIR",
+        "HOME",
+        "../x",
+        "a b",
+        "BASH_ENV",
+    ]
     compile.write_env_dir(tmp_path / "env", dict.fromkeys(names, "line\nline"))
-    assert sorted(os.listdir(tmp_path / "env")) == ["A", "DATABASE_URL"]
+    assert sorted(os.listdir(tmp_path / "env")) == ["A", "LDAP_URL", "PYTHON_ENV"]
     assert (tmp_path / "env" / "A").read_text() == "line\nline"
 
 

@@ -134,6 +134,20 @@ def test_python_default_web_process_uses_installed_server(
     assert python.release(tmp_path) == ({"web": web} if web else {})
 
 
+@pytest.mark.parametrize(
+    ("constraint", "expected"),
+    [
+        ("3.12", "3.12"),
+        ("3.11.4", "3.11.4 3.11"),
+        (">=3.10,<3.12", "3.11 3.10"),
+        (">=3.14,<3.16", "3.14 3.15"),
+        ("3.6", ""),
+    ],
+)
+def test_python_versions_closest_to_the_stack_are_tried_first(constraint: str, expected: str) -> None:
+    assert python.matching_versions(constraint, "3.13.5") == expected.split()
+
+
 @pytest.mark.parametrize("text", ["", "pypy-3.9", "latest", "2.7.18"])
 def test_invalid_python_version_is_refused(tmp_path: Path, text: str) -> None:
     (tmp_path / ".python-version").write_text(text)

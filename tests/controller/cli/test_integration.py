@@ -164,6 +164,16 @@ async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
     assert "rollback to v1" in release_table
 
 
+async def test_build_memory_can_be_set_before_the_first_push(flynn: AsyncFlynnRunner) -> None:
+    await flynn("create", "example")
+    await flynn("limit", "set", "build", "memory=4G")
+    for limit in ("memory=1M", "memory=4", "cpu=1"):
+        await flynn("limit", "set", "build", limit, code=64)
+    assert "Build memory: 4G" in (await flynn("limit")).out
+    await flynn("limit", "set", "build", "memory=auto")
+    assert "Build memory" not in (await flynn("limit")).out
+
+
 async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: ControllerDaemon) -> None:
     await flynn("create", "example")
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:

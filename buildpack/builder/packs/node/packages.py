@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -33,6 +34,9 @@ _CACHE_KEY_FILES = {
 }
 _PRUNE_FAILED_MESSAGE = "Failed to prune devDependencies"
 _CACHE_FAILED_MESSAGE = "Failed to access the build cache"
+_OUTDATED_LOCK_PATTERN = (
+    "are in sync|from lock file|lock file's|lockfile needs to be updated|YN0028|OUTDATED_LOCKFILE|lockfile had changes"
+)
 _NEXT_CACHE = Path(".next/cache")
 _SETTING_PREFIXES = ("NODE_", "NPM_", "YARN", "PNPM_")
 
@@ -77,10 +81,12 @@ class NodeDependencies:
             return
         output.step("Installing dependencies")
         manager_name, lock = self.manager.name, self._lock_file_name
-        lock_hint = f" If {lock} is out of date, run `{manager_name} install` and commit {lock}." if lock else ""
-        command = self._install_command(with_dev_dependencies=with_dev_dependencies)
         self.ctx.run(
-            command, "Failed to install dependencies", f"See {manager_name}'s output above.{lock_hint}", cwd=self.root
+            self._install_command(with_dev_dependencies=with_dev_dependencies),
+            "Failed to install dependencies",
+            f"{lock} is out of date. Run `{manager_name} install` and commit {lock}.",
+            cwd=self.root,
+            hint_if=_OUTDATED_LOCK_PATTERN,
         )
         if archive and (paths := self._installed_paths()):
             shutil.rmtree(archive.parent, ignore_errors=True)
@@ -108,6 +114,24 @@ class NodeDependencies:
         for name in names:
             if (source / name).is_dir():
                 self.ctx.copy(source / name, target / name, _CACHE_FAILED_MESSAGE)
+
+    def dev_dependencies_used_by(self, commands: Sequence[str], package: Mapping[str, Any]) -> list[str]:
+        """Return the installed devDependencies of `package` that the commands run, directly or through scripts."""
+        scripts = context.section(package, "scripts").copy()
+        words, pending = set[str](), list(commands)
+        while pending:
+            command = pending.pop().replace("node_modules/.bin/", " ")
+            words.update(word.partition("/")[0] for word in re.split(r"[\s;&|=\"']+", command))
+            for name in re.findall(r"\b(?:npm|yarn|pnpm|bun)(?: run)? ([\w:-]+)", command):
+                pending += [str(scripts.pop(key)) for key in (f"pre{name}", name, f"post{name}") if key in scripts]
+        names = context.section(package, "devDependencies").keys() - context.section(package, "dependencies").keys()
+        return sorted(name for name in names if words & self._programs_of(name))
+
+    def _programs_of(self, name: str) -> set[str]:
+        """Return the words by which a command can refer to a package: its name and its executables."""
+        files = [directory / "node_modules" / name / "package.json" for directory in (self.ctx.app, self.root)]
+        manifest = next((json.loads(file.read_bytes()) for file in files if file.is_file()), {})
+        return {name, *context.section(manifest, "bin")}
 
     def prune(self) -> None:
         """Remove devDependencies."""

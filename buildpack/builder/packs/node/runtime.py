@@ -203,6 +203,8 @@ def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dic
     """Return the environment for the app's tools and scripts. `root` is the directory with the lock file."""
     bins = [ctx.app / NODE_DIR / "bin", ctx.app / "node_modules" / ".bin", root / "node_modules" / ".bin"]
     inherited_path = ctx.environment.get("PATH", "/usr/local/bin:/usr/bin:/bin")
+    heap_mib = int(ctx.environment.get("BUILD_MEMORY_BYTES", "0")) * 3 // 4 // 1024**2  # Node's default is half
+    heap_option = f"--max-old-space-size={heap_mib}" if heap_mib else ""
     has_headers = (node.prefix / "include" / "node").is_dir()
     return {
         "NODE_ENV": "production",
@@ -211,5 +213,6 @@ def environment(ctx: context.BuildContext, node: NodeRuntime, root: Path) -> dic
         **npm_settings(ctx),
         "PATH": os.pathsep.join([*dict.fromkeys(map(str, bins)), inherited_path]),
         "CI": "true",
+        "NODE_OPTIONS": f"{heap_option} {ctx.app_environment.get('NODE_OPTIONS', '')}".strip(),  # the last one wins
         **({"npm_config_nodedir": str(node.prefix)} if has_headers else {}),  # stops node-gyp from downloading headers
     }

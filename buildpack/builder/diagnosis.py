@@ -1,0 +1,74 @@
+"""Recognize the causes of a failed build that are common to all languages.
+
+Build tools have no error codes for these causes, so this module matches their output. A recognized cause replaces the
+buildpack's hint. Without one, no advice is added.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from pathlib import Path
+
+from buildpack.builder import context
+
+PLACEHOLDER_HOST = "unavailable-during-build.invalid"
+"""The host in a build's resource variables. Must match `controller.apps.builds`."""
+_OOM_COUNTER_FILES = (Path("/sys/fs/cgroup/memory.events"), Path("/sys/fs/cgroup/memory/memory.oom_control"))
+_HEAP_EXHAUSTED = re.compile(r"JavaScript heap out of memory|ERR_WORKER_OUT_OF_MEMORY|OutOfMemoryError: Java heap")
+_NETWORK_ERROR = re.compile(
+    r"could(?: not|n't) (?:resolve (?:host|proxy|')|connect to server|reach host|fetch specs from)"
+    r"|temporary failure (?:in name resolution|resolving)|name or service not known|no address associated with hostname"
+    r"|network is unreachable|no route to host|connect(?:ion)? timed out|tls handshake timeout|dial tcp|dns error"
+    r"|tcp connect error|unknown ?host|unable to resolve host|curl error (?:6|7|28)\b|failed to open tcp connection"
+    r"|\b(?:ENOTFOUND|EAI_AGAIN|ETIMEDOUT|ENETUNREACH|EHOSTUNREACH|ECONNREFUSED)\b|fetch .* from google fonts",
+    re.IGNORECASE,
+)
+_LOOPBACK = re.compile(r"localhost|127\.0\.0\.1:(?!53\b)|::1:")
+_MISSING_RESOURCE_VARIABLE = re.compile(
+    r"(?:KeyError: '|Set the |(?:not found|resolve environment variable|Missing required environment variable): \"?)"
+    r"(DATABASE_URL|REDIS_URL)\b|\b(DATABASE_URL|REDIS_URL)\W* (?:not found|is not set|is required)"
+)
+_HINTS_BY_PATTERN = {
+    re.escape(PLACEHOLDER_HOST): "The build tried to connect to a database, which is available only at run time.\n"
+    "Move migrations to the Procfile: `release: COMMAND`",
+    r"(?i)no space left on device": "The build ran out of disk space.",
+    r"invalid (?:target|source) release|release version \d+ not supported|Unsupported class file major version"
+    r"|UnsupportedClassVersionError": "The app needs another Java version. "
+    "For the Java buildpack, set java.runtime.version in system.properties.",
+    r"ERR_OSSL_EVP_UNSUPPORTED": "The app's build tools predate OpenSSL 3. "
+    "To run them: flynn env set NODE_OPTIONS=--openssl-legacy-provider",
+}
+
+
+def has_oom_kill() -> bool:
+    """Return whether the kernel killed a process of this job for lack of memory (cgroup v2 or v1)."""
+    return any(re.search(r"(?m)^oom_kill [1-9]", context.read_optional(file)) for file in _OOM_COUNTER_FILES)
+
+
+def recognize(lines: Iterable[str], memory_bytes: int) -> str:
+    """Return the cause and remedy for a failed program's last lines of output, or an empty string.
+
+    `memory_bytes` is the build's memory limit, or 0 if it is unknown.
+    """
+    text = "".join(lines)
+    if memory_bytes and (_HEAP_EXHAUSTED.search(text) or has_oom_kill()):
+        return (
+            f"The build ran out of memory. Its limit is {memory_bytes // 1024**2} MiB.\n"
+            f"If the node has more: flynn limit set build memory={math.ceil(1.5 * memory_bytes / 1024**3)}G"
+        )
+    for pattern, hint in _HINTS_BY_PATTERN.items():
+        if re.search(pattern, text):
+            return hint
+    if match := _MISSING_RESOURCE_VARIABLE.search(text):
+        name = match[1] or match[2]
+        provider = "valkey" if name == "REDIS_URL" else "postgres"
+        return f"The build needs {name}. If the app has no such database yet: flynn resource add {provider}"
+    for line in text.splitlines():
+        if _NETWORK_ERROR.search(line) and not _LOOPBACK.search(line):
+            return (
+                f"The build could not reach a server over the network:\n  {line.strip()[:400]}\n"
+                "Check the address and the node's DNS, firewall and proxy settings, then deploy again."
+            )
+    return ""

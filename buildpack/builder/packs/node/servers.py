@@ -1,0 +1,77 @@
+"""Find the production server that a Node.js framework has built.
+
+Many frameworks define no `start` script, or one that runs a development server. They are recognized by their build
+output, because one framework can build either a server or a static site.
+
+Source: each framework's guide to deploying on Node.js.
+"""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+_LISTEN_ON_ALL = 'export HOST="${HOST:-0.0.0.0}"\n'
+_NEXT_STANDALONE_DIR = Path(".next/standalone")
+
+
+@dataclass(frozen=True)
+class BuiltServer:
+    """A framework's server. It exists if the glob patterns `entry` and `marker` both match.
+
+    `{}` in `command` stands for the entry. `profile` sets the variables that the server needs behind a router.
+    """
+
+    framework: str
+    entry: str
+    marker: str = "package.json"
+    command: str = "node {}"
+    profile: str = ""
+
+
+_SERVERS = (
+    BuiltServer(
+        "SvelteKit",
+        "build/index.js",
+        "build/handler.js",
+        profile='export PROTOCOL_HEADER="${PROTOCOL_HEADER:-x-forwarded-proto}"\n',  # for the origin check of forms
+    ),
+    BuiltServer("Nitro", ".output/server/index.mjs"),  # Nuxt, SolidStart and TanStack Start
+    BuiltServer("Analog", "dist/analog/server/index.mjs"),
+    BuiltServer("Astro", "dist/server/entry.mjs", profile=_LISTEN_ON_ALL),
+    BuiltServer("React Router", "build/server/index.js", "node_modules/@react-router/serve", "react-router-serve {}"),
+    BuiltServer("Remix", "build/server/index.js", "node_modules/@remix-run/serve", "remix-serve {}"),
+    BuiltServer("Remix", "build/index.js", "node_modules/@remix-run/serve", "remix-serve {}"),
+    BuiltServer("NestJS", "dist/main.js", "node_modules/@nestjs/core"),
+    BuiltServer("NestJS", "dist/src/main.js", "node_modules/@nestjs/core"),
+    BuiltServer("Next.js", f"{_NEXT_STANDALONE_DIR}/server.js", profile="export HOSTNAME=0.0.0.0\n"),
+    BuiltServer("Next.js", ".next/BUILD_ID", command="next start"),
+    BuiltServer("Nuxt 2", ".nuxt/dist/server/server.js", command="nuxt start", profile=_LISTEN_ON_ALL),
+    BuiltServer("Angular", "dist/*/server/server.mjs", "angular.json"),
+    BuiltServer("Angular", "dist/*/server/main.js", "angular.json"),
+    BuiltServer("AdonisJS", "build/bin/server.js", "build/ace.js", profile=_LISTEN_ON_ALL),
+    BuiltServer("AdonisJS", "build/server.js", "build/ace", profile=_LISTEN_ON_ALL),
+    *(BuiltServer("Qwik", f"server/entry.{name}.js") for name in ("express", "fastify", "node-server")),
+)
+_STATIC_EXPORTS = {"Next.js": "out/_next", "Nuxt 2": "dist/_nuxt"}
+"""The output of a static export, for the frameworks that leave a server's files behind after one."""
+
+
+def find(app: Path) -> BuiltServer | None:
+    """Return the server in the app's build output, with its complete command."""
+    for server in _SERVERS:
+        is_exported = server.framework in _STATIC_EXPORTS and (app / _STATIC_EXPORTS[server.framework]).is_dir()
+        entry = min(app.glob(server.entry), default=None)
+        if entry and any(app.glob(server.marker)) and not is_exported:
+            return replace(server, command=server.command.format(shlex.quote(str(entry.relative_to(app)))))
+    return None
+
+
+def add_standalone_assets(app: Path) -> None:
+    """Copy the static files that Next.js omits from its standalone server, which expects a CDN to serve them."""
+    for name in ("public", ".next/static"):
+        target = app / _NEXT_STANDALONE_DIR / name
+        if (app / _NEXT_STANDALONE_DIR / "server.js").is_file() and (app / name).is_dir() and not target.is_symlink():
+            shutil.copytree(app / name, target, dirs_exist_ok=True, ignore_dangling_symlinks=True)

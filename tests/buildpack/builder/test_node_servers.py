@@ -1,0 +1,78 @@
+"""The default web process for the build output of each Node.js framework."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from buildpack.builder import context
+from buildpack.builder.packs import nodejs
+from buildpack.builder.packs.node import servers
+from buildpack.builder.packs.node.manager import PackageManager
+from buildpack.builder.packs.node.packages import NodeDependencies
+
+
+def _write_app(app: Path, files: str, scripts: dict[str, str]) -> None:
+    context.write(app / "package.json", json.dumps({"scripts": scripts}))
+    for name in files.split():
+        context.write(app / name, "")
+
+
+@pytest.mark.parametrize(
+    ("files", "scripts", "web"),
+    [
+        ("build/index.js build/handler.js", {}, "node build/index.js"),
+        ("build/index.js build/handler.js", {"start": "sh run.sh"}, "npm start"),
+        (".output/server/index.mjs", {"start": "nuxt dev"}, "node .output/server/index.mjs"),
+        (".output/server/index.mjs", {"prestart": "migrate"}, "npm run prestart && node .output/server/index.mjs"),
+        ("dist/server/entry.mjs", {"start": "astro dev"}, "node dist/server/entry.mjs"),
+        ("build/server/index.js node_modules/@remix-run/serve/x", {}, "remix-serve build/server/index.js"),
+        ("dist/main.js", {"start": "nest start", "start:prod": "node dist/main"}, "npm run start:prod"),
+        ("dist/src/main.js node_modules/@nestjs/core/x", {"start:prod": "node dist/main"}, "node dist/src/main.js"),
+        (".next/BUILD_ID .next/standalone/server.js", {}, "node .next/standalone/server.js"),
+        (".next/BUILD_ID", {"start": "next dev"}, "next start"),
+        (".next/BUILD_ID", {"start": "next start -p $PORT"}, "npm start"),
+        ("angular.json dist/a/server/server.mjs", {"start": "ng serve"}, "node dist/a/server/server.mjs"),
+        ("build/ace.js build/bin/server.js", {"start": "node bin/server.js"}, "node build/bin/server.js"),
+    ],
+)
+def test_built_server_is_started_despite_prerendered_pages(
+    tmp_path: Path, files: str, scripts: dict[str, str], web: str
+) -> None:
+    _write_app(tmp_path, files, scripts)
+    assert not nodejs.is_served_by_nginx(tmp_path, scripts, tmp_path / "prerendered")
+    assert nodejs.release(tmp_path) == {"web": web}
+
+
+@pytest.mark.parametrize(
+    "files", ["build/index.js", ".next/BUILD_ID out/_next/x", "build/server/index.js", "dist/main.js"]
+)
+def test_static_output_is_not_taken_for_a_server(tmp_path: Path, files: str) -> None:
+    _write_app(tmp_path, files, {})
+    assert servers.find(tmp_path) is None
+
+
+def test_next_standalone_server_gets_its_static_files(tmp_path: Path) -> None:
+    _write_app(tmp_path, ".next/standalone/server.js .next/static/a.css public/b.png", {})
+    servers.add_standalone_assets(tmp_path)
+    assert all((tmp_path / ".next/standalone" / name).is_file() for name in (".next/static/a.css", "public/b.png"))
+
+
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [("node .", []), ("npm start", ["typescript"]), ("npx prisma migrate", ["prisma"]), ("node -r tsx/cjs a", ["tsx"])],
+)
+def test_dev_dependencies_that_processes_run_are_found(tmp_path: Path, command: str, expected: list[str]) -> None:
+    scripts = {"start": "node .", "prestart": "npm run build", "build": "tsc && npm start"}
+    package = {"scripts": scripts, "devDependencies": dict.fromkeys(("typescript", "prisma", "tsx"), "*")}
+    context.write(tmp_path / "node_modules/typescript/package.json", '{"bin": {"tsc": "x"}}')
+    ctx = context.BuildContext(tmp_path, tmp_path, {}, {})
+    packages = NodeDependencies(ctx, tmp_path, package, PackageManager("npm", "npm"), "")
+    assert packages.dev_dependencies_used_by([command], package) == expected
+
+
+def test_django_app_with_an_asset_watcher_is_not_a_node_app(tmp_path: Path) -> None:
+    _write_app(tmp_path, "requirements.txt manage.py", {"start": "gulp watch"})
+    assert nodejs.detect(tmp_path) is None

@@ -1,0 +1,40 @@
+"""Python versions, tools and front-end assets, built and run in the real images."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.buildpack.conftest import GitTestServer
+from tests.buildpack.image_chroot import ImageChroot, push, run_in_slug, unpack_slug
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
+
+
+async def test_pin_without_wheel_gets_older_python_unless_app_forbids_it(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
+    files = {"requirements.txt": "multidict==6.0.4", "Procfile": "web: pipenv run python"}
+    status, text = await push(image_server, files)
+    assert status == 0, text
+    assert "multidict==6.0.4 has no wheel for Python 3.13. Trying Python 3.11." in text
+    slug = unpack_slug(image_server, tmp_path / "slug")
+    script = "import multidict, sqlite3, ssl, sys; print(sys.version_info[:2])"
+    assert (await run_in_slug(image_chroot, slug, "pipenv", "run", "python", "-c", script))[1].endswith("(3, 11)\n")
+    status, text = await push(image_server, files | {".python-version": "3.13"})
+    assert status != 0
+    assert "Upgrade it, or request Python 3.11 in .python-version" in text
+
+
+async def test_assets_are_built_after_requirements(image_server: GitTestServer, tmp_path: Path) -> None:
+    scripts = {"build": "python -c 'import itsdangerous' && semver 1.2.3 > built"}
+    package = json.dumps({"scripts": scripts, "devDependencies": {"semver": "7.7.2"}})
+    status, text = await push(
+        image_server, {"requirements.txt": "itsdangerous==2.1.2", "package.json": package, "Procfile": "web: true"}
+    )
+    assert status == 0, text
+    app = unpack_slug(image_server, tmp_path / "slug") / "app"
+    assert (app / "built").read_text() == "1.2.3\n"
+    assert not (app / "node_modules/semver").exists()
