@@ -41,6 +41,7 @@ COMMANDS = {
     "cert": "controller.cli.edge.cert:group",
     "maintenance": "controller.cli.edge.maintenance:group",
     "port": "controller.cli.port:group",
+    "link": "controller.cli.link:group",
     "release": "controller.cli.release:group",
     "registry": "controller.cli.registry:group",
     "repository": "controller.cli.repository:group",

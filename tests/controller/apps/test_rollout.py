@@ -26,7 +26,7 @@ from controller.types import (
     Scale,
 )
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck, Port
+from hostd.types import HealthCheck, Port, VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -323,3 +323,14 @@ async def test_rollback_during_a_deployment_creates_no_release(client: FullContr
     with pytest.raises(DeploymentInProgress):
         await client.create_deployment("example", NewDeployment(release_id=app.release_id))
     assert len(await client.releases("example")) == 3
+
+
+async def test_crash_beside_an_old_job_with_the_same_volume_suggests_a_singleton(client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    artifact_ids, errors = (await new_release(client, app)).artifact_ids, []
+    for args in (("crash", "1"), ("serve",), ("crash", "1")):
+        web = ProcessType(args=args, volumes=(VolumeMount(name="data", path="/data"),))
+        release = await client.create_release(app.id, NewRelease(artifact_ids=artifact_ids, processes={"web": web}))
+        deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id, processes={"web": 1}))
+        errors.append((await wait_finished(client, deployment))[0].error)
+    assert ["flynn scale web=singleton" in error for error in errors] == [False, False, True]

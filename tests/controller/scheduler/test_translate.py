@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from controller.errors import InvalidName
 from controller.scheduler.translate import (
@@ -18,13 +19,14 @@ from controller.scheduler.translate import (
     target_host_of,
     with_resource_env,
 )
-from controller.types import App, Artifact, NewJob, ProcessType, Release, parse_app_name
+from controller.types import App, Artifact, Link, NewJob, ProcessType, Release, parse_app_name
 from discovery.types import Instance
 from hostd.types import (
     BindMount,
     HealthCheck,
     ImageDefaults,
     Job,
+    JobLink,
     JobSpec,
     LayerRef,
     Port,
@@ -230,3 +232,16 @@ def test_declared_ports_keep_their_own_check_and_number() -> None:
     )
     assert [(port.target, port.check.kind) for port in web_spec.ports] == [(3000, "http-any"), (2525, "tcp")]
     assert mail_spec.ports == (mail_port,)
+
+
+def test_links_lead_to_services_and_attached_resources_but_builds_get_none() -> None:
+    variables = [Link(hostname="db", port=5432, variable=name) for name in ("DB_URL", "EXTERNAL_URL", "UNSET_URL")]
+    app = replace(APP, links=(Link(hostname="api", port=80, service="api-web"), *variables))
+    env = {"DB_URL": "postgres://u:p@router.internal:15701/d", "EXTERNAL_URL": "postgres://db.example.test:15702"}
+    release = Release(id="r", app_id=app.id, number=1, artifact_ids=(), env=env, processes={"web": ProcessType()})
+    assert job_spec(app=app, release=release, type="web", artifacts=[STACK], host=HOST, id="j").links == (
+        JobLink(hostname="api", port=80, service="api-web"),
+        JobLink(hostname="db", port=5432, internal_port=15701),
+    )
+    build = NewJob(args=("true",), inherits_env=False)
+    assert not one_off_spec(app=app, release=release, new=build, artifacts=[STACK], host=HOST, id="j").links

@@ -1,0 +1,66 @@
+"""`flynn link`: let an app reach other apps at a host name and port of its choice."""
+
+from __future__ import annotations
+
+import click
+
+from controller.cli import output
+from controller.cli.options import json_option, with_app
+from controller.cli.session import Session
+from controller.types import App, AppChange, Link, is_port
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid, NotFound
+
+_address_argument = click.argument("address", metavar="NAME:PORT", help="The address that the app connects to.")
+
+group = CliGroup("link", help="Manage the names at which an app reaches other apps.", default_command="list")
+
+
+@group.command("list", example="flynn link")
+@json_option
+@with_app
+def list_links(session: Session, is_json: bool) -> None:
+    """List the app's links and their targets."""
+    links = list(_read_links(session).values())
+    if is_json:
+        output.print_json(links)
+        return
+    rows = [(f"{link.hostname}:{link.port}", link.service or f"the resource in {link.variable}") for link in links]
+    output.print_table(("ADDRESS", "TARGET"), rows)
+
+
+@group.command("add", example="flynn link add api:8080 backend-web")
+@_address_argument
+@click.argument("service", metavar="SERVICE", help="APP-web, or another service that `flynn port` lists.")
+@with_app
+def add_link(session: Session, address: str, service: str) -> None:
+    """Forward the app's TCP connections to NAME:PORT to the jobs of a service, on any node."""
+    hostname, port = key = _parse_address(address)
+    _write_links(session, _read_links(session) | {key: Link(hostname=hostname, port=port, service=service)})
+
+
+@group.command("remove", example="flynn link remove api:8080")
+@_address_argument
+@with_app
+def remove_link(session: Session, address: str) -> None:
+    """Remove a link."""
+    links = _read_links(session)
+    if links.pop(_parse_address(address), None) is None:
+        raise NotFound(f"the app has no link {address[:80]!r}", hint="`flynn link` lists them")
+    _write_links(session, links)
+
+
+def _parse_address(text: str) -> tuple[str, int]:
+    hostname, _, port = text.rpartition(":")
+    if not hostname or not is_port(port):
+        raise Invalid(f"invalid address {text[:80]!r}", hint="use NAME:PORT, as in api:8080")
+    return hostname.lower(), int(port)
+
+
+def _read_links(session: Session) -> dict[tuple[str, int], Link]:
+    return {(link.hostname, link.port): link for link in session.request("GET", session.app_path(), App).links or ()}
+
+
+def _write_links(session: Session, links: dict[tuple[str, int], Link]) -> None:
+    session.request("POST", session.app_path(), App, AppChange(links=tuple(links.values())))
+    print("Saved the links. To apply them to the running jobs: flynn restart")

@@ -1,0 +1,72 @@
+"""The check that ends a deploy, against real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+from controller.apps.probe import probe_release
+from controller.types import AppProbe, Formation, ProcessType, Release, RouteUrl
+from hostd.types import HealthCheck, Job, JobSpec, Port
+from router.types import Route
+
+RELEASE = Release(
+    id="r", app_id="a", number=1, artifact_ids=(), processes={"web": ProcessType(), "worker": ProcessType()}
+)
+OK = b"HTTP/1.1 200 OK\r\n\r\n"
+DEFAULT_CHECK = HealthCheck(kind="http-any")
+
+
+async def probe(response: bytes, check: HealthCheck = DEFAULT_CHECK, **counts: int) -> tuple[AppProbe, bytes]:
+    """Probe an app whose only job is a web job that sends `response`. Return the result and the request."""
+    request = bytearray()
+
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            request.extend(await reader.readuntil(b"\r\n\r\n"))
+            writer.write(response)
+
+    labels = {"app": "a", "release": "r", "type": "web"}
+    spec = JobSpec(id="j", layers=(), args=(), ports=(Port(service="shop-web", check=check),), labels=labels)
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
+        ports = (server.sockets[0].getsockname()[1],)
+        result = await probe_release(
+            RELEASE,
+            Formation(app_id="a", release_id="r", processes={"web": 1} | counts),
+            jobs=[Job(spec=spec, host_id="h", status="running", is_up=True, host_ip="127.0.0.1", ports=ports)],
+            routes=[Route(id=id, kind="http", service="shop-web") for id in "12"],
+            urls=[RouteUrl(route_id="1", url="https://*.shop.test"), RouteUrl(route_id="2", url="https://shop.test")],
+            is_asleep=False,
+        )
+    return result, bytes(request)
+
+
+@pytest.mark.parametrize(
+    ("response", "problem"),
+    [
+        (OK, ""),
+        (b"HTTP/1.0 404 Not Found\r\n\r\n", ""),
+        (
+            b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 502 x\r\n\r\n",
+            "GET / answered 502 Bad Gateway at https://shop.test",
+        ),
+        (b"", "no valid HTTP/1.1 response at https://shop.test"),
+        (b"-ERR unknown command\r\n", "no valid HTTP/1.1 response at https://shop.test"),
+    ],
+)
+async def test_only_a_response_below_500_counts_as_serving(response: bytes, problem: str) -> None:
+    result, request = await probe(response)
+    assert result.problem == problem
+    assert request.startswith(b"GET / HTTP/1.1\r\nHost: shop.test\r\nX-Forwarded-Proto: https\r\n")
+
+
+async def test_health_check_selects_the_path_and_the_protocol() -> None:
+    assert (await probe(OK, HealthCheck(kind="http", path="/up")))[1].startswith(b"GET /up ")
+    assert (await probe(b"220 mail\r\n", HealthCheck(kind="tcp")))[0] == AppProbe()
+
+
+async def test_missing_and_stopped_processes_are_reported() -> None:
+    assert (await probe(OK, worker=1))[0].problem == "no worker job is up"
+    assert (await probe(OK, web=0))[0] == AppProbe(stopped_type="web")
