@@ -33,6 +33,7 @@ from controller.apps.cron import Cron
 from controller.apps.deployer import Deployer
 from controller.apps.jobs import AppJobs
 from controller.auth.authenticator import Authenticator, parse_keys
+from controller.ci.builds import BuildClient
 from controller.edge.acme.launcher import AcmeLauncher
 from controller.edge.acme.manager import manage_certificates
 from controller.edge.autoscaling.loop import Autoscaler
@@ -122,6 +123,7 @@ class ControllerDaemon:
             self.hosts,
             self.jobs,
             self.routes,
+            builds=BuildClient(services, next(iter(settings.push_keys), ""), settings.tls),
             domain=settings.domain,
             git_address=settings.git_address,
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from http import HTTPStatus
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -492,6 +492,54 @@ class DeploymentEvent(StrictStruct, frozen=True, kw_only=True):
     wait_reason: str = ""
     """The reason why the next job of `job_type` cannot start yet."""
     error: str = ""
+
+
+UPLOAD_MAX_BYTES = 1024**3
+COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
+SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
+"""Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
+
+
+class UploadInfo(StrictStruct, frozen=True, kw_only=True):
+    """The client's description of an uploaded archive. `digest` lets the client recognize unchanged files later."""
+
+    commit: Annotated[str, msgspec.Meta(pattern=COMMIT_PATTERN)] = ""
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,64}\Z")] = ""
+    has_dockerfile: bool = True
+    staged_release_id: str = ""
+    """A release that is not current yet, whose configuration is deployed together with the code."""
+
+
+class GitBranch(StrictStruct, frozen=True, kw_only=True):
+    """A branch of a repository with an HTTP or HTTPS URL. A private one needs `token`: `TOKEN` or `USER:TOKEN`."""
+
+    url: str
+    branch: str = "main"
+    token: str = ""
+
+
+class NewBuild(StrictStruct, frozen=True, kw_only=True):
+    """A request to deploy either an image or the latest commit of a branch, unless that commit is `skip_commit`."""
+
+    image_reference: str = ""
+    git: GitBranch | None = None
+    skip_commit: str = ""
+    staged_release_id: str = ""
+    """See `UploadInfo`."""
+
+
+class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a successful deploy. `release_number` is 0 if the commit was skipped."""
+
+    commit: str = ""
+    release_number: int = 0
+
+
+class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Output of a deploy, or a heartbeat. The deploy succeeded only if the last event has an `outcome`."""
+
+    lines: tuple[str, ...] = ()
+    outcome: BuildOutcome | None = None
 
 
 class NewRoute(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):

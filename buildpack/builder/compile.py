@@ -30,7 +30,19 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from buildpack.builder import context, debian, detect, diagnosis, launcher, output, procfile, slug, source, transfer
+from buildpack.builder import (
+    context,
+    debian,
+    detect,
+    diagnosis,
+    fetch,
+    launcher,
+    output,
+    procfile,
+    slug,
+    source,
+    transfer,
+)
 from buildpack.builder.errors import BuildError
 
 CACHE_MAX_BYTES = 2 * 1024**3
@@ -324,6 +336,9 @@ def _empty_directory(directory: Path) -> None:
 def main() -> int:
     """Run the build and return the exit status."""
     try:
+        if "FETCH_URL" in os.environ:
+            fetch.fetch_branch(os.environ)
+            return 0
         task = BuildTask.read(os.environ)
         build(task, os.environ)
     except BuildError as error:

@@ -8,13 +8,16 @@ import posixpath
 import re
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from buildpack.builder import context, output, transfer
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.node import workspace
 
+_GZIP_MAGIC = b"\x1f\x8b"
 _LFS_POINTER = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\n(?:ext-.*\n)*oid sha256:([0-9a-f]{64})\nsize ([0-9]+)\n"
 )
@@ -31,19 +34,19 @@ find . -name .git -prune -exec rm -rf {} +
 
 
 def unpack(url: str, app: Path) -> None:
-    """Extract the commit's files from `url` into `app`. Raises `BuildError`, or `OSError` if the disk is full."""
+    """Extract the tar or tar.gz at `url` into `app`. Raises `BuildError`, or `OSError` if the disk is full."""
     app.mkdir(parents=True, exist_ok=True)
-    with transfer.open_url(url, "Failed to download the source") as source:
-        command = ["tar", "-x", "-C", str(app), "--no-same-owner", "-f", "-"]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as tar:
+    with transfer.open_url(url, "Failed to download the source") as source, tempfile.TemporaryFile() as messages:
+        magic = source.read(len(_GZIP_MAGIC))
+        command = ["tar", "-xz" if magic == _GZIP_MAGIC else "-x", "-C", str(app), "--no-same-owner", "-f", "-"]
+        # If tar exits early, its messages have the reason.
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stderr=messages) as tar, suppress(BrokenPipeError):
             assert tar.stdin is not None
-            assert tar.stderr is not None
-            try:
+            with tar.stdin:
+                tar.stdin.write(magic)
                 shutil.copyfileobj(source, tar.stdin, transfer.CHUNK_BYTES)
-                tar.stdin.close()
-            except BrokenPipeError:
-                pass  # tar's stderr has the reason
-            stderr = tar.stderr.read().decode("utf-8", "replace").strip()
+        messages.seek(0)
+        stderr = messages.read(transfer.CHUNK_BYTES).decode("utf-8", "replace").strip()
     if tar.returncode != 0:
         if "No space left" in stderr or "Wrote only" in stderr:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

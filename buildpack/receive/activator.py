@@ -6,7 +6,8 @@ client connects or a cleanup is due, and passes it the listening socket. The dae
 The activator answers hostd's health check only while the daemon is not running, so a hung daemon is detected. If the
 daemon fails, the activator exits with the same status.
 
-Usage: `python3 -m buildpack.receive.activator`, with `PORT` set. Imports are kept minimal to save memory.
+Usage: `python3 -m buildpack.receive.activator`, with `PORT` set for SSH and optionally `PORT_1` for the HTTPS API.
+Imports are kept minimal to save memory.
 """
 
 from __future__ import annotations
@@ -34,22 +35,29 @@ def listen(host: str = "", port: int | None = None) -> socket.socket:
     return listener
 
 
-def wait_for_client(listener: socket.socket, timeout_s: float) -> list[socket.socket]:
+def listen_all() -> list[socket.socket]:
+    """Return the listening socket for SSH, followed by the one for the API if `PORT_1` is set."""
+    return [listen(), *([listen(port=int(os.environ["PORT_1"]))] if "PORT_1" in os.environ else [])]
+
+
+def wait_for_client(listeners: list[socket.socket], timeout_s: float) -> list[socket.socket]:
     """Answer health checks until a client connects. Return its unread connection, or an empty list on timeout."""
     deadline_s = time.monotonic() + timeout_s
-    while (remaining_s := deadline_s - time.monotonic()) > 0 and select.select([listener], [], [], remaining_s)[0]:
+    while (remaining_s := deadline_s - time.monotonic()) > 0:
+        if not (ready_listeners := select.select(listeners, [], [], remaining_s)[0]):
+            break
         try:
-            client, _ = listener.accept()
+            client, _ = ready_listeners[0].accept()
         except (BlockingIOError, ConnectionError):  # the client has already disconnected
             continue
-        if _is_git_client(client):
+        if _needs_daemon(client):
             return [client]
         client.close()
     return []
 
 
-def _is_git_client(client: socket.socket) -> bool:
-    """Return whether the peer is a git client. Answer it if it is a health check."""
+def _needs_daemon(client: socket.socket) -> bool:
+    """Return whether the peer is a git or API client. Answer it if it is a health check."""
     if not select.select([client], [], [], _FIRST_BYTES_TIMEOUT_S)[0]:
         return True  # the client is waiting for the SSH banner
     try:
@@ -63,11 +71,11 @@ def _is_git_client(client: socket.socket) -> bool:
     return False
 
 
-def run_daemon(listener: socket.socket, clients: list[socket.socket]) -> int:
+def run_daemon(listeners: list[socket.socket], clients: list[socket.socket]) -> int:
     """Run git-receive, handing over `clients`. Return its exit status, or 128 + N if signal N killed it."""
-    for sock in (listener, *clients):
+    for sock in (*listeners, *clients):
         sock.set_inheritable(True)
-    descriptors = [str(sock.fileno()) for sock in (listener, *clients)]
+    descriptors = [str(sock.fileno()) for sock in (*listeners, *clients)]
     pid = os.posix_spawn(sys.executable, [sys.executable, "-m", "buildpack.receive.daemon", *descriptors], os.environ)
     try:
         for client in clients:
@@ -83,13 +91,13 @@ def run_daemon(listener: socket.socket, clients: list[socket.socket]) -> int:
 def main() -> int:
     """Run git-receive once at startup, so that a broken one fails its deployment, and afterwards on demand."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-    with listen() as listener:
-        clients: list[socket.socket] = []
-        next_cleanup_s = 0.0
-        while not (status := run_daemon(listener, clients)):
-            if not clients:  # only a run without clients cleans up, so clients cannot postpone the cleanup
-                next_cleanup_s = time.monotonic() + CLEANUP_INTERVAL_S
-            clients = wait_for_client(listener, next_cleanup_s - time.monotonic())
+    listeners = listen_all()
+    clients: list[socket.socket] = []
+    next_cleanup_s = 0.0
+    while not (status := run_daemon(listeners, clients)):
+        if not clients:  # only a run without clients cleans up, so clients cannot postpone the cleanup
+            next_cleanup_s = time.monotonic() + CLEANUP_INTERVAL_S
+        clients = wait_for_client(listeners, next_cleanup_s - time.monotonic())
     return status
 
 

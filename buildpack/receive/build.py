@@ -13,7 +13,7 @@ import json
 import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import msgspec
@@ -32,6 +32,7 @@ from controller.types import (
     BUILD_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
+    SOURCE_META_KEY,
     App,
     AppJob,
     Artifact,
@@ -109,6 +110,9 @@ class BuildSource:
     has_dockerfile: bool = False
     repository_id: str = ""
     lfs_objects: frozenset[str] = frozenset()
+    staged_release_id: str = ""
+    meta: Mapping[str, str] = field(default_factory=dict)
+    """Additional metadata for the release."""
     image_reference: str = ""
 
     @property
@@ -176,7 +180,7 @@ class Builder:
         try:
             await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
             await self._stop_orphans(source.app)
-            _check_build_job(await self._run_job(source.app, await self._job_request(source, env, blobs), report))
+            _check_build_job(await self.run_job(source.app, await self._job_request(source, env, blobs), report))
             return BuildOutput(*await self._collect_result(source, blobs), env)
         finally:
             await self._clean_up(blobs)
@@ -190,6 +194,8 @@ class Builder:
         if current_release is None or current_release.meta.get(_ENV_META_KEY) != self._inputs_digest(
             current_release.env
         ):
+            return "", []
+        if SOURCE_META_KEY in current_release.meta:  # It was not pushed, so its files may differ from its commit.
             return "", []
         return current_release.meta["git.commit"], current_release.meta[_PATHS_META_KEY].splitlines()
 
@@ -245,7 +251,7 @@ class Builder:
             resources=process.resources,
             labels={"purpose": RELEASE_PROCESS},
         )
-        job = await self._run_job(app, request, report)
+        job = await self.run_job(app, request, report)
         if job.exit_status != 0:
             outcome = f"exited with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
             raise DeploymentFailed(
@@ -273,7 +279,7 @@ class Builder:
                     return_exceptions=True,
                 )
 
-    async def _run_job(self, app: App, request: NewJob, report: ProgressCallback) -> AppJob:
+    async def run_job(self, app: App, request: NewJob, report: ProgressCallback) -> AppJob:
         """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
         job = await self._controller.run_job(app.id, request)
         finished_job: AppJob | None = None
@@ -471,6 +477,7 @@ class Builder:
                 env=current_release.env if current_release else {},
                 processes=processes,
                 meta={
+                    **source.meta,
                     "git": "true",
                     "git.commit": source.commit,
                     "git.branch": source.branch,

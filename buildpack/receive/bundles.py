@@ -125,6 +125,10 @@ class BundleStore:
             with suppress(ServiceError):  # the lease expires anyway
                 await self._store.lease_revoke(lease)
 
+    async def is_locked(self, app_id: str) -> bool:
+        """Return whether any instance holds the app's push lock."""
+        return await self._store.get(PUSH_KEY_PREFIX + app_id) is not None
+
     async def _grant_lease(self) -> int:
         """Acquire a lease, retrying while the store has no leader or is recovering from a full disk."""
         deadline_s = clock.monotonic_s() + LEASE_TTL_S

@@ -3,9 +3,10 @@
 Clients authenticate with SSH keys registered at the controller. They can push, fetch and transfer Git LFS objects for
 the apps that their key allows. There is no shell, terminal, forwarding or SFTP. Connections, concurrent commands, login
 time, and the size and duration of a push are limited. Any number of nodes can run an instance. They share repositories
-through `buildpack.receive.bundles`. Clients connect through the router's TCP route 2222.
+through `buildpack.receive.bundles`. Clients connect through the router's TCP route 2222. The controller starts
+other deploys through a second port (`buildpack.receive.remote.api`).
 
-Usage: `python3 -m buildpack.receive.daemon [LISTENING_FD [CLIENT_FD]]`. With file descriptors, as passed by
+Usage: `python3 -m buildpack.receive.daemon [SSH_FD [API_FD] [CLIENT_FD]]`. With file descriptors, as passed by
 `buildpack.receive.activator`, the daemon exits when it is idle. Without them it listens on `PORT` until it is stopped.
 
 Environment (defaults in parentheses):
@@ -20,7 +21,7 @@ Environment (defaults in parentheses):
     SLUG_UNPACKED_MIB: the size limit of an unpacked slug (4096).
     BUILDS_MAX: the number of concurrent builds (derived from the node's cores and memory).
     ROUTER_TOKEN: the route's `proxy_token`.
-    TLS_DIR: the CA bundle that verifies the controller and the blob store.
+    TLS_DIR: the CA bundle that verifies the controller and the blob store, and the certificate of the API.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ import ssl
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -52,6 +53,9 @@ from buildpack.receive.build import Builder, BuildSettings
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.push import PUSH_TIMEOUT_S, HookServer, Push
+from buildpack.receive.remote.api import BuildApi
+from buildpack.receive.remote.deploys import RemoteDeploys
+from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import (
     GIT_STOP_TIMEOUT_S,
     Repositories,
@@ -71,7 +75,7 @@ from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import Acceptor, run_until_signal
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from discovery.wire.tls.contexts import client_context
-from discovery.wire.tls.services import ServicePeer
+from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
 
 log = logging.getLogger("buildpack.receive.daemon")  # __name__ is "__main__" here
@@ -110,6 +114,8 @@ class ReceiveSettings:
     store_tls: ssl.SSLContext | None = None
     controller_peer: ServicePeer | None = None
     blobstore_peer: ServicePeer | None = None
+    api_keys: tuple[str, ...] = ()
+    api_tls: TlsFiles | None = None
     data_dir: Path
     reserve_bytes: int
     builds_max: int
@@ -133,6 +139,8 @@ class ReceiveSettings:
                 store_tls=_store_tls(environment),
                 controller_peer=ServicePeer.from_environment("controller", environment),
                 blobstore_peer=ServicePeer.from_environment("blobstore", environment),
+                api_keys=tuple(environment["CONTROLLER_KEY"].split(",")),
+                api_tls=TlsFiles.from_environment(environment, is_server=True),
                 data_dir=Path(get("GIT_DATA", "/data/repos")),
                 reserve_bytes=int(get("GIT_RESERVE_MIB", "256")) * MIB,
                 builds_max=int(get("BUILDS_MAX", "0")) or default_builds_max(),
@@ -233,6 +241,10 @@ class GitServer:
         self._slots = FairSemaphore(COMMANDS_MAX, KEY_COMMANDS_MAX)
         self._linger_until_s = 0.0
 
+    def linger(self) -> None:
+        """Keep the daemon running for `LINGER_S`."""
+        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + LINGER_S)
+
     async def handle(self, process: asyncssh.SSHServerProcess[bytes]) -> None:
         """Run one client command, and report any error to the client."""
 
@@ -240,7 +252,7 @@ class GitServer:
             process.stderr.write(f"Waiting for other pushes and clones: position {position} in the queue\n".encode())
 
         status = 1
-        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + LINGER_S)
+        self.linger()
         connection = cast(SshAuthenticator, process.channel.get_connection().get_owner()).connection
         try:
             if self._slots.request_count(connection.fingerprint) >= KEY_REQUESTS_MAX:
@@ -468,7 +480,10 @@ def _signal_group(git: asyncio.subprocess.Process, number: signal.Signals) -> No
 
 @asynccontextmanager
 async def running(
-    settings: ReceiveSettings, listener: socket.socket, clients: Sequence[socket.socket] = ()
+    settings: ReceiveSettings,
+    listener: socket.socket,
+    clients: Sequence[socket.socket] = (),
+    api_listener: socket.socket | None = None,
 ) -> AsyncIterator[int]:
     """Run git-receive on a listening socket and yield its port. `clients` are connections already accepted.
 
@@ -488,33 +503,37 @@ async def running(
         ):
             bundles = BundleStore(store, blobstore, repositories)
             builder = Builder(controller, blobstore, settings.build)
-            hooks = HookServer(
-                controller,
-                builder,
-                repositories,
-                bundles,
-                Path(scratch_dir, "push.sock"),
-                builds_max=settings.builds_max,
-            )
+            hook_socket = Path(scratch_dir, "push.sock")
+            hooks = HookServer(controller, builder, repositories, bundles, hook_socket, builds_max=settings.builds_max)
             server = GitServer(controller, blobstore, repositories, bundles, hooks)
             ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
+            fetcher = BranchFetcher(builder, blobstore, settings.build)
+            deploys = RemoteDeploys(controller, builder, fetcher, bundles, hooks.build_slots)
+            api = BuildApi(deploys, repositories, settings.api_keys, server.linger)
+            port = listener.getsockname()[1]
+            ssh_clients = [client for client in clients if client.getsockname()[1] == port]
+            api_clients = [client for client in clients if client not in ssh_clients]
             acceptor = Acceptor(listener, None, ssh_server.connection, CONNECTIONS_MAX)
 
             async def clean_up() -> None:
                 if not clients:  # otherwise an unauthenticated client could trigger a cluster-wide scan
                     await server.clean_up()
                 await server.clean_up_until_idle(
-                    settings.idle_timeout_s, lambda: acceptor.has_pending_handshakes or bool(ssh_server.connections)
+                    settings.idle_timeout_s,
+                    lambda: acceptor.has_pending_handshakes or bool(ssh_server.connections) or api.has_clients(),
                 )
                 acceptor.stop_accepting()
                 signal.raise_signal(signal.SIGTERM)
 
-            async with hooks.listening(), asyncio.TaskGroup() as tasks:
-                background_tasks = [
-                    tasks.create_task(work) for work in (acceptor.serve(clients), bundles.renew_leases(), clean_up())
-                ]
+            async with (
+                api.listening(api_listener, api_clients, settings.api_tls) if api_listener else nullcontext(),
+                hooks.listening(),
+                asyncio.TaskGroup() as tasks,
+            ):
+                work = (acceptor.serve(ssh_clients), bundles.renew_leases(), clean_up())
+                background_tasks = [tasks.create_task(coroutine) for coroutine in work]
                 try:
-                    yield listener.getsockname()[1]
+                    yield port
                 finally:
                     for task in background_tasks:
                         task.cancel()
@@ -525,12 +544,13 @@ def main() -> None:
     """Run the daemon. It exits with status 0 when it is idle or receives SIGTERM."""
     wire_logging.configure()
     settings = ReceiveSettings.read(os.environ)
-    if sys.argv[1:]:
-        listener, *clients = (socket.socket(fileno=int(number)) for number in sys.argv[1:])
+    sockets = [socket.socket(fileno=int(number)) for number in sys.argv[1:]]
+    if not sockets:  # run without the activator
+        settings, sockets = replace(settings, idle_timeout_s=math.inf), activator.listen_all()
+    listeners = [sock for sock in sockets if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)]
+    for listener in listeners:
         listener.setblocking(False)
-    else:  # run without the activator
-        settings, listener, clients = replace(settings, idle_timeout_s=math.inf), activator.listen(), []
-    asyncio.run(run_until_signal(running(settings, listener, clients)))
+    asyncio.run(run_until_signal(running(settings, listeners[0], sockets[len(listeners) :], *listeners[1:])))
 
 
 if __name__ == "__main__":

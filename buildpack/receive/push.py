@@ -207,7 +207,7 @@ class HookServer:
         self.socket_path = socket_path
         self._pushes: dict[str, Push] = {}
         self._handlers: set[asyncio.Task[None]] = set()
-        self._build_slots = FairSemaphore(builds_max, max(1, builds_max - 1))
+        self.build_slots = FairSemaphore(builds_max, max(1, builds_max - 1))
 
     @contextmanager
     def registered(self, push: Push) -> Iterator[str]:
@@ -347,7 +347,7 @@ class HookServer:
             )
             await verify(self._controller, app, report, "Application is up to date")
             return chain
-        async with self._build_slots.slot(push.pusher.key.sha256, report_position):
+        async with self.build_slots.slot(push.pusher.key.sha256, report_position):
             push.deadline.reschedule(asyncio.get_running_loop().time() + PUSH_TIMEOUT_S)
             source = BuildSource(
                 app=app,

@@ -24,6 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
+from controller.api.endpoints.ci import builds
 from controller.api.endpoints.edge import access_log, autoscaling, certificates, maintenance, routes, sleep
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
@@ -58,6 +59,7 @@ _RESOURCE_ENDPOINTS = (
     *formations.endpoints,
     *autoscaling.endpoints,
     *deployments.endpoints,
+    *builds.endpoints,
     *jobs.endpoints,
     *schedules.endpoints,
     *logs.endpoints,

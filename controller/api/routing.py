@@ -24,6 +24,7 @@ from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
 from controller.auth.permissions import Permission, Principal
+from controller.ci.builds import BuildClient
 from controller.edge.certificates.service import CertificateService
 from controller.resources.service import ResourceService
 from controller.resources.volume_backups.service import VolumeBackupService
@@ -48,6 +49,7 @@ class ApiBackend:
         jobs: AppJobs,
         routes: Routes,
         *,
+        builds: BuildClient,
         domain: str,
         git_address: str,
     ) -> None:
@@ -55,6 +57,7 @@ class ApiBackend:
         self.hosts = hosts
         self.jobs = jobs
         self.routes = routes
+        self.builds = builds
         self.git_address = git_address
         self.certificates = CertificateService(store.raw)
         self.deployments = DeploymentStore(store)

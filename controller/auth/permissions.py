@@ -64,6 +64,8 @@ class Permission(StrEnum):
     APP_READ = auto()
     APP_UPDATE = auto()
     APP_DELETE = auto()
+    BUILD_CREATE = auto()
+    """Build and deploy code, as `git push` does."""
     DEPLOYMENT_READ = auto()
     DEPLOYMENT_WATCH = auto()
     DEPLOYMENT_CREATE = auto()

@@ -153,6 +153,12 @@ class BlobClient:
         document: T = await self._request(url, "GET", f"/temp/{name}", into=into)
         return document
 
+    async def stream_temp(self, url: str, name: str) -> AsyncIterator[bytes]:
+        """Yield the content of a temporary blob. Raises `BlobNotFound`."""
+        async with self._connect(url) as http, http.stream("GET", f"/temp/{name}") as chunks:
+            async for chunk in chunks:
+                yield chunk
+
     async def commit_temp(self, url: str, name: str, *, app_id: str = "") -> Blob:
         """Make a temporary blob permanent, and charge it to an app's quota. Raises `BlobNotFound`, `QuotaExceeded`."""
         path, query = f"/temp/{name}/commit", {"app": app_id}

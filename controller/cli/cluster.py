@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import os
-import re
 import socket
 import sys
-from urllib.parse import urlsplit
 
 import click
 import msgspec
 
 from controller.cli import completion, config, output, ssh
+from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.options import json_option
 from controller.cli.session import SyncControllerClient, is_plaintext, refresh_cluster_profile
 from controller.types import ClusterInfo
@@ -19,11 +18,7 @@ from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
 
-GIT_PORT = 2222
 VERIFY_TIMEOUT_S = 5.0
-_CLUSTER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-_GIT_ADDRESS_PATTERN = re.compile(r"\[?[A-Za-z0-9.:_-]+?\]?:\d{1,5}")
-_DOMAIN_PATTERN = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::\d{1,5})?")
 
 group = CliGroup("cluster", help="Manage the configured clusters.", default_command="list")
 
@@ -95,33 +90,6 @@ def add(
     if cluster.url.startswith("https:"):
         refresh_cluster_profile(cluster, SyncControllerClient(cluster, VERIFY_TIMEOUT_S))
     print(f"Cluster {cluster.name!r} added" + (" (default)" if settings.default == cluster.name else ""))
-
-
-def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> config.ClusterProfile:
-    """Validate the arguments of `cluster add` and fill in the defaults. Raises `Invalid`."""
-    is_url = "://" in domain
-    try:
-        parts = urlsplit(domain if is_url else f"https://{domain}")
-        _ = parts.port  # Raises `ValueError` if the port is out of range.
-    except ValueError as error:
-        raise Invalid(f"{domain!r} is not a domain or URL: {error}", hint="for example: example.test") from error
-    if not _CLUSTER_NAME_PATTERN.fullmatch(name):
-        raise Invalid(f"invalid cluster name {name!r}", hint="use letters, digits, dots, dashes and underscores")
-    if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN_PATTERN.fullmatch(parts.netloc)):
-        raise Invalid(f"{domain!r} is not a domain or URL", hint="for example: https://controller.example.test")
-    if git and not _GIT_ADDRESS_PATTERN.fullmatch(git):
-        raise Invalid(f"git address {git!r} is not HOST:PORT", hint=f"for example: example.test:{GIT_PORT}")
-    if pin and not re.fullmatch(r"[A-Za-z0-9+/]{43}=", pin):
-        raise Invalid(f"invalid pin {pin!r}", hint="use the 44 base64 characters that `hostd bootstrap` printed")
-    host = parts.hostname or "localhost"
-    return config.ClusterProfile(
-        name=name,
-        url=domain.rstrip("/") if is_url else f"https://controller.{domain}",
-        key=key,
-        pin=pin,
-        git_address=git or f"{address or host.removeprefix('controller.')}:{GIT_PORT}",
-        address=address,
-    )
 
 
 def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -> config.ClusterProfile:

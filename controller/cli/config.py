@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -12,6 +14,11 @@ from controller.cli.output import print_notice
 from discovery.wire.cli import WriteFailed
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
 from discovery.wire.files import write_private
+
+GIT_PORT = 2222
+_CLUSTER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_GIT_ADDRESS_PATTERN = re.compile(r"\[?[A-Za-z0-9.:_-]+?\]?:\d{1,5}")
+_DOMAIN_PATTERN = re.compile(r"(?=.{1,253}$)[A-Za-z0-9](?:[A-Za-z0-9.-]*[A-Za-z0-9])?(?::\d{1,5})?")
 
 
 class ClusterProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -73,6 +80,47 @@ class ClientConfig(
             default="" if self.default == name else self.default,
             clusters=tuple(cluster for cluster in self.clusters if cluster.name != name),
         )
+
+
+def parse_cluster(name: str, domain: str, key: str, git: str, pin: str, address: str) -> ClusterProfile:
+    """Validate the arguments of `cluster add` and fill in the defaults. Raises `Invalid`."""
+    is_url = "://" in domain
+    try:
+        parts = urlsplit(domain if is_url else f"https://{domain}")
+        _ = parts.port  # Raises `ValueError` if the port is out of range.
+    except ValueError as error:
+        raise Invalid(f"{domain!r} is not a domain or URL: {error}", hint="for example: example.test") from error
+    if not _CLUSTER_NAME_PATTERN.fullmatch(name):
+        raise Invalid(f"invalid cluster name {name!r}", hint="use letters, digits, dots, dashes and underscores")
+    if parts.scheme != "unix" and not (parts.scheme in ("https", "http") and _DOMAIN_PATTERN.fullmatch(parts.netloc)):
+        raise Invalid(f"{domain!r} is not a domain or URL", hint="for example: https://controller.example.test")
+    if git and not _GIT_ADDRESS_PATTERN.fullmatch(git):
+        raise Invalid(f"git address {git!r} is not HOST:PORT", hint=f"for example: example.test:{GIT_PORT}")
+    if pin and not re.fullmatch(r"[A-Za-z0-9+/]{43}=", pin):
+        raise Invalid(f"invalid pin {pin!r}", hint="use the 44 base64 characters that `hostd bootstrap` printed")
+    host = parts.hostname or "localhost"
+    return ClusterProfile(
+        name=name,
+        url=domain.rstrip("/") if is_url else f"https://controller.{domain}",
+        key=key,
+        pin=pin,
+        git_address=git or f"{address or host.removeprefix('controller.')}:{GIT_PORT}",
+        address=address,
+    )
+
+
+def from_environment() -> ClusterProfile | None:
+    """Return the cluster that FLYNN_DOMAIN, FLYNN_KEY, FLYNN_PIN and FLYNN_ADDRESS describe. Raises `Invalid`."""
+    if "FLYNN_DOMAIN" not in os.environ and "FLYNN_KEY" not in os.environ:
+        return None
+    values = {name: os.environ.get(f"FLYNN_{name.upper()}", "").strip() for name in ("domain", "key", "pin", "address")}
+    for name in ("domain", "key"):
+        if not values[name]:
+            raise Invalid(
+                f"FLYNN_{name.upper()} is empty or not set",
+                hint="set FLYNN_DOMAIN, FLYNN_KEY and FLYNN_PIN to the values in the `flynn cluster add` command",
+            )
+    return parse_cluster("environment", git="", **values)
 
 
 def path() -> Path:

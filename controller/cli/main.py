@@ -15,6 +15,7 @@ COMMANDS = {
     "cluster": "controller.cli.cluster:group",
     "key": "controller.cli.key:group",
     "create": "controller.cli.app:create",
+    "deploy": "controller.cli.deploy:deploy",
     "apps": "controller.cli.app:list_apps",
     "info": "controller.cli.app:info",
     "open": "controller.cli.edge.urls:open_app",

@@ -2,6 +2,7 @@
 
 The app comes from `--app`, then `FLYNN_APP`, then a git remote that points to a configured cluster (`flynn` is
 preferred). The cluster comes from `--cluster`, then `FLYNN_CLUSTER`, then that remote, then the configured default.
+Unless a cluster is named, `FLYNN_DOMAIN` and `FLYNN_KEY` replace the configuration file.
 The app and the cluster are resolved on first use. An empty option or variable is an error.
 """
 
@@ -21,7 +22,7 @@ import click
 import msgspec
 
 from controller.cli import ssh
-from controller.cli.config import ClientConfig, ClusterProfile, load, save
+from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
 from controller.cli.output import Spinner
 from discovery.wire import clock
 from discovery.wire.cli import WriteFailed, parse_url
@@ -68,7 +69,11 @@ class Session:
     @cached_property
     def config(self) -> ClientConfig:
         """The client configuration. Raises `Invalid`."""
-        return load()
+        return ClientConfig(clusters=(self._environment_cluster,)) if self._environment_cluster else load()
+
+    @cached_property
+    def _environment_cluster(self) -> ClusterProfile | None:
+        return None if self._cluster else from_environment()
 
     @cached_property
     def cluster(self) -> ClusterProfile:
@@ -126,7 +131,8 @@ class Session:
     def refresh_profile(self) -> None:
         """Store the cluster's current node addresses and host keys, if this command has reached it."""
         if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):
-            refresh_cluster_profile(self.cluster, self.client)
+            if not self._environment_cluster:
+                refresh_cluster_profile(self.cluster, self.client)
 
     def app_path(self, *parts: str) -> str:
         """Return an API path below the app: `app_path("jobs", id)` is `/apps/APP/jobs/ID`."""

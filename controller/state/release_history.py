@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from controller.types import ProcessType, Release
+from controller.types import SOURCE_META_KEY, ProcessType, Release
 
 
 def rollback_target(releases: Iterable[Release], current: Release) -> Release | None:
@@ -65,6 +65,8 @@ def creation_reason(release: Release, base: Release | None) -> str:
     """Describe why a release was created, based on how it differs from the release that was current."""
     base = base or replace(release, artifact_ids=(), env={}, processes={})
     if release.artifact_ids != base.artifact_ids:
+        if SOURCE_META_KEY in release.meta:
+            return f"deploy ({release.meta[SOURCE_META_KEY][:20]})"
         return "push" if "git.commit" in release.meta else "new code"
     parts = changed_variables(base, release)
     for type, process in sorted(release.processes.items()):

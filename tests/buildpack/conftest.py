@@ -108,6 +108,7 @@ class GitTestServer:
     blobs_dir: Path
     scratch_dir: Path
     blobstore_port: int
+    api_port: int = 0
 
     def url(self, app: str, user: str = "git") -> str:
         return f"ssh://{user}@127.0.0.1:{self.port}/{app}.git"
@@ -167,6 +168,7 @@ class GitTestCluster:
             host_keys=self.host_key,
             controller_url=f"http://127.0.0.1:{self.controller_port}",
             controller_key="key",
+            api_keys=("key",),
             blobstore_url=blobstore_url,
             blobstore_key=BLOBSTORE_KEY,
             store_url=self.store_url,
@@ -201,9 +203,11 @@ async def server(tmp_path: Path, cluster: GitTestCluster) -> AsyncIterator[GitTe
     env = {"BLOBSTORE_KEY": BLOBSTORE_KEY, "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "1"}
     async with blobstore.running(env, "127.0.0.1") as blobstore_port:
         settings = cluster.settings(f"http://127.0.0.1:{blobstore_port}", tmp_path / "repos")
-        async with daemon.running(settings, activator.listen("127.0.0.1", 0)) as port:
+        api_listener = activator.listen("127.0.0.1", 0)
+        api_port = api_listener.getsockname()[1]
+        async with daemon.running(settings, activator.listen("127.0.0.1", 0), api_listener=api_listener) as port:
             yield GitTestServer(
-                port, cluster.controller, settings.data_dir, tmp_path / "blobs", tmp_path, blobstore_port
+                port, cluster.controller, settings.data_dir, tmp_path / "blobs", tmp_path, blobstore_port, api_port
             )
 
 

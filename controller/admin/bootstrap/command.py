@@ -32,7 +32,8 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.cli import config
-from controller.cli.cluster import GIT_PORT, VERIFY_TIMEOUT_S, parse_cluster
+from controller.cli.cluster import VERIFY_TIMEOUT_S
+from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh_cluster_profile
 from controller.edge.domains import sslip_domain
 from controller.errors import DomainMismatch

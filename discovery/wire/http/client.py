@@ -11,7 +11,7 @@ import base64
 import socket
 import ssl
 import string
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import quote, urlencode, urlsplit
@@ -288,9 +288,10 @@ class HttpClient:
         body: Any = None,
         query: dict[str, str] | None = None,
         headers: dict[str, str] | None = None,
+        data: bytes | AsyncIterator[bytes] = b"",
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Send a request and yield an iterator over the response body. Only connecting has a timeout."""
-        payload = b"" if body is None else msgspec.json.encode(body)
+        payload = data if body is None else msgspec.json.encode(body)
         try:
             async with self._send(method, path, payload, query, headers or {}) as response:
                 if response.status >= 400:
@@ -302,15 +303,21 @@ class HttpClient:
             raise Unavailable(f"{self.address}: stream interrupted: {error}") from error
 
     async def events(
-        self, path: str, into: type[T], query: dict[str, str] | None = None, *, method: str = "GET"
-    ) -> AsyncIterator[T]:
+        self,
+        path: str,
+        into: type[T],
+        query: dict[str, str] | None = None,
+        *,
+        method: str = "GET",
+        data: bytes | AsyncIterator[bytes] = b"",
+    ) -> AsyncGenerator[T, None]:
         """Yield the events of a Server-Sent Events endpoint until the server ends the stream.
 
         Raises:
             ServiceError: The error that the server raised, before or during the stream.
             Unavailable: The connection was lost.
         """
-        async with self.stream(method, path, query=query) as parts:
+        async with self.stream(method, path, query=query, data=data) as parts:
             is_error = False
             partial_line = b""
             async for part in parts:

@@ -9,11 +9,12 @@ import base64
 import hashlib
 import hmac
 import http.client
+import os
 import socket
 import ssl
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar, overload
+from typing import IO, Any, TypeVar, overload
 from urllib.parse import urlencode, urlsplit
 
 import msgspec
@@ -127,16 +128,25 @@ class SyncHttpClient:
 
     @contextmanager
     def _response(
-        self, method: str, path: str, body: Any, query: dict[str, str] | None, timeout_s: float | None
+        self,
+        method: str,
+        path: str,
+        body: Any,
+        query: dict[str, str] | None,
+        timeout_s: float | None,
+        upload: IO[bytes] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
-        connection = http.client.HTTPConnection("")
-        connection.sock = self.connect()
+        connection = http.client.HTTPConnection("", blocksize=_CHUNK_BYTES)
+        connection.sock = self.connect(limits_retransmission=upload is None)
         connection.sock.settimeout(timeout_s)
         payload = None if body is None else msgspec.json.encode(body)
         headers = self.headers() | ({} if payload is None else {"Content-Type": "application/json"})
         try:
+            if upload is not None:
+                headers["Content-Length"] = str(upload.seek(0, os.SEEK_END))
+                upload.seek(0)
             target = self.prefix + path + ("?" + urlencode(query) if query else "")
-            connection.request(method, target, payload, headers)
+            connection.request(method, target, upload or payload, headers)
             response = connection.getresponse()
             if response.status >= 400:
                 raise error_from_response(response.status, response.read(), self.address)
@@ -203,12 +213,23 @@ class SyncHttpClient:
         return raw if into is None else msgspec.json.decode(raw, type=into)
 
     def events(
-        self, path: str, into: type[T], query: dict[str, str] | None = None, *, read_timeout_s: float = _READ_TIMEOUT_S
-    ) -> Iterator[T]:
-        """Yield the events of a Server-Sent Events endpoint. Fails if no data arrives for `read_timeout_s`."""
-        with self._response("GET", path, None, query, read_timeout_s) as response:
+        self,
+        path: str,
+        into: type[T],
+        query: dict[str, str] | None = None,
+        *,
+        read_timeout_s: float = _READ_TIMEOUT_S,
+        upload: IO[bytes] | None = None,
+    ) -> Generator[T, None, None]:
+        """Yield the events of a Server-Sent Events endpoint. Fails if no data arrives for `read_timeout_s`.
+
+        With `upload`, a seekable file, the request is a POST with that body.
+        """
+        with self._response("POST" if upload else "GET", path, None, query, read_timeout_s, upload) as response:
             is_error = False
             for line in response:
+                if not line.endswith(b"\n"):
+                    raise ConnectionResetError("the last event is incomplete")
                 if line.startswith(b"event: error"):
                     is_error = True
                 elif line.startswith(b"data: "):

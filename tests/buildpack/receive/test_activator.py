@@ -131,7 +131,7 @@ async def test_hung_daemon_fails_health_check_and_dead_daemon_ends_job(job: Acti
 
 def test_wait_for_client_times_out() -> None:
     with activator.listen("127.0.0.1", 0) as listener:
-        assert activator.wait_for_client(listener, 0.05) == []
+        assert activator.wait_for_client([listener], 0.05) == []
 
 
 @pytest.mark.parametrize("send_signal", [os.kill, os.killpg], ids=["process", "process group"])

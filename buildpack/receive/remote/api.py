@@ -1,0 +1,150 @@
+"""git-receive's HTTPS API, through which the controller starts deploys that do not come from `git push`.
+
+The controller has already authorized and validated each request. It authenticates with git-receive's own key, whose
+holder can deploy code anyway. A response is a stream of `BuildEvent`. Closing it cancels the build.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import hmac
+import logging
+import socket
+import tempfile
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+
+import msgspec
+from starlette.requests import HTTPConnection
+from starlette.responses import Response
+
+from buildpack.receive.build import ProgressCallback
+from buildpack.receive.remote.deploys import RemoteDeploys
+from buildpack.receive.repositories import Repositories
+from controller.blobstore.errors import InsufficientStorage
+from controller.types import BuildEvent, BuildOutcome, NewBuild, UploadInfo
+from discovery.wire.acceptor import Acceptor
+from discovery.wire.connlimit import ConnectionLimit
+from discovery.wire.errors import Internal, ServiceError, Unauthorized
+from discovery.wire.http import server
+from discovery.wire.http.protocol import protocol_factory
+from discovery.wire.http.server import Endpoint, RequestContext
+from discovery.wire.keepalive import enable_keepalive
+from discovery.wire.sanitize import escape_controls
+from discovery.wire.tls.services import TlsFiles
+from discovery.wire.version import VERSION
+
+log = logging.getLogger(__name__)
+
+CONNECTIONS_MAX = 128
+HEARTBEAT_INTERVAL_S = 1.0
+"""The longest silence in a response. A proxy may notice that its client has left only when it writes."""
+BUFFERED_LINES_MAX = 16
+
+
+class BuildApi:
+    """Serves the API. `on_request` is called for each authenticated request."""
+
+    def __init__(
+        self, deploys: RemoteDeploys, repositories: Repositories, keys: Sequence[str], on_request: Callable[[], None]
+    ) -> None:
+        self._deploys = deploys
+        self._repositories = repositories
+        self._keys = keys
+        self._on_request = on_request
+        self.has_clients: Callable[[], bool] = lambda: False
+
+    @asynccontextmanager
+    async def listening(
+        self, listener: socket.socket, clients: Sequence[socket.socket], tls: TlsFiles | None
+    ) -> AsyncIterator[None]:
+        """Serve a listening socket, which is closed on exit, and `clients` that were already accepted from it."""
+        endpoints = [
+            Endpoint("GET", "/ready", self._ready, "Start git-receive and keep it running"),
+            Endpoint("POST", "/apps/{app}/builds", self._build, "Deploy an image or a branch", request=NewBuild),
+            Endpoint("POST", "/apps/{app}/builds/upload", self._upload, "Deploy a tar archive", request=bytes),
+        ]
+        application = server.application("gitreceive", VERSION, endpoints, self._authorize)
+        limit = ConnectionLimit(CONNECTIONS_MAX, server.FIRST_REQUEST_TIMEOUT_S)
+        with listener:
+            async with protocol_factory(application, limit) as factory, asyncio.TaskGroup() as tasks:
+                acceptor = Acceptor(
+                    listener,
+                    tls.server_context if tls else None,
+                    factory,
+                    CONNECTIONS_MAX,
+                    configure_socket=enable_keepalive,
+                    on_connected=limit.on_opened,
+                )
+                limit.count_connections = lambda: len(factory.connections)
+                self.has_clients = lambda: acceptor.has_pending_handshakes or bool(factory.connections)
+                task = tasks.create_task(acceptor.serve(clients))
+                try:
+                    yield
+                finally:
+                    task.cancel()
+
+    async def _authorize(self, request: HTTPConnection) -> None:
+        password = (server.password_of(request.headers.get("Authorization", "")) or "").encode()
+        if not password or not any(hmac.compare_digest(password, key.encode()) for key in self._keys):
+            raise Unauthorized("git-receive's key is missing or invalid", hint="deploy through the controller")
+        self._on_request()
+
+    async def _ready(self, http: RequestContext) -> None:
+        """Do nothing. Authenticating the request has already postponed the idle exit."""
+
+    async def _build(self, http: RequestContext) -> Response:
+        deploy = partial(self._deploys.deploy, http.path["app"], http.query["requester"], http.body)
+        return await server.send_events(http, _events(deploy))
+
+    async def _upload(self, http: RequestContext) -> Response:
+        """Store the whole upload first, so that a slow client holds neither a lock nor a build slot."""
+        query = dict(http.query)
+        requester = query.pop("requester")
+        info = msgspec.convert(query, UploadInfo, strict=False)
+        try:
+            with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
+                async for chunk in server.iter_body(http):
+                    self._repositories.check_space()
+                    await asyncio.to_thread(archive.write, chunk)
+                archive.seek(0)
+                deploy = partial(self._deploys.deploy_upload, http.path["app"], requester, info, archive)
+                return await server.send_events(http, _events(deploy))
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            raise InsufficientStorage("the disk of the git server is full", hint="free space on the host") from error
+
+
+async def _events(
+    deploy: Callable[[ProgressCallback], Coroutine[None, None, BuildOutcome]],
+) -> AsyncIterator[BuildEvent]:
+    """Run a deploy, and yield its output and then its outcome. Closing the iterator cancels the deploy."""
+    lines: asyncio.Queue[str] = asyncio.Queue(BUFFERED_LINES_MAX)
+    changed = asyncio.Event()
+
+    async def report(text: str) -> None:
+        await lines.put(escape_controls(text))
+        changed.set()
+
+    # A TaskGroup must not span a `yield` (PEP 789).
+    task = asyncio.ensure_future(deploy(report))
+    task.add_done_callback(lambda _: changed.set())
+    try:
+        while not (task.done() and lines.empty()):
+            heartbeat = asyncio.get_running_loop().call_later(HEARTBEAT_INTERVAL_S, changed.set)
+            await changed.wait()
+            changed.clear()
+            heartbeat.cancel()
+            yield BuildEvent(lines=tuple(lines.get_nowait() for _ in range(lines.qsize())))
+        yield BuildEvent(outcome=task.result())
+    except ServiceError:
+        raise
+    except Exception as error:
+        log.exception("deploy failed")
+        raise Internal("internal error", hint="see the log of the gitreceive app") from error
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,179 @@
+"""Pack a directory or a tarball for upload, with only what git would store: files, symlinks and the executable bit."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import lzma
+import os
+import stat
+import subprocess
+import tarfile
+import tempfile
+import zlib
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path, PurePosixPath
+from typing import IO
+
+from controller.cli.output import format_bytes, print_notice
+from controller.types import UPLOAD_MAX_BYTES, UploadInfo
+from discovery.wire.errors import Invalid
+
+FILES_MAX = 200_000
+UNPACKED_MAX_BYTES = 4 * 1024**3
+"""The same limits as for a pushed commit."""
+_TOO_LARGE_HINT = "omit generated files and dependencies; for a directory, list them in .gitignore"
+
+
+@dataclass(frozen=True)
+class SourceFile:
+    """A regular file, whose `content` is open until the next file is requested, or a symlink to `target`."""
+
+    name: str
+    mode: int
+    modified_at: float
+    size_bytes: int = 0
+    content: IO[bytes] | None = None
+    target: str = ""
+
+
+def pack(files: Iterable[SourceFile], destination: IO[bytes]) -> UploadInfo:
+    """Write a tar archive with gzip compression. Raises `Invalid` if it is empty or too large.
+
+    The digest covers names, content and the executable bit, but no timestamps or owners.
+    """
+    digest, count, total_bytes, has_dockerfile = hashlib.sha256(), 0, 0, False
+    with tarfile.open(fileobj=destination, mode="w:gz", compresslevel=1, format=tarfile.GNU_FORMAT) as archive:
+        for count, file in enumerate(files, 1):
+            total_bytes += file.size_bytes
+            if count > FILES_MAX or total_bytes > UNPACKED_MAX_BYTES:
+                limit = f"{FILES_MAX} files" if count > FILES_MAX else format_bytes(UNPACKED_MAX_BYTES)
+                raise Invalid(f"the source exceeds the limit of {limit} at {file.name}", hint=_TOO_LARGE_HINT)
+            member = tarfile.TarInfo(file.name)
+            member.type = tarfile.REGTYPE if file.content else tarfile.SYMTYPE
+            member.mode = 0o755 if file.mode & stat.S_IXUSR else 0o644
+            member.size, member.linkname = file.size_bytes, file.target
+            digest.update(member.tobuf(tarfile.GNU_FORMAT))
+            member.mtime = int(file.modified_at)
+            archive.addfile(member, _HashingReader(file.content, digest) if file.content else None)
+            has_dockerfile |= PurePosixPath(file.name).name == "Dockerfile"
+            if destination.tell() > UPLOAD_MAX_BYTES:
+                limit = format_bytes(UPLOAD_MAX_BYTES)
+                raise Invalid(f"the compressed source exceeds {limit} at {file.name}", hint=_TOO_LARGE_HINT)
+    if not count:
+        raise Invalid("there are no files to deploy", hint="check the path, and what .gitignore excludes")
+    return UploadInfo(digest=digest.hexdigest(), has_dockerfile=has_dockerfile)
+
+
+@dataclass
+class _HashingReader:
+    file: IO[bytes]
+    digest: hashlib._Hash
+
+    def read(self, size_bytes: int = -1, /) -> bytes:
+        data = self.file.read(size_bytes)
+        self.digest.update(data)
+        return data
+
+
+# Directories
+
+
+def directory_files(directory: Path, prefix: str = "") -> Iterator[SourceFile]:
+    """Yield the files that `git add --all` would keep, including those of submodules. Raises `Invalid` or `OSError`."""
+    root = directory.resolve(strict=True)
+    for name in _list_directory(root):
+        path = root / name
+        # git also lists a tracked file that was deleted, or whose directory was replaced with a symlink.
+        if not os.path.lexists(path) or path.parent.resolve() != path.parent:
+            continue
+        status = path.lstat()
+        if stat.S_ISLNK(status.st_mode):
+            yield SourceFile(prefix + name, 0o777, status.st_mtime, target=str(path.readlink()))
+        elif stat.S_ISREG(status.st_mode):
+            with path.open("rb") as content:
+                yield SourceFile(prefix + name, status.st_mode, status.st_mtime, status.st_size, content)
+        elif (path / ".git").exists():
+            yield from directory_files(path, f"{prefix}{name.rstrip('/')}/")
+        elif path.is_dir() and not any(path.iterdir()):
+            print_notice(f"flynn: warning: submodule {prefix}{name} is empty; run `git submodule update --init`")
+
+
+def _list_directory(root: Path) -> list[str]:
+    """Return sorted relative paths. A nested repository is one entry."""
+    arguments = ("ls-files", "-z", "--cached", "--others", "--exclude-standard")
+    is_in_repository = any((parent / ".git").exists() for parent in root.parents)
+    try:
+        # An ignored directory, such as dist/, is deployed as if it were outside the repository.
+        if (root / ".git").exists() or (is_in_repository and not _git(root, "check-ignore", str(root))):
+            listing = _git(root, *arguments)
+        else:
+            with tempfile.TemporaryDirectory() as git_dir:
+                _git(root, "init", "--quiet", "--bare", "--template=", git_dir)
+                listing = _git(root, f"--git-dir={git_dir}", "--work-tree=.", *arguments)
+    except FileNotFoundError as error:
+        paths = [path.relative_to(root) for path in root.rglob("*") if path.is_symlink() or path.is_file()]
+        if is_in_repository or any(path.name == ".gitignore" for path in paths):
+            raise Invalid("git is needed to apply .gitignore", hint="install git, or deploy a tarball") from error
+        return sorted(str(path) for path in paths if ".git" not in path.parts)
+    return sorted(set(listing.split("\0")) - {""})
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    result = subprocess.run(["git", *arguments], cwd=directory, capture_output=True, check=False)
+    if result.returncode not in (0, 1):  # check-ignore exits with 1 if the path is not ignored.
+        raise Invalid(f"cannot list the files in {directory}: {result.stderr.decode(errors='replace').strip()}")
+    if result.stderr:
+        print_notice(result.stderr.decode(errors="replace").strip())
+    return os.fsdecode(result.stdout)
+
+
+# Tarballs
+
+
+def pack_tarball(tarball: IO[bytes], label: str, destination: IO[bytes]) -> UploadInfo:
+    """Like `pack`, for a seekable tar archive with any common compression. `label` names it in errors."""
+    try:
+        with tarfile.open(fileobj=tarball) as archive:
+            return pack(_tarball_files(archive), destination)
+    except (tarfile.TarError, EOFError, gzip.BadGzipFile, zlib.error, lzma.LZMAError, KeyError) as error:
+        reason = "unknown format" if "\n" in str(error) else error  # tarfile lists each format that it tried.
+        raise Invalid(
+            f"{label} is not a valid tar archive: {reason}",
+            hint="create one with `git archive HEAD` or `tar -czf FILE -C DIRECTORY .`; nothing was deployed",
+        ) from error
+
+
+def _tarball_files(archive: tarfile.TarFile) -> Iterator[SourceFile]:
+    members = [member for member in archive if not member.isdir() and ".git" not in member.name.split("/")]
+    _check_end(archive)
+    top_directories = {member.name[: member.name.find("/") + 1] for member in members}
+    top_directory = top_directories.pop() if len(top_directories) == 1 else ""
+    for member in members:
+        if member.name.startswith("/") or ".." in member.name.split("/"):
+            raise tarfile.TarError(f"{member.name[:200]!r} is outside the archive's directory")
+        name = str(PurePosixPath(member.name.removeprefix(top_directory)))
+        if member.issym():
+            yield SourceFile(name, 0o777, member.mtime, target=member.linkname)
+        elif content := archive.extractfile(member):
+            size_bytes = archive.getmember(member.linkname).size if member.islnk() else member.size
+            yield SourceFile(name, member.mode, member.mtime, size_bytes, content)
+    if top_directory not in ("", "./"):
+        print_notice(f"Deploying the contents of {top_directory}, the archive's only directory")
+
+
+def _check_end(archive: tarfile.TarFile) -> None:
+    """Raise unless only padding follows the last member. tarfile takes a missing or corrupt header for the end.
+
+    Reading to the end also verifies the checksum of a compressed archive.
+    """
+    assert archive.fileobj is not None
+    archive.fileobj.seek(archive.offset)
+    padding_bytes = 0
+    while chunk := archive.fileobj.read(tarfile.RECORDSIZE):
+        if any(chunk):
+            raise tarfile.TarError("a header is truncated or corrupt")
+        padding_bytes += len(chunk)
+    if padding_bytes < tarfile.BLOCKSIZE:
+        raise tarfile.TarError("it is truncated")

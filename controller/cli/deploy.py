@@ -1,0 +1,119 @@
+"""`flynn deploy`: deploy a directory, a tarball or an image over HTTPS."""
+
+from __future__ import annotations
+
+import io
+import re
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+import click
+import msgspec
+
+from controller.cli import archive, output
+from controller.cli.options import with_app
+from controller.cli.session import Session
+from controller.types import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
+from discovery.wire.cli import CliCommand
+from discovery.wire.errors import Invalid, Unavailable
+
+SILENCE_TIMEOUT_S = 120.0
+_INTERRUPTED_HINT = "the build is cancelled, but a rollout that has started continues; check with `flynn deployment`"
+
+
+@click.command("deploy", cls=CliCommand, example="flynn -a example deploy")
+@click.argument("source", required=False, help="A directory, a tar archive, or - for an archive on stdin. Default: .")
+@click.option("--image", metavar="REF", help="Deploy this image from a registry instead of building.")
+@click.option("--commit", default="", metavar="SHA", help="Record this commit in the release and in SOURCE_VERSION.")
+@with_app
+def deploy(session: Session, source: str | None, image: str | None, commit: str) -> None:
+    """Deploy a directory, a tarball or an image, without git push.
+
+    A directory is sent as it is, with uncommitted changes, but without .git and the files that git ignores. The exit
+    status is 0 only if the app was deployed. Ctrl-C cancels the build.
+
+    In CI, set FLYNN_APP, FLYNN_DOMAIN, FLYNN_KEY and FLYNN_PIN instead of running `flynn cluster add`.
+    """
+    if "" in (source, image):  # An unset variable in a script must not deploy the working directory.
+        raise Invalid("the source or image is empty", hint="pass a value, or omit it to deploy this directory")
+    if not re.match(COMMIT_PATTERN, commit):
+        raise Invalid(f"invalid commit {commit[:80]!r}", hint="use the output of `git rev-parse HEAD`")
+    if image and (source or commit):
+        raise Invalid("--image cannot be combined with a source or --commit")
+    path = Path(source or ".")
+    if image:
+        deploy_image(session, image)
+    elif source == "-":
+        _upload(session, partial(_pack_stream, sys.stdin.buffer, "the standard input"), commit)
+    elif path.is_dir():
+        deploy_directory(session, path, commit)
+    elif path.exists():
+        with path.open("rb") as tarball:
+            _upload(session, partial(_pack_stream, tarball, str(path)), commit)
+    else:
+        raise Invalid(f"{path}: no such file or directory", hint="for an image, use `flynn deploy --image REF`")
+
+
+def deploy_directory(session: Session, directory: Path, commit: str = "", *, staged_release_id: str = "") -> None:
+    """Build and deploy a directory, printing the output. Raises `ServiceError` unless the app was deployed."""
+    _upload(session, partial(archive.pack, archive.directory_files(directory)), commit, staged_release_id)
+
+
+def deploy_image(session: Session, reference: str, *, staged_release_id: str = "") -> None:
+    """Deploy an image, printing the output. Raises `ServiceError` unless the app was deployed."""
+    body = io.BytesIO(msgspec.json.encode(NewBuild(image_reference=reference, staged_release_id=staged_release_id)))
+    _follow(session, session.app_path("builds"), body, {})
+
+
+def source_digest(directory: Path) -> str:
+    """Return the value that deploying the directory would record under `SOURCE_DIGEST_META_KEY`. Raises `Invalid`."""
+    with tempfile.TemporaryFile() as file:
+        return archive.pack(archive.directory_files(directory), file).digest
+
+
+def _pack_stream(tarball: IO[bytes], label: str, destination: IO[bytes]) -> UploadInfo:
+    if tarball.seekable():
+        return archive.pack_tarball(tarball, label, destination)
+    with tempfile.TemporaryFile() as copy:
+        shutil.copyfileobj(tarball, copy)
+        copy.seek(0)
+        return archive.pack_tarball(copy, label, destination)
+
+
+def _upload(
+    session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: str, staged_release_id: str = ""
+) -> None:
+    session.request("GET", session.app_path())  # Report a wrong key or app before the upload.
+    with tempfile.TemporaryFile() as file:
+        info = msgspec.structs.replace(pack(file), commit=commit, staged_release_id=staged_release_id)
+        print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
+        query = {name: str(value) for name, value in msgspec.structs.asdict(info).items()}
+        _follow(session, session.app_path("builds", "upload"), file, query)
+
+
+def _follow(session: Session, path: str, body: IO[bytes], query: dict[str, str]) -> None:
+    """Print a build's output. Only an event with an outcome means success."""
+    has_started = False
+    stream = session.client.events(path, BuildEvent, query, read_timeout_s=SILENCE_TIMEOUT_S, upload=body)
+    try:
+        with closing(stream) as events:
+            for event in events:
+                has_started = True
+                for line in event.lines:
+                    print(line, flush=True)
+                if event.outcome:
+                    return
+    except KeyboardInterrupt:
+        output.print_notice(f"flynn: interrupted: {_INTERRUPTED_HINT}")
+        raise
+    except Unavailable as error:
+        if error.hint or not has_started:
+            raise
+        raise Unavailable(f"the deploy was interrupted: {error.message}", hint=_INTERRUPTED_HINT) from error
+    raise Unavailable("the connection was lost before the deploy ended", hint=_INTERRUPTED_HINT)

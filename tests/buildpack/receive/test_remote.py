@@ -1,0 +1,123 @@
+"""Deploys without a push, from the controller's client through git-receive, the blob store and the builder."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing
+from pathlib import Path
+
+import pytest
+
+from buildpack.errors import AppBuildFailed, DeploymentFailed
+from controller.ci import builds
+from controller.ci.builds import BUILD_SERVICE, BuildClient
+from controller.cli import archive
+from controller.types import App, BuildEvent, UploadInfo
+from discovery.client import Services
+from discovery.types import Instance
+from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.http.client import HttpClient
+from tests.buildpack.conftest import TIMEOUT_S, GitTestCluster, GitTestServer
+from tests.buildpack.fakes import SLOW_BUILD_COMMAND
+from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.support.waiting import async_wait_until
+
+
+@pytest.fixture
+async def client(server: GitTestServer, cluster: GitTestCluster) -> AsyncIterator[BuildClient]:
+    async with Services(cluster.store_url) as services:
+        await services.register(Instance(id="one", service=BUILD_SERVICE, host="127.0.0.1", port=server.api_port))
+        yield BuildClient(services, "key", None)
+
+
+@pytest.fixture
+def app(server: GitTestServer) -> App:
+    return server.controller.add_app("example")
+
+
+@pytest.fixture
+def site(work_dir: Path) -> bytes:
+    (work_dir / "index.html").write_text("uploaded")
+    archive.pack(archive.directory_files(work_dir), file := io.BytesIO())
+    return file.getvalue()
+
+
+def upload(client: BuildClient, app: App, content: bytes, commit: str = "") -> AsyncGenerator[BuildEvent, None]:
+    async def chunks() -> AsyncIterator[bytes]:
+        yield content
+
+    return client.upload(app, UploadInfo(commit=commit, has_dockerfile=False), chunks(), "tester")
+
+
+async def output_of(events: AsyncIterator[BuildEvent]) -> str:
+    async with asyncio.timeout(TIMEOUT_S):
+        return "\n".join([line async for event in events for line in event.lines])
+
+
+async def read_until(events: AsyncIterator[BuildEvent], text: str) -> None:
+    async with asyncio.timeout(TIMEOUT_S):
+        while text not in "\n".join((await anext(events)).lines):
+            pass
+
+
+async def test_push_after_an_upload_of_the_same_commit_is_built(
+    server: GitTestServer, client: BuildClient, app: App, site: bytes
+) -> None:
+    git = server.git()
+    await git.commit(STATIC_SITE_FILES)
+    assert (await git("push", server.url("example"), "master")).status == 0
+    commit = (await git("rev-parse", "HEAD")).text.strip()
+    assert "Application deployed" in await output_of(upload(client, app, site, commit))
+    assert server.controller.releases[-1].meta["git.commit"] == commit
+    assert not server.controller.jobs["job-1"].request.can_bind_mount
+    assert server.temporary_blobs() == []
+
+    await git.commit({})
+    assert "Application deployed" in (await git("push", server.url("example"), "master")).text
+    assert len(server.controller.releases) == 3
+
+
+async def test_bad_upload_changes_nothing(
+    server: GitTestServer, client: BuildClient, app: App, site: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for content in (b"not a tar archive" * 100_000, site[:-4]):
+        await read_until(events := upload(client, app, content), "Failed to unpack the source")
+        with pytest.raises(AppBuildFailed):
+            await output_of(events)
+    monkeypatch.setattr(builds, "UPLOAD_MAX_BYTES", 10)
+    for content, message in ((site, "larger than"), (b"", "no body")):
+        with pytest.raises(Invalid, match=message):
+            await output_of(upload(client, app, content))
+    assert (server.controller.releases, server.temporary_blobs()) == ([], [])
+
+
+async def test_failed_rollout_is_an_error(server: GitTestServer, client: BuildClient, app: App, site: bytes) -> None:
+    server.controller.deployment_error = "web crashed"
+    with pytest.raises(DeploymentFailed, match="web crashed"):
+        await output_of(upload(client, app, site))
+
+
+async def test_second_deploy_waits_until_the_first_is_cancelled(
+    server: GitTestServer, client: BuildClient, app: App, site: bytes
+) -> None:
+    controller = server.controller
+    real_command, controller.command = controller.command, lambda new: SLOW_BUILD_COMMAND
+    async with aclosing(upload(client, app, site)) as first:
+        await read_until(first, "working")
+        assert await anext(first) == BuildEvent(), "a silent build sends heartbeats"
+        controller.command = real_command
+        await read_until(second := upload(client, app, site), "Waiting for another deploy")
+        assert list(controller.jobs) == ["job-0"]
+    await async_wait_until("the first build is stopped", lambda: "job-0" in controller.stopped_jobs, TIMEOUT_S)
+    assert "Application deployed" in await output_of(second)
+
+
+@pytest.mark.parametrize("key", ["", "wrong"])
+async def test_api_requires_the_key(server: GitTestServer, app: App, site: bytes, key: str) -> None:
+    async with HttpClient(f"http://127.0.0.1:{server.api_port}", key=key) as http:
+        for path in ("builds", "builds/upload"):
+            with pytest.raises(Unauthorized):
+                await http.request("POST", f"/apps/{app.id}/{path}?requester=x", data=site)
+    assert not server.controller.jobs
