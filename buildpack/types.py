@@ -60,3 +60,5 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
     image: ImageDefaults | None = None
+    image_digest: str = ""
+    """The digest that the reference of a pulled image resolved to."""

@@ -39,6 +39,11 @@ BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
 APP_ENV_MAX_BYTES = 100 * 1024
 """The limit for an app's variables as JSON. A build receives them in one variable, which Linux limits to 128 KiB."""
+PULL_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.pull.job")
+PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"})
+"""The only variables that a client may set for a job that gets the registry passwords."""
+IMAGE_REFERENCE_META_KEY, IMAGE_DIGEST_META_KEY = "image.reference", "image.digest"
+"""Metadata keys of a release from a registry: the reference as it was given, and the digest that it resolved to."""
 RELEASE_PROCESS = "release"
 """The process type that runs once before a release is deployed."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")

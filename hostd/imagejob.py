@@ -4,23 +4,19 @@ The operator's options override the image's. A `VOLUME` path is an ordinary dire
 is deleted with the job, unless the operator mounts a named volume there. `EXPOSE` ports are published only on request,
 under the same numbers. Labels get the prefix `image.`, so that an image cannot set the platform's labels.
 
-Source: OCI image-spec `config.md`; Docker's reference for ENTRYPOINT, CMD, VOLUME, EXPOSE and STOPSIGNAL.
+Source: OCI image-spec `config.md`; Docker's reference for ENTRYPOINT, CMD, VOLUME and EXPOSE.
 """
 
 from __future__ import annotations
 
-import posixpath
 import re
-import signal
 from collections.abc import Sequence
 
 from discovery.wire.errors import Invalid
 from hostd.types import ImageDefaults, Port
 
-DEFAULT_STOP_SIGNAL = 15
 _LABEL_MAX_BYTES, _ALL_LABELS_MAX_BYTES = 256, 2048
 _PORT = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?(?:/(tcp|udp|sctp))?")
-_REAL_TIME_SIGNAL = re.compile(r"RT(MIN|MAX)(?:([+-])(\d{1,2}))?")
 
 
 def command(config: ImageDefaults, args: Sequence[str], entrypoint: str | None = None) -> tuple[str, ...]:
@@ -36,27 +32,6 @@ def command(config: ImageDefaults, args: Sequence[str], entrypoint: str | None =
     if not argv:
         raise Invalid("the image has no default command", hint="give one: hostd run --image NAME -- COMMAND")
     return tuple(argv)
-
-
-def stop_signal(config: ImageDefaults) -> int:
-    """Return the number of the image's stop signal. Raises `Invalid` if it is not a signal."""
-    text = config.stop_signal.upper().removeprefix("SIG")
-    if not text:
-        return DEFAULT_STOP_SIGNAL
-    number = int(text) if text.isascii() and text.isdigit() and len(text) < 4 else _parse_signal_name(text)
-    if not 1 <= number <= 64:
-        raise Invalid(f"invalid stop signal {config.stop_signal[:40]!r}", hint="set a valid one with --stop-signal")
-    return number
-
-
-def _parse_signal_name(text: str) -> int:
-    if match := _REAL_TIME_SIGNAL.fullmatch(text):
-        base = signal.SIGRTMIN if match[1] == "MIN" else signal.SIGRTMAX
-        return int(base) + int(f"{match[2]}{match[3]}" if match[3] else "0")
-    try:
-        return int(signal.Signals[f"SIG{text}"])
-    except KeyError:
-        return 0
 
 
 def exposed_ports(config: ImageDefaults) -> tuple[Port, ...]:
@@ -84,11 +59,3 @@ def labels(config: ImageDefaults) -> dict[str, str]:
             job_labels[f"image.{key}"] = value
             total_bytes += label_bytes
     return job_labels
-
-
-def unmounted_volumes(config: ImageDefaults, mount_paths: Sequence[str]) -> tuple[str, ...]:
-    """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
-    paths = [posixpath.normpath("/" + path.lstrip("/")) for path in config.volumes]
-    return tuple(
-        path for path in paths if not any(path == mount or path.startswith(mount + "/") for mount in mount_paths)
-    )

@@ -6,7 +6,9 @@ filters by them and returns them, but does not interpret them.
 
 from __future__ import annotations
 
+import posixpath
 import re
+import signal
 from collections import Counter
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network
@@ -112,7 +114,8 @@ class HealthCheck(StrictStruct, frozen=True, kw_only=True):
     - `https`: like `http`, over TLS. The check sends no secret, so it does not verify the certificate.
     - `http-any`: healthy once a request for `path` gets any HTTP response within `start_timeout_s`. After that, it
       behaves like `tcp`.
-    - `command`: runs inside the job as the job's user. Healthy if it exits 0 within `timeout_s`.
+    - `command`: runs inside the job as the job's user. Healthy if it exits 0 within `timeout_s`. With
+      `requires_connection`, the `tcp` check must pass first, because the command may only test localhost.
     - `none`: always healthy.
 
     hostd logs a warning for a job that is not healthy `start_timeout_s` after its start. With `kills_on_start_timeout`
@@ -131,6 +134,12 @@ class HealthCheck(StrictStruct, frozen=True, kw_only=True):
     down_timeout_s: float = 0
     status: int | msgspec.UnsetType = msgspec.UNSET
     host: str | msgspec.UnsetType = msgspec.UNSET
+    requires_connection: bool | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_default(self) -> bool:
+        """Whether the check has only default settings, ignoring its start timeout."""
+        return self == HealthCheck(start_timeout_s=self.start_timeout_s)
 
     @property
     def effective_start_timeout_s(self) -> float:
@@ -252,6 +261,31 @@ class ImageDefaults(StrictStruct, frozen=True, kw_only=True):
     exposed_ports: tuple[str, ...] = ()
     stop_signal: str = ""
     labels: dict[str, str] = {}
+    health_check: HealthCheck | msgspec.UnsetType = msgspec.UNSET
+
+    def stop_signal_number(self) -> int:
+        """Return the number of the stop signal, by default SIGTERM. Raises `Invalid` if it is not a signal."""
+        text = self.stop_signal.upper().removeprefix("SIG") or "TERM"
+        if match := re.fullmatch(r"RT(MIN|MAX)([+-][0-9]{1,2})?", text):
+            number = (signal.SIGRTMIN if match[1] == "MIN" else signal.SIGRTMAX) + int(match[2] or 0)
+        else:
+            number = int(text if re.fullmatch("[0-9]{1,3}", text) else signal.Signals.__members__.get(f"SIG{text}", 0))
+        if not 1 <= number <= 64:
+            raise Invalid(f"invalid stop signal {self.stop_signal[:40]!r}", hint="use a name such as SIGTERM")
+        return number
+
+    def check_for(self, port: Port) -> HealthCheck:
+        """Return the check of a job's first port: the port's own, unless only the image configures one."""
+        if self.health_check is msgspec.UNSET or not port.check.is_default or port.protocol != "tcp":
+            return port.check
+        start_timeout_s = port.check.start_timeout_s or self.health_check.start_timeout_s
+        return msgspec.structs.replace(self.health_check, start_timeout_s=start_timeout_s)
+
+    def unmounted_volumes(self, mount_paths: Sequence[str]) -> tuple[str, ...]:
+        """Return the image's volume paths that no mount covers. Data written there is deleted with the job."""
+        paths = [posixpath.normpath("/" + path.lstrip("/")) for path in self.volumes]
+        mount_prefixes = tuple(mount.rstrip("/") + "/" for mount in (*mount_paths, "/dev", "/proc", "/sys"))
+        return tuple(path for path in paths if path != "/" and not f"{path}/".startswith(mount_prefixes))
 
 
 class HostImage(StrictStruct, frozen=True, kw_only=True):

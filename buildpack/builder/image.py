@@ -27,6 +27,7 @@ from rootfs.passwd import find_user
 
 LAYERS_MAX = 127
 """Docker's limit. Must match `buildpack.types.LAYERS_MAX`."""
+_CHECK_DURATION_MAX_S = 3600.0
 _ACCOUNT_FILES = ("etc/passwd", "etc/group")
 _READ_AHEAD_BYTES = 1024**2
 _EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
@@ -139,6 +140,33 @@ def image_defaults(config: Mapping[str, Any], layer_dirs: Sequence[Path], docker
         "volumes": sorted(config.get("Volumes") or ()),
         "exposed_ports": exposed_ports,
         "stop_signal": config.get("StopSignal") or "",
+        **({"health_check": check} if (check := health_check(config)) else {}),
+    }
+
+
+def health_check(config: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Translate Docker's `Healthcheck` (durations in nanoseconds, 0 for the default) to a `HealthCheck`, if it has one.
+
+    As in Docker, a starting job may fail `Retries` more checks after the start period. Source: Dockerfile reference.
+    """
+    settings = config.get("Healthcheck") or {}
+    kind, *command = settings.get("Test") or ["NONE"]
+    if kind not in ("CMD", "CMD-SHELL") or not command:
+        return None
+
+    def duration_s(name: str, default_s: float) -> float:
+        return min(max((settings.get(name) or 0) / 1e9 or default_s, 0.1), _CHECK_DURATION_MAX_S)
+
+    interval_s, retries = duration_s("Interval", 30), min(max(settings.get("Retries") or 3, 1), 1000)
+    start_timeout_s = round(duration_s("StartPeriod", 0) + retries * min(interval_s, 30))
+    return {
+        "kind": "command",
+        "command": command if kind == "CMD" else [*(config.get("Shell") or ("/bin/sh", "-c")), *command],
+        "requires_connection": True,
+        "interval_s": interval_s,
+        "timeout_s": duration_s("Timeout", 30),
+        "failures_until_down": retries,
+        "start_timeout_s": min(max(start_timeout_s, 30), _CHECK_DURATION_MAX_S),
     }
 
 

@@ -19,6 +19,7 @@ from typing import TypeVar
 import msgspec
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
+from buildpack.receive import images
 from buildpack.receive.layers import commit_layers, reusable_layers
 from buildpack.receive.verification import verify
 from buildpack.types import LAYERS_MAX, BuildResult
@@ -30,6 +31,7 @@ from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
     APP_ENV_MAX_BYTES,
     BUILD_COMMAND,
+    PULL_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
     SOURCE_META_KEY,
@@ -157,7 +159,7 @@ class Builder:
 
     async def build(self, source: BuildSource, report: ProgressCallback) -> BuildOutput:
         """Build a slug from the source. Raises `AppBuildFailed`."""
-        await report(f"-----> Building {source.app.name}...")
+        await report(f"-----> {'Deploying' if source.image_reference else 'Building'} {source.app.name}...")
         current_release = await self._current_release(source.app)
         env = current_release.env if current_release else {}
         prefix = secrets.token_hex(16)
@@ -178,9 +180,11 @@ class Builder:
             known_layers,
         )
         try:
-            await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
             await self._stop_orphans(source.app)
-            _check_build_job(await self.run_job(source.app, await self._job_request(source, env, blobs), report))
+            if source.image_reference:
+                await self._pull(source, blobs, report)
+            else:
+                await self._compile(source, env, blobs, report)
             return BuildOutput(*await self._collect_result(source, blobs), env)
         finally:
             await self._clean_up(blobs)
@@ -212,6 +216,8 @@ class Builder:
         # The configuration may have changed during the build.
         current_release = await self._current_release(source.app)
         release = await self._create_release(source, current_release, build_output)
+        for line in images.image_notices(source.app.name, release, build_output.slug.config):
+            await report(line)
         if RELEASE_PROCESS in release.processes:
             await self._run_release_command(source.app, release, build_output.result, report)
         # If another deployment interferes, rebase the release on its result and retry.
@@ -293,10 +299,23 @@ class Builder:
                 await self._stop_job(app, job)
         return finished_job
 
+    async def _compile(
+        self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs, report: ProgressCallback
+    ) -> None:
+        await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
+        _check_build_job(await self.run_job(source.app, await self._job_request(source, env, blobs), report))
+
+    async def _pull(self, source: BuildSource, blobs: _TemporaryBlobs, report: ProgressCallback) -> None:
+        request = images.image_pull_job(await self._job_request(source, {}, blobs), source.image_reference)
+        job = await self.run_job(source.app, request, report)
+        if job.exit_status != 0:
+            hint = job.error or "see the output above; nothing was released"
+            raise AppBuildFailed("failed to pull the image", hint=hint)
+
     async def _stop_orphans(self, app: App) -> None:
         """Stop build jobs left by a crashed git-receive, because two builds must not share the app's cache."""
         for job in await self._controller.jobs(app.id):
-            if job.args == BUILD_COMMAND and job.state not in _TERMINAL_JOB_STATES:
+            if job.args in (BUILD_COMMAND, PULL_COMMAND) and job.state not in _TERMINAL_JOB_STATES:
                 log.warning("stopping orphaned build job %s", job.id)
                 await self._stop_job(app, job)
 
@@ -482,6 +501,7 @@ class Builder:
                     "git.commit": source.commit,
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
+                    **images.release_meta(source.image_reference, result.image_digest),
                     _ENV_META_KEY: self._inputs_digest(build_output.env),
                     _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
                     _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",

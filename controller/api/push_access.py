@@ -13,6 +13,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller.api.routing import ApiRequest
+from controller.apps.pulls import is_pull_job
 from controller.auth.permissions import Permission
 from controller.state.store import ControllerStore
 from controller.types import (
@@ -99,7 +100,7 @@ async def _starts_push_job(request: ApiRequest[NewJob]) -> bool:
     if not new.is_detached or new.has_tty or new.working_dir:
         return False
     if new.labels == {"purpose": "build"}:
-        return await _is_build(store, new)
+        return await is_pull_job(store, new) or await _is_build(store, new)
     if new.labels == {"purpose": RELEASE_PROCESS} and new.release_id:
         return _is_release_command(new, await store.release(request.app.id, new.release_id))
     return False

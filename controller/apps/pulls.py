@@ -6,13 +6,29 @@ job runs nothing but `PULL_COMMAND` from a platform image, and its creator canno
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 
-from controller.state.registries import read_registries
-from controller.state.store import ControllerStore, encode
-from controller.types import BUILD_COMMAND, ImageRegistry, NewJob
-from hostd.types import SecretFile
+from msgspec.structs import replace
 
+from controller.apps.jobs import AppJobs
+from controller.scheduler.hosts import HostTracker
+from controller.state.registries import StoredRegistry, read_registries
+from controller.state.store import ControllerStore, encode
+from controller.types import (
+    BUILD_COMMAND,
+    PULL_COMMAND,
+    PULL_VARIABLES,
+    REGISTRY_LOGIN_TIMEOUT_S,
+    ImageRegistry,
+    NewJob,
+)
+from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from hostd.types import BUILD_CACHE_VOLUME, SecretFile, VolumeMount
+
+_PULL_JOB = NewJob(
+    args=PULL_COMMAND, inherits_env=False, is_detached=True, inherits_proxy=True, labels={"purpose": "build"}
+)
 SETTINGS_PATH = "/run/registries.json"
 
 
@@ -20,8 +36,46 @@ def _settings_file(registries: Iterable[ImageRegistry]) -> SecretFile:
     return SecretFile(path=SETTINGS_PATH, content=encode(list(registries)).decode())
 
 
+async def is_pull_job(store: ControllerStore, new: NewJob) -> bool:
+    """Return whether a request differs from a plain pull job only in its task, its limits and the build cache."""
+    cache = VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache")
+    return (
+        replace(new, artifact_ids=(), env={}, volumes=(), resources=_PULL_JOB.resources) == _PULL_JOB
+        and new.env.keys() <= PULL_VARIABLES
+        and all(replace(volume, size_bytes=0) == cache for volume in new.volumes)
+        and [artifact.kind for artifact in await store.artifacts(new.artifact_ids)] == ["image"]
+    )
+
+
 async def registry_files(store: ControllerStore, new: NewJob) -> tuple[SecretFile, ...]:
     """Return the file with the registry settings that a one-off job may see, if any."""
+    if await is_pull_job(store, new):
+        return (_settings_file((await read_registries(store)).values()),)
     if new.args == BUILD_COMMAND and (registries := await read_registries(store)):
         return (_settings_file(registry.without_password() for registry in registries.values()),)
     return ()
+
+
+async def check_login(store: ControllerStore, hosts: HostTracker, jobs: AppJobs, registry: StoredRegistry) -> None:
+    """Log in from a pull job of git-receive, which reaches the registry in the same way as later pulls.
+
+    Raises `Invalid` if the login fails, and `Unavailable` or `DeadlineExceeded` if the outcome is unknown.
+    """
+    app = await store.app("gitreceive")
+    build_artifact = (await store.release(app.id, app.release_id)).env["BUILD_ARTIFACT"]
+    new = replace(_PULL_JOB, artifact_ids=(build_artifact,), env={"PULL_LOGIN": registry.host})
+    job = await jobs.run(app, new, (_settings_file([registry]),))
+    try:
+        async with asyncio.timeout(REGISTRY_LOGIN_TIMEOUT_S):
+            job = [state async for state in jobs.wait(app, job.id)][-1]
+    except TimeoutError:
+        await jobs.stop(app, job.id)
+        raise DeadlineExceeded(f"the login to {registry.host} timed out", hint="try again") from None
+    if job.exit_status == 0:
+        return
+    host = hosts.by_id.get(job.host_id)
+    lines = [line.text.lstrip(" !") async for line in host.client.log(job.id) if line.stream == 1] if host else []
+    if not lines:
+        reason = job.error or f"job {job.id} ended without a result"
+        raise Unavailable(f"failed to verify the login to {registry.host}: {reason}", hint="try again")
+    raise Invalid(lines[0], hint=" ".join(lines[1:]))

@@ -99,7 +99,7 @@ class RestartRollout(Rollout):
         if deployment.finished_at:
             return
         release = await self._store.release(deployment.app_id, deployment.new_release_id)
-        self._read_settings(release)
+        await self._read_settings(release)
         self._global_types = {}  # The plan has already counted one job per node.
         try:
             for type, count in sorted(deployment.processes.items()):

@@ -17,6 +17,7 @@ from typing import Literal
 
 import msgspec
 
+from controller.errors import ArtifactNotFound
 from controller.scheduler import translate
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker, group_of
@@ -125,7 +126,7 @@ class Rollout:
             await self._deployments.finish(deployment, error="the new release no longer exists")
             return
         old = await self._release(deployment.old_release_id)
-        self._read_settings(new)
+        await self._read_settings(new)
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
         try:
@@ -140,10 +141,15 @@ class Rollout:
         await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)
         await self._deployments.finish(deployment, release_id=deployment.new_release_id)
 
-    def _read_settings(self, new: Release) -> None:
+    async def _read_settings(self, new: Release) -> None:
+        try:
+            config = translate.config_of(await self._store.artifacts(new.artifact_ids))
+        except ArtifactNotFound:  # No job can start, so the deployment will time out.
+            config = translate.config_of([])
         self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
         for type, process in new.processes.items():
-            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in process.ports]
+            ports = translate.with_image_check(process, config).ports
+            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in ports]
             self._start_timeouts_s[type] = max([self._deployment.timeout_s, *custom_timeouts_s])
 
     async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
@@ -381,6 +387,8 @@ class Rollout:
             return f"no {type} job could start within {timeout_s:g} s: {reason}"
         starting_jobs = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
         expectation = "answer on $PORT" if is_web(type) else "come up"
+        if starting_jobs and any(port.check.kind == "command" for port in starting_jobs[0].spec.ports):
+            expectation = "pass its health check"
         problem = f"did not {expectation} within {timeout_s:g} s"
         if not starting_jobs:
             return f"a new {type} job {problem}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from typing import Any
 
 import click
@@ -14,10 +15,10 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import App, is_web, service_name
+from controller.types import App, Artifact, is_web, service_name
 from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck, Port
+from hostd.types import HealthCheck, ImageDefaults, Port
 
 _DEFAULT_CHECK = HealthCheck()
 
@@ -31,18 +32,24 @@ def list_checks(session: Session, is_json: bool) -> None:
     """Show the health check of each process type that has a port."""
     release = current_release(session)
     processes = release.processes if release else {}
-    checks = {name: process.ports[0].check for name, process in sorted(processes.items()) if process.ports}
+    image = ImageDefaults()
+    if release and release.artifact_ids:
+        image = session.request("GET", f"/artifacts/{release.artifact_ids[-1]}", Artifact).config
+    checks = {name: image.check_for(process.ports[0]) for name, process in sorted(processes.items()) if process.ports}
     if is_json:
         output.print_json(checks)
     else:
         rows = [(name, *_columns(check)) for name, check in checks.items()]
         output.print_table(("TYPE", "PATH", "HOST", "STATUS", "START-TIMEOUT"), rows)
+        for name, check in checks.items():
+            if check.command:
+                print(f"{name} is checked with: {shlex.join(check.command)}")
 
 
 def _columns(check: HealthCheck) -> tuple[str, ...]:
     start_timeout = "default" if check.start_timeout_s is UNSET else f"{check.start_timeout_s:g} s"
     if check.kind != "http":
-        return "-", "-", "any", start_timeout
+        return "-", "-", "-" if check.command else "any", start_timeout
     return check.path, check.host or "-", str(check.status or "<400"), start_timeout
 
 

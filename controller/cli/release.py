@@ -14,7 +14,7 @@ from controller.cli.deployment import deploy
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
 from controller.state import release_history
-from controller.types import App, Release
+from controller.types import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, App, Release
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -74,6 +74,8 @@ def show(session: Session, reference: str | None, is_json: bool) -> None:
     print(f"Version:  v{release.number}\nID:       {release.id}\nCreated:  {output.format_utc(release.created_at)}")
     if release.reason:
         print(f"Reason:   {release.reason}")
+    if image := release.meta.get(IMAGE_REFERENCE_META_KEY):
+        print(f"Image:    {image}\nDigest:   {release.meta.get(IMAGE_DIGEST_META_KEY, '')}")
     if commit := release.meta.get("git.commit"):
         print(f"Commit:   {commit}")
     if pusher := release.meta.get("git.pusher"):

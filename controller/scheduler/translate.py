@@ -39,7 +39,6 @@ from hostd.types import (
     INTERNAL_ROUTER_HOST,
     INTERNAL_ROUTER_PORTS,
     BindMount,
-    HealthCheck,
     ImageDefaults,
     Job,
     JobLink,
@@ -95,7 +94,7 @@ def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Co
     if not is_web(type):
         return process.ports
     first, *others = process.ports or (Port(service=service_name(app_name, type)),)
-    if _is_default_check(first.check) and first.protocol == "tcp" and first.service not in tcp_services:
+    if first.check.is_default and first.protocol == "tcp" and first.service not in tcp_services:
         first = msgspec.structs.replace(first, check=msgspec.structs.replace(first.check, kind="http-any"))
     return (first, *others)
 
@@ -107,9 +106,12 @@ def _with_target(ports: tuple[Port, ...], port_variable: str) -> tuple[Port, ...
     return (msgspec.structs.replace(ports[0], target=int(port_variable)), *ports[1:])
 
 
-def _is_default_check(check: HealthCheck) -> bool:
-    """Return whether a health check has only default settings, ignoring its start timeout."""
-    return check == HealthCheck(start_timeout_s=check.start_timeout_s)
+def with_image_check(process: ProcessType, config: ImageDefaults) -> ProcessType:
+    """Apply the image's HEALTHCHECK to the first port of a process type, unless the release configures a check."""
+    if not process.ports:
+        return process
+    first = msgspec.structs.replace(process.ports[0], check=config.check_for(process.ports[0]))
+    return msgspec.structs.replace(process, ports=(first, *process.ports[1:]))
 
 
 def layers_of(artifacts: Sequence[Artifact]) -> tuple[LayerRef, ...]:
@@ -127,6 +129,9 @@ def config_of(artifacts: Sequence[Artifact]) -> ImageDefaults:
             env={**merged.env, **config.env},
             working_dir=config.working_dir if config.working_dir not in ("", "/") else merged.working_dir,
             user=config.user or merged.user,
+            volumes=config.volumes or merged.volumes,
+            stop_signal=config.stop_signal or merged.stop_signal,
+            health_check=config.health_check or merged.health_check,
         )
     return merged
 
@@ -240,7 +245,7 @@ def job_spec(
     if process.is_global:
         labels["scope"] = "global"
     env = {"PATH": DEFAULT_PATH} | config.env | release.env | process.env
-    ports = ports_of(app.name, type, process, tcp_services=tcp_services)
+    ports = ports_of(app.name, type, with_image_check(process, config), tcp_services=tcp_services)
     return JobSpec(
         id=id,
         layers=layers_of(artifacts),
@@ -252,6 +257,7 @@ def job_spec(
         links=_links(app, release.env),
         volumes=process.volumes,
         secrets=process.files or (),
+        directories=config.unmounted_volumes([volume.path for volume in process.volumes]),
         mounts=_mounts(app, process, host),
         read_only_paths=("/",) if is_system(app) else (),
         store_prefixes=process.store_prefixes,
@@ -261,6 +267,7 @@ def job_spec(
         user_namespace=process.user_namespace,
         restart=process.restart,
         is_singleton=process.is_singleton,
+        stop_signal=config.stop_signal_number(),
         stop_grace_s=process.stop_grace_s,
         labels=labels | ({"origin": origin} if origin else {}),
     )

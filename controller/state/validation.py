@@ -22,6 +22,7 @@ from controller.types import (
     APP_ENV_MAX_BYTES,
     BASIC_AUTH_PASSWORD_LENGTH_MIN,
     BUILD_MEMORY_META_KEY,
+    DEPLOY_TIMEOUT_MAX_S,
     PROCESS_COUNT_MAX,
     PROCESS_FILES_MAX,
     RELEASE_FILES_MAX_BYTES,
@@ -178,6 +179,9 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
     Layer URLs must point to cluster services, because hosts fetch them and have wider network access than jobs.
     """
     _check_meta(new.meta)
+    new.config.stop_signal_number()
+    if (check := new.config.health_check) and check.effective_start_timeout_s > DEPLOY_TIMEOUT_MAX_S:
+        raise Invalid(f"the start period of the image's health check exceeds {DEPLOY_TIMEOUT_MAX_S:g} s")
     if not new.layers:
         raise Invalid("an artifact needs at least one layer")
     for layer in new.layers:

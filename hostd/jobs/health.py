@@ -188,6 +188,8 @@ class HealthChecker:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
         if not self.is_listening():
             return "the job is not listening"
+        if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
+            return problem
         if check.kind == "command" and self.exec_probe is not None:
             return await self.exec_probe(check)
         return await probe(self.host, self.port, check)

@@ -47,13 +47,13 @@ def test_empty_command_is_rejected() -> None:
     ],
 )
 def test_stop_signal_is_converted_to_its_number(text: str, number: int) -> None:
-    assert imagejob.stop_signal(ImageDefaults(stop_signal=text)) == number
+    assert ImageDefaults(stop_signal=text).stop_signal_number() == number
 
 
 @pytest.mark.parametrize("text", ["0", "65", "SIGNOTHING", "-1", "9999999999", "RTMIN+99", "²"])
 def test_invalid_stop_signal_is_rejected(text: str) -> None:
     with pytest.raises(Invalid):
-        imagejob.stop_signal(ImageDefaults(stop_signal=text))
+        ImageDefaults(stop_signal=text).stop_signal_number()
 
 
 def test_exposed_ports_are_expanded_and_sorted() -> None:
@@ -80,4 +80,5 @@ def test_labels_are_prefixed_and_limited_in_size() -> None:
 
 def test_unmounted_volumes_are_listed() -> None:
     config = ImageDefaults(volumes=("/data", "/srv/www", "/db"))
-    assert imagejob.unmounted_volumes(config, ["/data", "/srv"]) == ("/db",)
+    assert config.unmounted_volumes(["/data", "/srv"]) == ("/db",)
+    assert ImageDefaults(volumes=("/", "/sys/fs/cgroup")).unmounted_volumes([]) == ()

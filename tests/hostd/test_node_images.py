@@ -89,6 +89,12 @@ def test_new_volume_gets_the_content_and_owner_of_the_image_directory(lab_node: 
     assert lab_node.hostd(*command).stdout == "more\nfrom the image"
 
 
+@pytest.mark.parametrize("name", ["absent", "mnt"])
+def test_new_empty_volume_belongs_to_the_user_of_the_job(lab_node: LabNode, name: str) -> None:
+    script = f"touch /{name}/file && stat -c %u:%g /{name}"
+    assert lab_node.hostd("run", "--image", "app", "-v", f"{name}:/{name}", "--", script).stdout == "1001:1002\n"
+
+
 @pytest.mark.parametrize(
     ("program", "status"), [("/nosuch", 127), ("nosuch", 127), ("/etc/passwd", 126), ("/etc", 126)]
 )

@@ -70,7 +70,8 @@ QEMU_CPU_MODEL = "max,-erms,-fsrm"
 GUEST_PACKAGES = (
     "systemd systemd-sysv dbus udev kmod initramfs-tools linux-image-cloud-amd64 python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
-    "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev"
+    "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev "
+    "skopeo"
 ).split()
 ROOT_OVERLAY_DIR = Path(__file__).with_name("disk")
 """Files that are copied over the root file system from mmdebstrap."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.api.routing import ApiRequest, EndpointGroup
+from controller.apps.pulls import check_login
 from controller.auth.permissions import Permission
 from controller.state import registries, validation
 from controller.types import (
@@ -53,6 +54,8 @@ async def get_registry(request: ApiRequest[None]) -> ImageRegistry:
 async def change_registry(request: ApiRequest[RegistryChange]) -> ImageRegistry:
     """Change the login, the mirror or the TLS settings of an image registry."""
     backend, registry = request.backend, await _requested_registry(request)
+    if request.body.password:
+        await check_login(backend.store, backend.hosts, backend.jobs, registries.with_change(registry, request.body))
     return (await registries.change_registry(backend.store, registry.host, request.body)).without_password()
 
 

@@ -8,15 +8,17 @@ Source: Docker's volume documentation ("populate a volume using a container"); m
 
 from __future__ import annotations
 
+import os
 import stat
 import tempfile
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 from hostd.runtime.storage.volumes import run_write_command
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
+from rootfs.passwd import find_user
 
 _COPY_SCRIPT = """
 cd "$1" && export LIBMOUNT_FORCE_MOUNT2=always
@@ -24,16 +26,26 @@ mount -t overlay -o "ro,nodev,nosuid,noexec,lowerdir=$2" overlay root && exec cp
 """
 
 
-def volume_initializer(layers: Sequence[Path], path: str) -> Callable[[Path], None] | None:
-    """Return a function that copies the image's directory `path` into a target, or None if there is no such directory.
+def volume_initializer(layers: Sequence[Path], path: str, user: str = "0") -> Callable[[Path], None] | None:
+    """Return a function that prepares a new volume for the mount point `path`, or None if there is nothing to do.
 
-    `layers` are ordered bottom first. The function raises `HostFull` if the content does not fit.
+    The function copies the image's directory, and raises `HostFull` if the content does not fit. `layers` are ordered
+    bottom first. Unlike in Docker, an empty volume of root is given to the job's `user`, so that the job can write.
     """
-    try:
-        resolved = find(layers, path)
-    except NameInvalid:
-        return None
-    return partial(_copy, layers, resolved.path) if resolved.kind == stat.S_IFDIR else None
+    directory = None
+    with suppress(NameInvalid):
+        if (resolved := find(layers, path)).kind == stat.S_IFDIR:
+            directory = resolved.path
+    is_root = user.partition(":")[0] == "0"
+
+    def fill(target: Path) -> None:
+        if directory is not None:
+            _copy(layers, directory, target)
+        if not is_root and target.stat().st_uid == 0 and not any(target.iterdir()):
+            owner = find_user(layers, user.partition(",")[0])
+            os.chown(target, owner.uid, owner.gid)
+
+    return None if directory is None and is_root else fill
 
 
 def _copy(layers: Sequence[Path], path: str, target: Path) -> None:

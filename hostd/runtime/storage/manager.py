@@ -331,7 +331,7 @@ class StorageStep:
             if self.volumes.path_of(volume.name).is_file() and self.volumes.size_bytes(volume.name) < volume.size_bytes:
                 # A mounted volume cannot grow, so wait until the mounts of ended jobs are closed.
                 wait([unmount for unmount, names in self._unmounts.items() if volume.name in names])
-            fill = copyup.volume_initializer(image, volume.path)
+            fill = copyup.volume_initializer(image, volume.path, spec.user)
             disk = self.volumes.mount(volume.name, 0 if self.disks.unavailable_reason else volume.size_bytes, fill)
             if disk is not None:
                 disks.append(disk)

@@ -10,10 +10,13 @@ from msgspec.structs import replace
 
 from buildpack.receive import build
 from buildpack.types import BuildResult
+from controller.apps.pulls import registry_files
 from controller.blobstore.client import BlobClient
 from controller.daemon import ControllerDaemon
+from controller.state.registries import change_registry
 from controller.types import (
     BUILD_COMMAND,
+    PULL_COMMAND,
     RELEASE_COMMAND,
     REVIEW_TEMPLATE_META_KEY,
     NewApp,
@@ -22,6 +25,7 @@ from controller.types import (
     NewJob,
     NewRelease,
     ProcessType,
+    RegistryChange,
 )
 from discovery.wire.errors import Forbidden
 from hostd.types import LayerRef, Port, VolumeMount
@@ -112,6 +116,40 @@ async def test_push_key_runs_only_builds_and_release_commands(
             with pytest.raises(Forbidden):
                 await push_client.run_job(app.id, replace(request, **change))
         await push_client.stop_job(app.id, (await push_client.run_job(app.id, request)).id)
+
+
+async def test_only_an_unmodified_pull_job_gets_registry_passwords(
+    controller: ControllerDaemon, client: FullControllerClient, push_client: FullControllerClient
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    slug = await push_client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
+    await change_registry(controller.store, "example.test", RegistryChange(username="me", password="opensesame"))
+    pull_job = NewJob(
+        args=PULL_COMMAND,
+        artifact_ids=(await new_release(client, app)).artifact_ids,
+        env={"PULL_IMAGE": "example.test/app"},
+        inherits_env=False,
+        inherits_proxy=True,
+        is_detached=True,
+        labels={"purpose": "build"},
+    )
+
+    async def sees_password(job: NewJob) -> bool:
+        return any("opensesame" in file.content for file in await registry_files(controller.store, job))
+
+    assert await sees_password(pull_job)
+    await push_client.run_job(app.id, pull_job)
+    changes: list[dict[str, Any]] = [
+        {"args": BUILD_COMMAND},
+        {"env": {"PYTHONPATH": "/cache"}},
+        {"inherits_env": True},
+        {"artifact_ids": (slug.id,)},
+        {"volumes": (VolumeMount(name="build-cache", path="/usr/bin"),)},
+    ]
+    for change in changes:
+        assert not await sees_password(replace(pull_job, **change))
+        with pytest.raises(Forbidden):
+            await push_client.run_job(app.id, replace(pull_job, **change))
 
 
 async def test_push_key_deletes_only_review_apps(

@@ -189,6 +189,9 @@ class FakeControllerApi:
             volume_count=volume_count,
         )
 
+    async def get_artifact(self, request: server.RequestContext) -> types.Artifact:
+        return types.Artifact(id=request.path["artifact"], kind="slug", layers=())
+
     async def list_releases(self, request: server.RequestContext) -> list[types.Release]:
         return self.releases[self.find_app(request.path["app"]).id][::-1]
 
@@ -491,6 +494,7 @@ class FakeControllerApi:
             ("GET", "/resources/{resource}", self.get_resource, None),
             ("POST", "/resources/{resource}/logins", self.get_resource, None),
             ("DELETE", "/resources/{resource}/logins", self.get_resource, None),
+            ("GET", "/artifacts/{artifact}", self.get_artifact, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
             ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),

@@ -245,3 +245,17 @@ def test_links_lead_to_services_and_attached_resources_but_builds_get_none() -> 
     )
     build = NewJob(args=("true",), inherits_env=False)
     assert not one_off_spec(app=app, release=release, new=build, artifacts=[STACK], host=HOST, id="j").links
+
+
+def test_image_sets_the_stop_signal_and_the_health_check_unless_the_release_has_one() -> None:
+    image_check = HealthCheck(kind="command", command=("check",), start_timeout_s=300)
+    image = Artifact(kind="slug", layers=(), config=ImageDefaults(stop_signal="SIGQUIT", health_check=image_check))
+
+    def spec_with(check: HealthCheck) -> JobSpec:
+        return build_job_spec(ProcessType(ports=(Port(service="example-web", check=check),)), artifacts=(image,))
+
+    assert spec_with(HealthCheck()).stop_signal == 3
+    assert spec_with(HealthCheck()).ports[0].check == image_check
+    assert spec_with(HealthCheck(kind="http")).ports[0].check == HealthCheck(kind="http")
+    slow_check = spec_with(HealthCheck(start_timeout_s=900)).ports[0].check
+    assert (slow_check.command, slow_check.start_timeout_s) == (("check",), 900)

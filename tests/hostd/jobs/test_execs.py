@@ -238,6 +238,13 @@ def test_command_check_tracks_health_and_logs_the_failure_reason(node: LabNode) 
     node.stop("checked")
 
 
+def test_command_check_can_require_a_connection(node: LabNode) -> None:
+    start_with_check(node, "closed", "true", start_timeout_s=0.1, requires_connection=True)
+    wait_until("the failure is logged", lambda: any("was refused" in line for line in node.log("closed")))
+    assert not node.job("closed").is_up
+    node.stop("closed")
+
+
 def test_hanging_command_checks_are_killed_and_do_not_accumulate(node: LabNode) -> None:
     start_with_check(
         node, "hanging", "echo $$ >> /tmp/probes; sleep 1000 & sleep 1000", start_timeout_s=0.1, timeout_s=0.5

@@ -1,0 +1,90 @@
+"""Entry point of the pull job, the only job that sees the cluster's registry passwords.
+
+It must never run a program from an app, an image or the build cache. One variable selects its task:
+
+    PULL_IMAGE: publish this image as the result of a build. See `buildpack.builder.image`, and RESULT_URL.
+    PULL_LOGIN: verify the login to this registry. It prints nothing but the reason for a failure, and a hint.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from buildpack.builder import image, output, registries, transfer
+from buildpack.builder.errors import BuildError
+from rootfs.errors import NameInvalid, RootfsError
+from rootfs.oci.reference import Reference, parse
+from rootfs.oci.skopeo import Skopeo
+
+IMAGE_MAX_BYTES = 8 * 1024**3
+_PLATFORM = "linux/" + {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
+
+
+def pin(skopeo: Skopeo, text: str) -> Reference:
+    """Resolve a reference to the digest that its registry reports, so that a moving tag cannot affect the copy."""
+    try:
+        reference = parse(text, registries.DEFAULT_REGISTRY)
+    except NameInvalid as error:
+        raise BuildError(f"Invalid image reference: {error}", error.hint) from error
+    output.step(f"Pulling {text}")
+    digest = f"sha256:{hashlib.sha256(skopeo.manifest(reference)).hexdigest()}"
+    output.detail(f"Digest: {digest}")
+    return replace(reference, digest=digest)
+
+
+def check_runnable(directory: Path, name: str) -> None:
+    """Raise `BuildError` unless the directory has a container image for this machine."""
+    try:
+        descriptor = json.loads((directory / "manifest.json").read_bytes())["config"]
+        config = json.loads((directory / descriptor["digest"].removeprefix("sha256:")).read_bytes())
+        platform = f"{config['os']}/{config['architecture']}"
+    except (KeyError, TypeError, ValueError, FileNotFoundError) as error:
+        raise BuildError(f"{name} is not a container image in the OCI or Docker schema 2 format") from error
+    if platform != _PLATFORM:
+        raise BuildError(
+            f"{name} is an image for {platform[:40]}, but this node is {_PLATFORM}",
+            f"Use another tag, or build the image with --platform {_PLATFORM}.",
+        )
+
+
+def publish(skopeo: Skopeo, text: str, work_dir: Path) -> None:
+    """Copy an image to the blob store, and upload its `BuildResult`."""
+    reference, directory = pin(skopeo, text), work_dir / "image"
+    skopeo.copy(reference, directory, IMAGE_MAX_BYTES)
+    check_runnable(directory, text)
+    fields = image.publish_directory(directory, work_dir)
+    processes = image.default_processes(fields["image"])
+    result = {"buildpack": "Image", "processes": processes, "image_digest": reference.digest, **fields}
+    body = json.dumps(result).encode()
+    transfer.upload(os.environ["RESULT_URL"], "Failed to upload the result", io.BytesIO(body), len(body))
+
+
+def main() -> int:
+    """Perform the task and return the exit status."""
+    work_dir = Path(tempfile.mkdtemp(prefix="pull-"))
+    skopeo = Skopeo(
+        environment={**os.environ, **registries.configure(work_dir)},
+        login_command="flynn registry login",
+        tls_hint="for a private CA or plain HTTP, run `flynn registry add HOST` with --ca-file or --insecure",
+    )
+    try:
+        if host := os.environ.get("PULL_LOGIN"):
+            registry = registries.read_settings()[host]
+            skopeo.check_login(host, registry["username"], registry["password"])
+        else:
+            publish(skopeo, os.environ["PULL_IMAGE"], work_dir)
+    except (BuildError, RootfsError) as error:
+        output.print_error(BuildError(str(error), error.hint))
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

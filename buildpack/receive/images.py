@@ -1,0 +1,63 @@
+"""Pure functions for deploying complete images: the request for a pull job, and notices about a release."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import shlex
+
+from msgspec.structs import replace
+
+from controller.types import (
+    IMAGE_DIGEST_META_KEY,
+    IMAGE_REFERENCE_META_KEY,
+    PULL_COMMAND,
+    PULL_VARIABLES,
+    RELEASE_PROCESS,
+    NewJob,
+    Release,
+)
+from hostd.types import MIB, ImageDefaults
+
+_PULL_MEMORY_BYTES = 512 * MIB
+_VOLUME_WARNINGS_MAX = 20
+
+
+def image_pull_job(build_job: NewJob, reference: str) -> NewJob:
+    """Return a job that uses the tickets of `build_job` to copy an image instead of building one."""
+    env = {name: value for name, value in build_job.env.items() if name in PULL_VARIABLES}
+    return replace(_pull_job(build_job), env={**env, "PULL_IMAGE": reference}, volumes=())
+
+
+def _pull_job(build_job: NewJob) -> NewJob:
+    resources = replace(build_job.resources, memory_bytes=_PULL_MEMORY_BYTES)
+    return replace(build_job, args=PULL_COMMAND, resources=resources, can_bind_mount=False)
+
+
+def release_meta(reference: str, digest: str) -> dict[str, str]:
+    """Return the metadata that records which image a release was copied from, if any."""
+    return {IMAGE_REFERENCE_META_KEY: reference, IMAGE_DIGEST_META_KEY: digest} if reference else {}
+
+
+def image_notices(app_name: str, release: Release, image: ImageDefaults) -> list[str]:
+    """Return lines of build output about the image's HEALTHCHECK, and about each VOLUME that no volume backs."""
+    processes = {type: process for type, process in release.processes.items() if type != RELEASE_PROCESS}
+    lines = [
+        f"       {type} uses the image's HEALTHCHECK. To replace it: flynn healthcheck set {type} --path PATH"
+        for type, process in processes.items()
+        if process.ports and image.check_for(process.ports[0]) != process.ports[0].check
+    ]
+    mounts = [mount for process in processes.values() for mount in process.volumes]
+    names = {mount.name.removeprefix(f"{release.app_id}.") for mount in mounts}
+    for path in image.unmounted_volumes([mount.path for mount in mounts])[:_VOLUME_WARNINGS_MAX]:
+        name = stem = re.sub("[^a-z0-9]+", "-", posixpath.basename(path).lower())[:30].strip("-") or "data"
+        number = 1
+        while name in names:
+            number += 1
+            name = f"{stem}-{number}"
+        names.add(name)
+        lines += [
+            f" !     VOLUME {path} has no volume, so its data is lost at each deploy or restart.",
+            f" !     To keep it: flynn -a {app_name} volume add {shlex.quote(f'{name}:{path}')}",
+        ]
+    return lines
