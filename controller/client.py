@@ -18,6 +18,8 @@ from controller.types import (
     AppDeleted,
     AppJob,
     AppProbe,
+    AppSetup,
+    AppSetupResult,
     Artifact,
     ClusterInfo,
     Deployment,
@@ -168,6 +170,14 @@ class ControllerClient:
     async def current_release(self, app: str) -> Release:
         """Return the app's current release. Raises `NoRelease` if it has none."""
         return await self._request("GET", f"/apps/{_quote_segment(app)}/release", Release)
+
+    async def staged_release(self, app: str, id: str) -> Release:
+        """Return a release that is staged on the app's current one. Raises `ReleaseOutdated`."""
+        return await self._request("GET", f"/apps/{_quote_segment(app)}/release", Release, staged=id)
+
+    async def set_up_app(self, app: str, setup: AppSetup) -> AppSetupResult:
+        """Apply an app.json. Raises `Invalid`, or `Conflict` if the app has been deployed."""
+        return await self._request("PUT", f"/apps/{_quote_segment(app)}/setup", AppSetupResult, setup)
 
     async def create_deployment(self, app: str, new: NewDeployment) -> Deployment:
         """Start deploying a release. Raises `DeploymentInProgress`."""

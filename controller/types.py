@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Annotated, Any, Literal
 
@@ -48,6 +49,12 @@ RELEASE_PROCESS = "release"
 """The process type that runs once before a release is deployed."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
 """The command that runs the release process in a slug."""
+POSTDEPLOY_PURPOSE = "postdeploy"
+"""The label `purpose` of the job that runs the `postdeploy` script of app.json."""
+SETUP_COUNT_MAX = 4
+"""The maximum number of jobs of one process type that app.json can start."""
+STAGED_ON_META_KEY = "staged_on"
+"""Metadata key of a release without code whose settings a build deploys: the ID of the release that it may replace."""
 _APP_NAME = re.compile(r"(?!.*--)[a-z](?:[a-z0-9-]{0,38}[a-z0-9])?")
 _PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)
 
@@ -135,6 +142,29 @@ class NewReviewApp(StrictStruct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
     branch: str
+
+
+class AppSetup(StrictStruct, frozen=True, kw_only=True):
+    """A request to set up an app before its first deploy, as its app.json describes.
+
+    `defaults` are values of variables, `generated` are the names of random secrets, and `required` has the description
+    of each variable that the operator must set. `resources` maps variables to providers, and `counts` process types to
+    numbers of jobs. A request with `is_postdeploy_done` only records that the `postdeploy` script has succeeded.
+    """
+
+    defaults: dict[str, str] = {}
+    generated: tuple[str, ...] = ()
+    required: dict[str, str] = {}
+    resources: dict[str, str] = {}
+    counts: dict[str, int] = {}
+    is_postdeploy_done: bool = False
+
+
+class AppSetupResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Lines that describe an app's setup without secret values, and whether its `postdeploy` script has succeeded."""
+
+    summary: tuple[str, ...] = ()
+    is_postdeploy_done: bool = False
 
 
 class ReviewResource(StrictStruct, frozen=True, kw_only=True):
@@ -236,6 +266,23 @@ class ProcessType(StrictStruct, frozen=True, kw_only=True):
     tags: dict[str, str] = {}
     is_global: bool = False
     is_singleton: bool = False
+    command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The operator's replacement for the Procfile's command or the image's CMD. If it is empty, those apply."""
+    entrypoint: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The operator's replacement for the image's ENTRYPOINT. As in Docker, it also discards the image's CMD."""
+    initial_count: int | msgspec.UnsetType = msgspec.UNSET
+    """The number of jobs that start when this type is first deployed."""
+
+    @property
+    def has_override(self) -> bool:
+        """Whether the operator chose what this type runs. Deploys keep it, even if the code does not define it."""
+        return self.command is not msgspec.UNSET or self.entrypoint is not msgspec.UNSET
+
+
+def common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
+    """Return the volumes for a new process type: those that all existing non-global types mount."""
+    first, *others = [process.volumes for process in processes if not process.is_global] or [()]
+    return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 
 class NewRelease(StrictStruct, frozen=True, kw_only=True):
@@ -268,9 +315,13 @@ class Release(NewRelease, frozen=True, kw_only=True):
 
 
 def initial_counts(release: NewRelease, base: NewRelease | None) -> dict[str, int]:
-    """Return the processes that a deploy starts by itself: one `web` process when that type first appears."""
-    had_web = base is not None and bool(base.artifact_ids) and "web" in base.processes
-    return {"web": 1} if "web" in release.processes and not had_web else {}
+    """Return the processes that a deploy starts: each new type's `initial_count`, which for `web` defaults to 1."""
+    deployed_types = base.processes if base and base.artifact_ids else {}
+    counts = {
+        type: int(type == "web") if process.initial_count is msgspec.UNSET else process.initial_count
+        for type, process in release.processes.items()
+    }
+    return {type: count for type, count in counts.items() if count and type not in deployed_types}
 
 
 class ReleaseRef(StrictStruct, frozen=True, kw_only=True):

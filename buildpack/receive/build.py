@@ -12,8 +12,9 @@ import hashlib
 import json
 import logging
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -21,6 +22,7 @@ import msgspec
 from buildpack.errors import AppBuildFailed, DeploymentFailed
 from buildpack.receive import images
 from buildpack.receive.layers import commit_layers, reusable_layers
+from buildpack.receive.setup.first_deploy import app_json_path, set_up_app, upload_and_read
 from buildpack.receive.verification import verify
 from buildpack.types import LAYERS_MAX, BuildResult
 from controller.blobstore.client import BlobClient
@@ -31,12 +33,14 @@ from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
     APP_ENV_MAX_BYTES,
     BUILD_COMMAND,
+    POSTDEPLOY_PURPOSE,
     PULL_COMMAND,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
     SOURCE_META_KEY,
     App,
     AppJob,
+    AppSetup,
     Artifact,
     Deployment,
     NewArtifact,
@@ -45,6 +49,7 @@ from controller.types import (
     NewRelease,
     ProcessType,
     Release,
+    common_volumes,
     initial_counts,
     is_web,
     service_name,
@@ -113,6 +118,7 @@ class BuildSource:
     repository_id: str = ""
     lfs_objects: frozenset[str] = frozenset()
     staged_release_id: str = ""
+    """A release whose settings are deployed with the code. See `controller.types.STAGED_ON_META_KEY`."""
     meta: Mapping[str, str] = field(default_factory=dict)
     """Additional metadata for the release."""
     image_reference: str = ""
@@ -147,6 +153,8 @@ class BuildOutput:
     result: BuildResult
     slug: Artifact
     env: Mapping[str, str]
+    postdeploy: str = ""
+    """The shell command of app.json's `postdeploy` script, if it has yet to succeed."""
 
 
 class Builder:
@@ -161,7 +169,7 @@ class Builder:
         """Build a slug from the source. Raises `AppBuildFailed`."""
         await report(f"-----> {'Deploying' if source.image_reference else 'Building'} {source.app.name}...")
         current_release = await self._current_release(source.app)
-        env = current_release.env if current_release else {}
+        env, postdeploy = await self._app_env(source), ""
         prefix = secrets.token_hex(16)
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
@@ -184,10 +192,31 @@ class Builder:
             if source.image_reference:
                 await self._pull(source, blobs, report)
             else:
+                postdeploy = await self._upload_and_set_up(source, current_release, blobs, report)
+                env = await self._app_env(source)
                 await self._compile(source, env, blobs, report)
-            return BuildOutput(*await self._collect_result(source, blobs), env)
+            return BuildOutput(*await self._collect_result(source, blobs), env, postdeploy)
         finally:
             await self._clean_up(blobs)
+
+    async def _app_env(self, source: BuildSource) -> dict[str, str]:
+        release = await self._staged_release(source) or await self._current_release(source.app)
+        return release.env if release else {}
+
+    async def _staged_release(self, source: BuildSource) -> Release | None:
+        """Return the settings that replace those of the current release, if any. Raises `ReleaseOutdated`."""
+        id = source.staged_release_id
+        return await self._controller.staged_release(source.app.id, id) if id else None
+
+    async def _upload_and_set_up(
+        self, source: BuildSource, release: Release | None, blobs: _TemporaryBlobs, report: ProgressCallback
+    ) -> str:
+        """Upload the source. At the first deploy, apply its app.json and return `BuildOutput.postdeploy`."""
+        is_configured = source.staged_release_id or (release and release.artifact_ids)
+        path = "" if is_configured else app_json_path(release.env if release else {})
+        upload = partial(self._blobstore.put_temp, blobs.instance, blobs.source)
+        content = await upload_and_read(source.content, upload, path)
+        return await set_up_app(self._controller, source.app, content, report)
 
     async def deployed_commit_and_paths(self, app: App) -> tuple[str, list[str]]:
         """Return the commit of the app's current release, and its `BuildResult.paths` (empty means all files).
@@ -220,6 +249,8 @@ class Builder:
             await report(line)
         if RELEASE_PROCESS in release.processes:
             await self._run_release_command(source.app, release, build_output.result, report)
+        if build_output.postdeploy:
+            await self._run_postdeploy(source.app, release, build_output, report)
         # If another deployment interferes, rebase the release on its result and retry.
         while (deployment := await self._start_deployment(release, current_release)) is None:
             await asyncio.sleep(RETRY_DELAY_S)
@@ -257,12 +288,25 @@ class Builder:
             resources=process.resources,
             labels={"purpose": RELEASE_PROCESS},
         )
+        await self._run_script("the release command", app, request, report)
+
+    async def _run_postdeploy(self, app: App, release: Release, output: BuildOutput, report: ProgressCallback) -> None:
+        """Run the script before the processes start, because it typically creates the tables that they need."""
+        await report("-----> Running the postdeploy script of app.json...")
+        request = NewJob(
+            args=("/bin/sh" if output.result.image else "/bin/bash", "-c", output.postdeploy),
+            release_id=release.id,
+            is_detached=True,
+            labels={"purpose": POSTDEPLOY_PURPOSE},
+        )
+        await self._run_script("the postdeploy script", app, request, report)
+        await self._controller.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
+
+    async def _run_script(self, name: str, app: App, request: NewJob, report: ProgressCallback) -> None:
         job = await self.run_job(app, request, report)
         if job.exit_status != 0:
             outcome = f"exited with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
-            raise DeploymentFailed(
-                f"the release command {outcome}", hint="see its output above; the new release was not deployed"
-            )
+            raise DeploymentFailed(f"{name} {outcome}", hint="see its output above; the new release was not deployed")
 
     async def _current_release(self, app: App) -> Release | None:
         try:
@@ -302,7 +346,6 @@ class Builder:
     async def _compile(
         self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs, report: ProgressCallback
     ) -> None:
-        await self._blobstore.put_temp(blobs.instance, blobs.source, source.content)
         _check_build_job(await self.run_job(source.app, await self._job_request(source, env, blobs), report))
 
     async def _pull(self, source: BuildSource, blobs: _TemporaryBlobs, report: ProgressCallback) -> None:
@@ -473,13 +516,10 @@ class Builder:
         self, source: BuildSource, current_release: Release | None, build_output: BuildOutput
     ) -> Release:
         paths = "\n".join(build_output.result.paths)
+        current_release = await self._staged_release(source) or current_release
         previous_processes = current_release.processes if current_release else {}
         result = build_output.result
-        default_process = ProcessType(volumes=_common_volumes(previous_processes.values()))
-        processes = {
-            type: _build_process_type(source.app, type, previous_processes.get(type, default_process), result)
-            for type in sorted(result.processes)
-        }
+        processes = _process_types(source.app, previous_processes, result)
         if not processes.keys() - {RELEASE_PROCESS}:
             raise AppBuildFailed(
                 f"{source.app.name} has nothing to run, so nothing was released",
@@ -550,10 +590,18 @@ def _keeps_buildpack(release: Release | None) -> bool:
     return release.meta.get(_KEEPS_BUILDPACK_META_KEY) != "false"
 
 
-def _common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
-    """Return the volumes for a new process type: those that all existing non-global types mount."""
-    first, *others = [process.volumes for process in processes if not process.is_global] or [()]
-    return tuple(volume for volume in first if all(volume in volumes for volumes in others))
+def _process_types(app: App, previous: Mapping[str, ProcessType], result: BuildResult) -> dict[str, ProcessType]:
+    """Return the types that the build defines, and those for which the operator chose a command.
+
+    An image's default command is assumed to be `web` only if the operator has not given it other types instead.
+    """
+    own_commands = {type: "" for type, process in previous.items() if process.has_override}
+    commands = own_commands | result.processes
+    if own_commands and "web" not in previous and commands.get("web") == "":
+        del commands["web"]
+    result = msgspec.structs.replace(result, processes=commands)
+    default = ProcessType(volumes=common_volumes(previous.values()))
+    return {type: _build_process_type(app, type, previous.get(type, default), result) for type in sorted(commands)}
 
 
 def _build_process_type(app: App, type: str, previous: ProcessType, result: BuildResult) -> ProcessType:

@@ -1,11 +1,11 @@
-"""Delay a push until the databases of its review app are ready."""
+"""Delay a push until the databases of its review app or its app.json are ready."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 from buildpack.errors import PushRefused
-from buildpack.receive.build import ProgressCallback
 from controller.client import ControllerClient
 from controller.types import App
 from discovery.wire import clock
@@ -14,8 +14,8 @@ POLL_INTERVAL_S = 0.5
 READY_TIMEOUT_S = 1800.0
 
 
-async def wait_for_resources(controller: ControllerClient, app: App, report: ProgressCallback) -> None:
-    """Report the progress of a review app's resources until all are ready.
+async def wait_for_resources(controller: ControllerClient, app: App, report: Callable[[str], Awaitable[None]]) -> None:
+    """Report the progress of an app's resources until all are ready.
 
     Raises:
         PushRefused: A resource has failed, or is not ready after `READY_TIMEOUT_S`.

@@ -18,9 +18,11 @@ from controller.auth.permissions import Permission
 from controller.state.store import ControllerStore
 from controller.types import (
     BUILD_COMMAND,
+    POSTDEPLOY_PURPOSE,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
     REVIEW_PARENT_META_KEY,
+    STAGED_ON_META_KEY,
     App,
     NewArtifact,
     NewDeployment,
@@ -35,7 +37,7 @@ from controller.types import (
 from discovery.wire.errors import Forbidden
 from hostd.types import BUILD_CACHE_VOLUME, Port, VolumeMount
 
-_PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS)
+_PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
 """The values of the label `purpose` on the jobs of a push."""
 
 
@@ -72,6 +74,8 @@ async def _is_slug(request: ApiRequest[NewArtifact]) -> bool:
 
 
 async def _is_code_release(request: ApiRequest[NewRelease]) -> bool:
+    if STAGED_ON_META_KEY in request.body.meta:  # Only the operator stages settings.
+        return False
     # Accept any release as the base, because the current one may have changed since git-receive read it.
     bases = [None, *await request.backend.store.releases(request.app.id)]
     return any(changes_only_code(request.app, request.body, base) for base in bases)
@@ -84,7 +88,12 @@ async def _is_code_deployment(request: ApiRequest[NewDeployment]) -> bool:
         return False
     base = await store.release(app.id, new.base_id) if new.base_id else None
     release = await store.release(app.id, new.release_id)
-    return new.processes in ({}, initial_counts(release, base)) and changes_only_code(app, release, base)
+    if new.processes not in ({}, initial_counts(release, base)):
+        return False
+    return changes_only_code(app, release, base) or any(
+        staged.meta.get(STAGED_ON_META_KEY) == new.base_id and changes_only_code(app, release, staged)
+        for staged in await store.releases(app.id)
+    )
 
 
 async def _is_push_job(request: ApiRequest[None]) -> bool:
@@ -101,6 +110,9 @@ async def _starts_push_job(request: ApiRequest[NewJob]) -> bool:
         return False
     if new.labels == {"purpose": "build"}:
         return await is_pull_job(store, new) or await _is_build(store, new)
+    if new.labels == {"purpose": POSTDEPLOY_PURPOSE}:
+        plain_job = NewJob(args=new.args, release_id=new.release_id, is_detached=True, labels=new.labels)
+        return new == plain_job and not await store.is_deployed(request.app)
     if new.labels == {"purpose": RELEASE_PROCESS} and new.release_id:
         return _is_release_command(new, await store.release(request.app.id, new.release_id))
     return False

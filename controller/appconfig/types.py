@@ -5,9 +5,11 @@ from __future__ import annotations
 from typing import Literal
 
 from controller.resources.volume_backups.types import NewVolumeBackupPolicy
-from controller.types import Link, NewAutoscaleRule, NewRoute, NewSchedule
+from controller.types import Link, NewAutoscaleRule, NewRoute, NewSchedule, Release
 from hostd.types import Port, Resources, SecretFile, StrictStruct, VolumeMount
 
+NO_RELEASE = Release(artifact_ids=(), app_id="", number=0)
+"""The settings of an app that has no release."""
 PRUNABLE_SECTIONS = ("env", "processes", "routes", "links", "cron")
 """The sections whose entries can be removed without losing data."""
 
@@ -24,7 +26,7 @@ class ProcessConfig(StrictStruct, frozen=True, kw_only=True):
 
     Without a `count`, an existing type keeps its count and a new one gets one job. A type with a `command` or an
     `entrypoint` exists even if the code does not define it. The empty command selects the image's own. Volume names
-    have no app ID. A variable that is `None`, and a file without content, keep their current values.
+    have no app ID. A variable that is `None`, and a file with the content `(hidden)`, keep their current values.
     """
 
     count: int | None = None
@@ -56,7 +58,7 @@ class ResourceConfig(StrictStruct, frozen=True, kw_only=True):
 
 
 class ReviewConfig(StrictStruct, frozen=True, kw_only=True):
-    """The settings of review apps: the name of their template app, and of the resource whose data they copy."""
+    """The settings of review apps: the name of their template app, and the variable of the resource they copy."""
 
     is_enabled: bool = True
     template: str = ""
@@ -85,6 +87,7 @@ class AppConfig(StrictStruct, frozen=True, kw_only=True):
     review_apps: ReviewConfig | None = None
     sleep_after_s: float | None = None
     deploy_timeout_s: float | None = None
+    build_memory_bytes: int | None = None
     has_access_log: bool | None = None
 
 

@@ -12,6 +12,7 @@ import hashlib
 import re
 from collections.abc import Awaitable, Callable
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.errors import AppNotFound
@@ -36,7 +37,7 @@ from router.types import AppPolicy
 
 REVIEW_APPS_MAX = 10
 """The limit per parent app. It is needed because every pusher can create review apps."""
-_INHERITED_VARIABLES = ("APP_BASE", "BUILDPACK_URL", "PORT")
+_INHERITED_VARIABLES = ("APP_BASE", "APP_JSON_PATH", "BUILDPACK_URL", "PORT")
 
 
 def candidate_names(parent: App, branch: str) -> tuple[str, str]:
@@ -55,7 +56,11 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
         ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
         env = process.env if copy_env else {}
         processes[type] = replace(
-            process, volumes=ownership.qualify_volumes(app.id, volumes), ports=tuple(ports), env=env
+            process,
+            volumes=ownership.qualify_volumes(app.id, volumes),
+            ports=tuple(ports),
+            initial_count=UNSET,
+            env=env,
         )
     env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
     return NewRelease(artifact_ids=(), env=env, processes=processes)

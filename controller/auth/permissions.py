@@ -62,6 +62,8 @@ class Permission(StrEnum):
     # Permissions that apply to one app.
     ACCESS_LOG_READ = auto()
     APP_READ = auto()
+    APP_SET_UP = auto()
+    """Apply app.json to an app that has not been deployed."""
     APP_UPDATE = auto()
     APP_DELETE = auto()
     BUILD_CREATE = auto()
@@ -112,6 +114,7 @@ _PUSH_PERMISSIONS = frozenset(
         Permission.ARTIFACT_CREATE,
         Permission.SSH_KEY_READ,
         Permission.APP_READ,
+        Permission.APP_SET_UP,
         Permission.APP_DELETE,
         Permission.DEPLOYMENT_WATCH,
         Permission.DEPLOYMENT_CREATE,

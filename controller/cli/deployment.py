@@ -27,14 +27,16 @@ STREAM_READ_TIMEOUT_S = 20.0
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 
 
-def deploy(session: Session, release: Release, base_id: str | UnsetType = UNSET) -> None:
-    """Deploy `release` and print every step.
+def deploy(
+    session: Session, release: Release, base_id: str | UnsetType = UNSET, counts: dict[str, int] | None = None
+) -> None:
+    """Deploy `release` and print every step. `counts` start the process types that are new.
 
     Raises `CommandFailed` if the deployment was rolled back, and `ReleaseOutdated` if the app's current release is
     no longer `base_id`.
     """
     started_s = clock.monotonic_s()
-    body = NewDeployment(release_id=release.id, base_id=base_id)
+    body = NewDeployment(release_id=release.id, base_id=base_id, processes=counts or {})
     deployment = session.request("POST", session.app_path("deployments"), Deployment, body)
     if deployment.new_release_id != release.id:  # A rollback creates a new release.
         release = get_release(session, deployment.new_release_id)
@@ -75,7 +77,7 @@ def apply_release(session: Session, current: Release | None, new: NewRelease) ->
     print(f"Created release v{release.number}", flush=True)
     base_id = current.id if current else ""
     if release.artifact_ids:
-        deploy(session, release, base_id)
+        deploy(session, release, base_id, types.initial_counts(release, current))
     else:
         session.request("PUT", session.app_path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
 

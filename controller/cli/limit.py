@@ -12,7 +12,16 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import BUILD_MEMORY_META_KEY, App, AppChange, NewRelease, ProcessType, Release, parse_process_type
+from controller.types import (
+    BUILD_MEMORY_META_KEY,
+    App,
+    AppChange,
+    NewRelease,
+    ProcessType,
+    Release,
+    common_volumes,
+    parse_process_type,
+)
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -129,7 +138,7 @@ def get_process_type(release: Release | None, name: str) -> ProcessType:
     if name not in processes and release is not None and release.artifact_ids:
         available_types = ", ".join(sorted(processes)) or "none; check the Procfile"
         raise NotFound(f"no process type {name!r}", hint=f"available types: {available_types}")
-    return processes.get(parse_process_type(name), ProcessType())
+    return processes.get(parse_process_type(name), ProcessType(volumes=common_volumes(processes.values())))
 
 
 def update_process_type(session: Session, current: Release | None, name: str, process: ProcessType) -> None:

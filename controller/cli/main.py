@@ -20,6 +20,8 @@ COMMANDS = {
     "info": "controller.cli.app:info",
     "open": "controller.cli.edge.urls:open_app",
     "delete": "controller.cli.app:delete",
+    "export": "controller.cli.apply:export",
+    "apply": "controller.cli.apply:apply",
     "scale": "controller.cli.scale:scale",
     "autoscale": "controller.cli.edge.autoscale:group",
     "sleep": "controller.cli.edge.sleep:group",

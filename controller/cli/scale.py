@@ -119,6 +119,14 @@ def scale(
         _ScaleWatcher(session, formation.release_id, changed_counts, global_types, job_states, is_json).wait(timeout_s)
 
 
+def scale_and_wait(session: Session, release: Release, counts: dict[str, int], timeout_s: float) -> None:
+    """Scale the current release and print its jobs' changes. Raises `CommandFailed` or `DeadlineExceeded`."""
+    job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
+    formation = session.request("PUT", session.app_path("scale"), Formation, Scale(processes=counts))
+    global_types = {name for name, process in release.processes.items() if process.is_global}
+    _ScaleWatcher(session, formation.release_id, counts, global_types, job_states, is_quiet=False).wait(timeout_s)
+
+
 def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Release | None:
     """Deploy a new release if the requests change any tag or mode. Return the app's release afterwards."""
     current = current_release(session)

@@ -95,6 +95,11 @@ class Session:
             parse_app_name(self._app)
         return self._app
 
+    @property
+    def has_explicit_app(self) -> bool:
+        """Whether `--app` or `FLYNN_APP` selects the app."""
+        return bool(self._app)
+
     @cached_property
     def _remote(self) -> tuple[ClusterProfile, str] | None:
         from controller.cli import git

@@ -13,7 +13,7 @@ from controller.cli.deployment import apply_release
 from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.types import AppVolume, MoveVolume, Release
+from controller.types import AppVolume, MoveVolume, ProcessType, Release
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound, Unavailable
@@ -82,6 +82,8 @@ def add(session: Session, volume: str, size: str | None, process_type: str | Non
     processes = {}
     for type_name in type_names:
         process = get_process_type(current, type_name)
+        if current and type_name not in current.processes:  # Its own volume replaces an inherited one at that path.
+            process = ProcessType(volumes=tuple(other for other in process.volumes if other.path != path))
         if any(existing.path == path for existing in process.volumes):
             raise AlreadyExists(f"{type_name} already has a volume at {path}", hint=_LIST_HINT)
         processes[type_name] = msgspec.structs.replace(process, volumes=(*process.volumes, mount))

@@ -26,6 +26,7 @@ from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME
 
 MEMORY_MIN_BYTES, MEMORY_MAX_BYTES = 256 * MIB, 2**20 * MIB
 APPLIANCE_VOLUME_MIN_BYTES = 512 * MIB
+_NAME_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9]*(-[a-z0-9]+)+")
 _VARIABLE_PATTERN = re.compile(r"[A-Z][A-Z0-9_]{0,99}_URL")
 
 
@@ -53,6 +54,13 @@ def check_variable(variable: str) -> None:
         raise Invalid(
             f"invalid variable name {variable[:80]!r}", hint="use uppercase letters, digits and _, and end with _URL"
         )
+
+
+def check_name(name: str) -> None:
+    """Raise `Invalid` unless a resource can have this name. Commands tell it from a variable by its dash."""
+    if not _NAME_PATTERN.fullmatch(name):
+        hint = "use up to 63 lowercase letters, digits and dashes, with at least one dash, as in shop-db"
+        raise Invalid(f"invalid resource name {name[:80]!r}", hint=hint)
 
 
 def check_limits(memory_bytes: int, volume_bytes: int) -> None:

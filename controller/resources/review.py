@@ -44,9 +44,9 @@ async def ensure_review_resources(service: ResourceService, store: ControllerSto
         await service.add(app, NewResource(provider=original.provider, variable=variable, source=source))
 
 
-async def review_resources(service: ResourceService, app: App) -> list[ReviewResource]:
-    """Return the progress of a review app's resources. For any other app, return nothing."""
-    if REVIEW_PARENT_META_KEY not in app.meta:
+async def review_resources(service: ResourceService, store: ControllerStore, app: App) -> list[ReviewResource]:
+    """Return the progress of the resources of a review app or an undeployed app. Otherwise return nothing."""
+    if REVIEW_PARENT_META_KEY not in app.meta and await store.is_deployed(app):
         return []
     return [
         ReviewResource(name=info.name, variable=info.attachments[app.name], state=info.state, message=info.message)

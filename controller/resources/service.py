@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 from collections.abc import Callable, Collection
 
@@ -109,14 +110,16 @@ class ResourceService:
 
     # Lifecycle
 
-    async def add(self, app: App, new: NewResource) -> ResourceInfo:
+    async def add(self, app: App, new: NewResource, *, attachments_max: float = math.inf) -> ResourceInfo:
         """Create a resource and attach it to an app. See `NewResource`.
 
         Raises:
             Invalid: An option is out of range, or the source has no backup of the requested time.
-            Conflict: The variable is already set, or the source cannot be copied.
+            Conflict: The variable or name is in use, the source cannot be copied, or the app has `attachments_max`.
         """
         provider = find_provider(new.provider)
+        if new.name:
+            records.check_name(new.name)
         records.check_limits(new.memory_bytes, new.volume_bytes)
         if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
             raise Invalid("memory and disk limits apply to a whole server", hint="add --dedicated")
@@ -130,7 +133,7 @@ class ResourceService:
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
         name = await self.inventory.update(
-            lambda current: _add(current, app, replace(new, variable=variable), lost_names)
+            lambda current: _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
         )
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
@@ -380,7 +383,9 @@ class ResourceService:
         return status
 
 
-def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str]) -> str:
+def _add(
+    inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str], attachments_max: float
+) -> str:
     provider = find_provider(new.provider)
     is_shared = provider.is_shareable and not new.is_dedicated
     if existing := records.attached_as(inventory, app.id, new.variable):
@@ -392,6 +397,10 @@ def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Coll
             hint = "choose another variable with --as, or remove that resource"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
         return existing.name
+    if new.name in inventory.resources:
+        raise Conflict(f"resource {new.name} exists or is being deleted", hint="attach it, or choose another name")
+    if sum(app.id in item.attachments for item in inventory.resources.values()) >= attachments_max:
+        raise Conflict(f"{app.name} already has {attachments_max} resources", hint="use `flynn resource add`")
     shared_appliances = (
         item
         for item in inventory.appliances.values()
@@ -401,7 +410,7 @@ def _add(inventory: Inventory, app: App, new: NewResource, lost_appliances: Coll
     appliance = next(shared_appliances, None) or records.add_appliance(
         inventory, provider.name, is_shared=is_shared, memory_bytes=new.memory_bytes, volume_bytes=new.volume_bytes
     )
-    name = records.unused_name(inventory, f"{app.name}-{provider.name}")
+    name = new.name or records.unused_name(inventory, f"{app.name}-{provider.name}")
     inventory.resources[name] = Resource(
         name=name,
         provider=provider.name,

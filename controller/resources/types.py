@@ -330,16 +330,17 @@ class TaskRequest(StrictStruct, frozen=True, kw_only=True):
 # API
 
 
-class NewResource(StrictStruct, frozen=True, kw_only=True):
+class NewResource(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to add a resource to an app.
 
     `variable` receives the URL. It defaults to the provider's usual one, or for a copy to one derived from the new
     resource's name. `memory_bytes` and `volume_bytes` apply to a dedicated appliance, where 0 selects the default.
     Repeating a request with the same provider and variable returns the existing resource. A request for a copy does so
-    only while that resource is an unfinished copy of the same `source`.
+    only while that resource is an unfinished copy of the same `source`. `name` defaults to `APP-PROVIDER`.
     """
 
     provider: str
+    name: str = ""
     variable: str = ""
     is_dedicated: bool = False
     memory_bytes: int = 0

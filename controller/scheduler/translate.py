@@ -142,6 +142,10 @@ def has_runner(artifacts: Sequence[Artifact]) -> bool:
 
 
 def _process_args(type: str, process: ProcessType, artifacts: Sequence[Artifact]) -> tuple[str, ...]:
+    if process.entrypoint is not msgspec.UNSET:
+        return process.entrypoint + (process.command or ())
+    if process.command:
+        return _one_off_args(NewJob(args=process.command), artifacts)
     if process.args:
         return process.args
     config = config_of(artifacts)

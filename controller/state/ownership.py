@@ -12,14 +12,21 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from controller.types import App, Release, service_name
+from controller.types import App, NewRoute, Release, service_name
 from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
+from router.errors import InvalidRoute
 
 SYSTEM_PORTS = frozenset({22, 53, 80, 443, 1111, 1113, 1114, 1115, 2222, 4001})
 """Ports that the host uses: SSH, DNS, the router, discovery, hostd (API, join, peers) and git."""
 JOB_PORT_MIN = 55000
 _VOLUME_NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
+
+
+def check_route_port(new: NewRoute) -> None:
+    """Raise `InvalidRoute` if a TCP or UDP route asks for a port that belongs to the host."""
+    if new.kind != "http" and (new.port in SYSTEM_PORTS or new.port >= JOB_PORT_MIN):
+        raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
 
 
 def is_own_volume(app_id: str, name: str) -> bool:

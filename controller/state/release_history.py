@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from controller.types import SOURCE_META_KEY, ProcessType, Release
+from controller.types import SOURCE_META_KEY, STAGED_ON_META_KEY, ProcessType, Release, common_volumes
 
 
 def rollback_target(releases: Iterable[Release], current: Release) -> Release | None:
@@ -30,13 +30,18 @@ def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]
     A type that `current` lacks keeps its own limits and volumes, and gains the volumes that all current types share.
     Global types are excluded from that sharing, because their volumes are separate on each node.
     """
-    first, *others = [process.volumes for process in current.processes.values() if not process.is_global] or [()]
-    shared_mounts = tuple(mount for mount in first if all(mount in mounts for mounts in others))
+    shared_mounts = common_volumes(current.processes.values())
     process_types = {}
     for type, process in old.processes.items():
         if current_process := current.processes.get(type):
             process_types[type] = replace(
-                current_process, args=process.args, env=process.env, user=process.user, working_dir=process.working_dir
+                current_process,
+                args=process.args,
+                command=process.command,
+                entrypoint=process.entrypoint,
+                env=process.env,
+                user=process.user,
+                working_dir=process.working_dir,
             )
         elif process.is_global:
             process_types[type] = process
@@ -63,6 +68,8 @@ def changed_variables(before: Release, after: Release) -> list[str]:
 
 def creation_reason(release: Release, base: Release | None) -> str:
     """Describe why a release was created, based on how it differs from the release that was current."""
+    if STAGED_ON_META_KEY in release.meta:
+        return "settings for a build"
     base = base or replace(release, artifact_ids=(), env={}, processes={})
     if release.artifact_ids != base.artifact_ids:
         if SOURCE_META_KEY in release.meta:

@@ -294,6 +294,10 @@ class ControllerStore:
 
         return [with_outcome(release) for release in await self.releases(app_id)]
 
+    async def is_deployed(self, app: App) -> bool:
+        """Return whether the app's current release has code."""
+        return bool(app.release_id and (await self.release(app.id, app.release_id)).artifact_ids)
+
     async def resource_env(self, app_id: str) -> dict[str, str]:
         """Return the variables that an app's resources set."""
         stored = await self.get(keyspace.resource_env(app_id), dict[str, str])

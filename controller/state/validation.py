@@ -26,6 +26,7 @@ from controller.types import (
     PROCESS_COUNT_MAX,
     PROCESS_FILES_MAX,
     RELEASE_FILES_MAX_BYTES,
+    RELEASE_PROCESS,
     App,
     Artifact,
     Link,
@@ -221,8 +222,20 @@ def check_env_size(env: Mapping[str, str], previous: Mapping[str, str]) -> None:
         )
 
 
+def _check_overrides(name: str, process: ProcessType) -> None:
+    if name == RELEASE_PROCESS and (process.has_override or process.initial_count):
+        raise Invalid("the release process cannot have a command or a count", hint="define it in the Procfile")
+    if process.entrypoint == () and not process.command:
+        raise Invalid(f"process type {name}: an empty entrypoint needs a command")
+    if any("\0" in arg for arg in (*(process.entrypoint or ()), *(process.command or ()))):
+        raise Invalid(f"process type {name}: an argument contains a NUL byte")
+    if not 0 <= (process.initial_count or 0) <= PROCESS_COUNT_MAX:
+        raise Invalid(f"invalid count {name}={process.initial_count}", hint=f"use 0 to {PROCESS_COUNT_MAX}")
+
+
 def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
+    _check_overrides(name, process)
     check_env(process.env)
     check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files or ()])
     if len(process.files or ()) > PROCESS_FILES_MAX:
@@ -249,6 +262,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
         if port.number in INTERNAL_ROUTER_PORTS:
             hint = f"use 0 (automatic) or a port outside {INTERNAL_ROUTER_PORTS[0]} to {INTERNAL_ROUTER_PORTS[-1]}"
             raise Invalid(f"process type {name}: port {port.number} is reserved for databases", hint=hint)
+        if not 0 <= port.target <= 65535:
+            raise Invalid(f"process type {name}: invalid target port {port.target}", hint="use 1 to 65535")
         if port.ranges:
             raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="omit `ranges`")
 

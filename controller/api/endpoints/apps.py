@@ -6,6 +6,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.api.routing import ApiRequest, EndpointGroup
+from controller.appconfig import setup
 from controller.auth.permissions import Permission
 from controller.errors import AppHasVolumes
 from controller.state import validation
@@ -14,6 +15,8 @@ from controller.types import (
     App,
     AppChange,
     AppDeleted,
+    AppSetup,
+    AppSetupResult,
     NewApp,
 )
 from discovery.wire.errors import Invalid
@@ -65,6 +68,12 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
         return replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
 
     return await request.backend.store.change_app(request.app.id, apply_change)
+
+
+@endpoints.add("PUT", "/apps/{app}/setup", Permission.APP_SET_UP)
+async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
+    """Add the variables, resources and counts of an app.json to an app that has not been deployed."""
+    return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
 
 
 @endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)

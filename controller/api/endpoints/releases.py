@@ -6,10 +6,11 @@ from msgspec.structs import replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.errors import NoRelease
+from controller.errors import NoRelease, ReleaseOutdated
 from controller.state import ownership, release_history, validation
 from controller.state.store import ControllerStore, new_id
 from controller.types import (
+    STAGED_ON_META_KEY,
     App,
     NewRelease,
     Release,
@@ -17,6 +18,8 @@ from controller.types import (
 )
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
+
+_CURRENT_QUERY = {"staged": "the ID of a release that is staged on the current one, to get instead"}
 
 endpoints = EndpointGroup()
 
@@ -54,9 +57,14 @@ async def get_release(request: ApiRequest[None]) -> Release:
     return validation.public_release(release, request.app)
 
 
-@endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT)
+@endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT, query=_CURRENT_QUERY)
 async def get_current_release(request: ApiRequest[None]) -> Release:
     """Get an app's current release."""
+    if staged_id := request.http.query.get("staged"):
+        staged = await request.backend.store.release(request.app.id, staged_id)
+        if staged.meta.get(STAGED_ON_META_KEY) != request.app.release_id:
+            raise ReleaseOutdated(f"{request.app.name} was modified during the build", hint="try again")
+        return validation.public_release(staged, request.app)
     return validation.public_release(await current_release(request.backend.store, request.app), request.app)
 
 

@@ -31,5 +31,5 @@ async def ensure_review_app(request: ApiRequest[NewReviewApp]) -> App:
 
 @endpoints.add("GET", "/apps/{app}/review-resources", Permission.REVIEW_APP_READ)
 async def list_review_resources(request: ApiRequest[None]) -> list[ReviewResource]:
-    """Get the progress of a review app's resources. The list is empty for other apps."""
-    return await review_resources(request.backend.resources, request.app)
+    """Get the progress of the resources of a review app or an undeployed app. The list is empty for other apps."""
+    return await review_resources(request.backend.resources, request.backend.store, request.app)

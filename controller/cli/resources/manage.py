@@ -185,7 +185,11 @@ def resize(session: Session, reference: str | None, memory_bytes: int, volume_by
     """
     if not memory_bytes and not volume_bytes:
         raise Invalid("no new size was given", hint="pass --memory or --disk")
-    old = find_resource(session, reference)
+    resize_resource(session, find_resource(session, reference), memory_bytes, volume_bytes)
+
+
+def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volume_bytes: int) -> None:
+    """Change the limits of a resource's server, and wait until it has restarted. 0 keeps a value."""
     jobs_path = f"/apps/{old.appliance}/jobs"
     jobs = session.request("GET", jobs_path, list[AppJob])
     body = ApplianceResize(memory_bytes=memory_bytes, volume_bytes=volume_bytes)

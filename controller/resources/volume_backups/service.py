@@ -35,6 +35,13 @@ _DURATION_RANGES_S = {
 }
 
 
+def check_policy(new: NewVolumeBackupPolicy) -> None:
+    """Raise `Invalid` if a duration is out of range."""
+    for field, (label, minimum_s, maximum_s, allowed) in _DURATION_RANGES_S.items():
+        if (duration_s := getattr(new, field)) is not None and not minimum_s <= duration_s <= maximum_s:
+            raise Invalid(f"a {label} of {duration_s:g} s is out of range", hint=f"use {allowed}")
+
+
 async def repository_host(store: ControllerStore, inventory: Inventory, repository: str) -> str:
     """Return the node that stores a repository. Empty if it is in S3, or if its store has not started yet."""
     resource = inventory.resources.get(repository)
@@ -86,9 +93,7 @@ class VolumeBackupService:
     async def enable(self, app: App, name: str, new: NewVolumeBackupPolicy) -> None:
         """Create or change a volume's policy. Raises `VolumeNotFound` or `Invalid`."""
         changes = {field: value for field, value in asdict(new).items() if value is not None}
-        for field, (label, minimum_s, maximum_s, allowed) in _DURATION_RANGES_S.items():
-            if field in changes and not minimum_s <= changes[field] <= maximum_s:
-                raise Invalid(f"a {label} of {changes[field]:g} s is out of range", hint=f"use {allowed}")
+        check_policy(new)
         key = f"{app.id}.{name}"
         processes = (await self._store.release(app.id, app.release_id)).processes.values() if app.release_id else ()
         mounted = {mount.name for process in processes for mount in process.volumes}

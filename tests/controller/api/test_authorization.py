@@ -60,6 +60,7 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/review-apps",
     "PUT /apps/{app}/review-apps",
     "GET /apps/{app}/review-resources",
+    "PUT /apps/{app}/setup",
     "GET /deployments/{deployment}/events",
 }
 APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}

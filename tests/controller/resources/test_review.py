@@ -11,11 +11,11 @@ from controller.resources.inventory import InventoryStore
 from controller.resources.service import ResourceService
 from controller.resources.types import CopySource, Inventory, NewResource
 from controller.state.store import ControllerStore
-from controller.types import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
+from controller.types import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment
 from discovery.wire.errors import Conflict
 from discovery.wire.http.client import HttpClient
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY
+from tests.controller.conftest import KEY, new_release
 
 
 @pytest.fixture
@@ -48,6 +48,7 @@ async def test_review_app_gets_its_own_resources_once(
     postgres, redis = (inventory.resources[item.name] for item in await client.review_resources(app.id))
     assert (postgres.source, redis.source) == (CopySource(resource="shop-postgres"), None)
     assert inventory.appliances[postgres.appliance].is_shared
+    await client.create_deployment(parent.id, NewDeployment(release_id=(await new_release(client, parent)).id))
     assert await client.review_resources(parent.id) == []
 
 

@@ -78,8 +78,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
-    if new.kind != "http" and (new.port in ownership.SYSTEM_PORTS or new.port >= ownership.JOB_PORT_MIN):
-        raise InvalidRoute(f"port {new.port} is reserved for the host", hint="omit the port to get a free one")
+    ownership.check_route_port(new)
     if new.kind == "udp":
         await _check_mesh_port(backend, new.port)
     if new.domain:

@@ -1,0 +1,316 @@
+"""`flynn export` and `flynn apply`: an app's whole configuration as one file."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+from msgspec.structs import replace
+
+from controller.appconfig import planning
+from controller.appconfig.diff import for_app, route_label, without_secrets
+from controller.appconfig.document import format_config, parse_config, to_document
+from controller.appconfig.planning import RESTART_META_KEY, ConfigPlan
+from controller.appconfig.snapshot import (
+    AppSnapshot,
+    convert,
+    current_config,
+    exported_config,
+    route_config,
+    route_request,
+    target_release,
+)
+from controller.appconfig.types import NO_RELEASE, PRUNABLE_SECTIONS, AppConfig
+from controller.cli import output
+from controller.cli.app import current_release, get_release
+from controller.cli.deploy import deploy_directory, deploy_image, source_digest
+from controller.cli.deployment import apply_release, create_release
+from controller.cli.options import json_option, with_app, yes_option
+from controller.cli.resources import operations
+from controller.cli.resources.manage import resize_resource
+from controller.cli.resources.selection import find_resource
+from controller.cli.scale import scale_and_wait
+from controller.cli.session import Session
+from controller.errors import ReleaseOutdated
+from controller.resources.types import NewAttachment, NewResource, ResourceInfo
+from controller.resources.volume_backups.types import VolumeBackupReport
+from controller.state.validation import check_changeable
+from controller.types import (
+    BUILD_MEMORY_META_KEY,
+    REVIEW_COPY_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    STAGED_ON_META_KEY,
+    AccessLogSetting,
+    App,
+    AppChange,
+    AutoscaleStatus,
+    ClusterInfo,
+    Formation,
+    NewApp,
+    RouteChange,
+    Schedule,
+    SleepSettings,
+    SleepStatus,
+    parse_app_name,
+)
+from discovery.wire.cli import CliCommand, CommandFailed
+from discovery.wire.errors import Invalid, ServiceError
+from router.types import Route, RouteStatus
+
+
+@click.command("export", cls=CliCommand, example="flynn export > flynn.yaml")
+@click.option("--secrets", "has_secrets", is_flag=True, help="Include the values of variables and mounted files.")
+@json_option
+@with_app
+def export(session: Session, has_secrets: bool, is_json: bool) -> None:
+    """Print the app's whole configuration, for `flynn apply`.
+
+    Variables are listed as null, which keeps their values when the file is applied. The output has no data,
+    certificates or route passwords.
+    """
+    app = session.request("GET", session.app_path(), App)
+    check_changeable(app)
+    config = exported_config(read_snapshot(session, app.name))
+    config = config if has_secrets else without_secrets(config)
+    if is_json:
+        output.print_json(to_document(config))
+    else:
+        print(format_config(config), end="")
+
+
+@click.command("apply", cls=CliCommand, example="flynn apply flynn.yaml")
+@click.argument("file", type=click.File("rb"), default="flynn.yaml", help="Default: flynn.yaml. Use - for stdin.")
+@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only validate the file and show the changes.")
+@click.option("--prune", "prunes", is_flag=True, help="Also remove the settings that the file does not list.")
+@yes_option
+@with_app
+def apply(session: Session, file: BinaryIO, is_dry_run: bool, prunes: bool, is_confirmed: bool) -> None:
+    """Show how a file differs from the app's configuration, and apply it.
+
+    The app is the one that -a or FLYNN_APP selects, then the file's `name`, then that of the git remote. It is created
+    if necessary. No database or volume is ever deleted. Repeating the command completes an interrupted one.
+    """
+    config = parse_config(file.read(), file.name)
+    if session.has_explicit_app or not config.name:
+        names = {app.id: app.name for app in session.request("GET", "/apps", list[App])}
+        config = for_app(config, names.get(session.app, session.app))
+    if config.source and config.source.directory:
+        directory = Path(file.name).parent / config.source.directory
+        config = replace(config, source=replace(config.source, directory=str(directory)))
+    plan = plan_config(session, config, prune=PRUNABLE_SECTIONS if prunes else ())
+    print(f"Changes to {config.name}:" if plan.changes else f"No changes to {config.name}")
+    for line in (*(f"  {change}" for change in plan.changes), *plan.notes):
+        print(line, flush=True)
+    if is_dry_run or not plan.changes:
+        return
+    if not is_confirmed and not output.confirm(f"Apply these changes to {config.name}?"):
+        raise CommandFailed("cancelled; nothing was changed")
+    try:
+        apply_plan(session, plan)
+    except (ServiceError, CommandFailed, KeyboardInterrupt):
+        output.print_notice("The file was not applied completely. `flynn apply` shows and applies what remains.")
+        raise
+    print(f"Applied the configuration of {config.name}")
+
+
+def read_snapshot(session: Session, name: str) -> AppSnapshot:
+    """Read the records of the app with this name, which need not exist."""
+    apps = session.request("GET", "/apps", list[App])
+    app = next((app for app in apps if app.name == name), App(id="", name=name))
+    snapshot = AppSnapshot(
+        app=app,
+        domain=session.request("GET", "/cluster", ClusterInfo).domain,
+        app_names={item.id: item.name for item in apps},
+        routes=session.request("GET", "/routes", list[RouteStatus]),
+        resources=session.request("GET", "/resources", list[ResourceInfo]),
+    )
+    if not app.id:
+        return snapshot
+    session = session.for_app(app.id)
+    statuses = session.request("GET", session.app_path("autoscaling"), list[AutoscaleStatus])
+    return dataclasses.replace(
+        snapshot,
+        release=get_release(session, app.release_id) if app.release_id else NO_RELEASE,
+        counts=_counts(session, app.release_id),
+        schedules=session.request("GET", session.app_path("schedules"), list[Schedule]),
+        autoscale_rules=[status.rule for status in statuses],
+        volume_backups=session.request("GET", session.app_path("volume-backups"), list[VolumeBackupReport]),
+        sleep_after_s=session.request("GET", session.app_path("sleep"), SleepStatus).after_s,
+        has_access_log=session.request("GET", session.app_path("access-log"), AccessLogSetting).is_enabled,
+    )
+
+
+def _counts(session: Session, release_id: str) -> dict[str, int]:
+    formations = session.request("GET", session.app_path("formations"), list[Formation])
+    return next((formation.processes for formation in formations if formation.release_id == release_id), {})
+
+
+def read_config(session: Session) -> AppConfig:
+    """Return the configuration of the selected app, with its secret values. Raises `AppNotFound`."""
+    return current_config(read_snapshot(session, session.request("GET", session.app_path(), App).name))
+
+
+def plan_config(session: Session, config: AppConfig, prune: Collection[str] = ()) -> ConfigPlan:
+    """Validate a configuration and compare it with the app `config.name`. Changes nothing. Raises `Invalid`."""
+    digest = ""
+    if config.source and config.source.directory:
+        if not (directory := Path(config.source.directory)).is_dir():
+            raise Invalid(f"source.directory: {directory} is not a directory", hint="use a path relative to the file")
+        digest = source_digest(directory)
+    return planning.plan(read_snapshot(session, parse_app_name(config.name)), config, prune=prune, source_digest=digest)
+
+
+def apply_plan(session: Session, plan: ConfigPlan) -> None:
+    """Apply a plan with at most one deployment, and print its progress. Raises `ServiceError` or `CommandFailed`.
+
+    What the new jobs need is added before the deployment. Routes that the old jobs serve are changed only after it.
+    """
+    if not plan.changes:
+        return
+    if not plan.snapshot.app.id:
+        app = session.request("POST", "/apps", App, NewApp(name=plan.target.name))
+        print(f"Created {app.name}", flush=True)
+        snapshot = read_snapshot(session, app.name)
+        plan = dataclasses.replace(plan, snapshot=snapshot, current=current_config(snapshot))
+    session = session.for_app(plan.target.name)
+    needs_restart = _update_app(session, plan)
+    _add_routes(session, plan)
+    if not plan.snapshot.deployed_types:
+        _update_routes(session, plan)
+    _apply_resources(session, plan)
+    _apply_release(session, plan, needs_restart=needs_restart)
+    if plan.snapshot.deployed_types:
+        _update_routes(session, plan)
+    _apply_counts(session, plan)
+    _apply_settings(session, plan)
+    _set_meta(session, _review_meta(session, plan) | {RESTART_META_KEY: None})
+
+
+def _set_meta(session: Session, changes: dict[str, str | None]) -> None:
+    old = session.request("GET", session.app_path(), App).meta
+    if (meta := {key: value for key, value in (old | changes).items() if value is not None}) != old:
+        session.request("POST", session.app_path(), App, AppChange(meta=meta))
+
+
+def _update_app(session: Session, plan: ConfigPlan) -> bool:
+    """Store the settings that a deployment uses. Return whether the jobs must restart even without a new release."""
+    current, target, app = plan.current, plan.target, session.request("GET", session.app_path(), App)
+    if (app.id, app.release_id) != (plan.snapshot.app.id, plan.snapshot.app.release_id):
+        raise ReleaseOutdated(f"{app.name} was modified after the changes were computed", hint="try again")
+    needs_restart = bool(plan.snapshot.deployed_types) and (
+        target.links != current.links
+        or target.resources.keys() != current.resources.keys()
+        or app.meta.get(RESTART_META_KEY) == app.release_id
+    )
+    build_memory = str(target.build_memory_bytes) if target.build_memory_bytes else None
+    _set_meta(
+        session, {RESTART_META_KEY: app.release_id if needs_restart else None, BUILD_MEMORY_META_KEY: build_memory}
+    )
+    if (target.links, target.deploy_timeout_s) != (current.links, current.deploy_timeout_s):
+        change = AppChange(links=target.links, deploy_timeout_s=target.deploy_timeout_s)
+        session.request("POST", session.app_path(), App, change)
+    return needs_restart
+
+
+def _add_routes(session: Session, plan: ConfigPlan) -> None:
+    old_labels = set(map(route_label, plan.current.routes))
+    for new in plan.target.routes:
+        if route_label(new) not in old_labels:
+            route = session.request("POST", session.app_path("routes"), Route, route_request(plan.snapshot, new))
+            print(f"Added the route {route_label(route_config(plan.snapshot, route))}", flush=True)
+
+
+def _update_routes(session: Session, plan: ConfigPlan) -> None:
+    targets = {route_label(route): route for route in plan.target.routes}
+    for route in (route for route in plan.snapshot.routes if route.owner == plan.snapshot.app.id):
+        old = route_config(plan.snapshot, route)
+        if (new := targets.get(route_label(old))) is None:
+            session.request("DELETE", session.app_path("routes", route.id))
+        elif new != old:
+            request = route_request(plan.snapshot, new)
+            users = request.basic_auth | dict.fromkeys(old.basic_auth.keys() - new.basic_auth.keys())
+            basic_auth = (users or None) if new.basic_auth else {}
+            change = convert(request, RouteChange, basic_auth=basic_auth, certificate=None, private_key=None)
+            session.request("POST", session.app_path("routes", route.id), Route, change)
+
+
+def _apply_resources(session: Session, plan: ConfigPlan) -> None:
+    # Read them again, because another app's plan may have created a shared resource.
+    existing = {item.name: item for item in session.request("GET", "/resources", list[ResourceInfo])}
+    for variable, new in plan.target.resources.items():
+        if (resource := existing.get(new.name)) is None:
+            resource = operations.create_resource(session, convert(new, NewResource, variable=variable))
+            print(f"{resource.name} is ready, and its URL is in {variable}", flush=True)
+        elif variable not in plan.current.resources:
+            path = session.app_path("resources", resource.name)
+            resource = session.request("PUT", path, ResourceInfo, NewAttachment(variable=variable))
+            resource = operations.wait_until_ready(session, resource)
+            print(f"Attached {resource.name} as {variable}", flush=True)
+        elif resource.state == "provisioning":  # An interrupted apply created it.
+            resource = operations.wait_until_ready(session, resource)
+        if new.memory_bytes not in (0, resource.memory_bytes) or new.volume_bytes > resource.volume_bytes:
+            resize_resource(session, resource, new.memory_bytes, new.volume_bytes)
+
+
+def _apply_release(session: Session, plan: ConfigPlan, *, needs_restart: bool) -> None:
+    old, new, source = plan.snapshot.release, target_release(plan.snapshot, plan.target), plan.target.source
+    if plan.deploys_source and source:
+        # The old code may not run with the new settings, so they take effect together with the new code.
+        staged = create_release(session, replace(new, artifact_ids=(), meta={STAGED_ON_META_KEY: old.id}))
+        if source.image:
+            deploy_image(session, source.image, staged_release_id=staged.id)
+        else:
+            deploy_directory(session, Path(source.directory), staged_release_id=staged.id)
+    elif needs_restart or (new.env, new.processes) != (old.env, old.processes):
+        apply_release(session, old if old.id else None, new)
+
+
+def _apply_counts(session: Session, plan: ConfigPlan) -> None:
+    if (release := current_release(session)) is None or not release.artifact_ids:
+        return
+    if missing := sorted(plan.target.processes.keys() - plan.current.processes.keys() - release.processes.keys()):
+        hint = "give it a command, add it to the Procfile, or remove it from the file"
+        raise CommandFailed(f"the deployed code has no process type {missing[0]!r}", hint)
+    processes = {type: process for type, process in plan.target.processes.items() if type in release.processes}
+    old_rules = {type: process.autoscale for type, process in plan.current.processes.items() if process.autoscale}
+    rules = {type: process.autoscale for type, process in processes.items() if process.autoscale}
+    for type in old_rules.keys() - rules.keys():
+        session.request("DELETE", session.app_path("autoscaling", type))
+    for type, rule in rules.items() - old_rules.items():
+        session.request("PUT", session.app_path("autoscaling", type), body=rule)
+    old_counts = _counts(session, release.id)
+    counts = {
+        type: process.count
+        for type, process in processes.items()
+        if process.count is not None and process.count != old_counts.get(type, 0)
+        if process != plan.current.processes.get(type)  # Autoscaling may have changed the count of another type.
+    }
+    if counts:
+        scale_and_wait(session, release, counts, plan.target.deploy_timeout_s or plan.snapshot.app.deploy_timeout_s)
+
+
+def _apply_settings(session: Session, plan: ConfigPlan) -> None:
+    current, target = plan.current, plan.target
+    for schedule in set(current.cron) - set(target.cron):
+        session.request("DELETE", session.app_path("schedules", schedule.name))
+    for schedule in set(target.cron) - set(current.cron):
+        session.request("POST", session.app_path("schedules"), body=schedule)
+    for name, policy in target.volume_backups.items() - current.volume_backups.items():
+        session.request("PUT", session.app_path("volumes", name, "backup-policy"), body=policy)
+    if target.sleep_after_s is not None and target.sleep_after_s != current.sleep_after_s:
+        session.request("PUT", session.app_path("sleep"), body=SleepSettings(after_s=target.sleep_after_s))
+    if target.has_access_log is not None and target.has_access_log != current.has_access_log:
+        session.request("PUT", session.app_path("access-log"), body=AccessLogSetting(is_enabled=target.has_access_log))
+
+
+def _review_meta(session: Session, plan: ConfigPlan) -> dict[str, str | None]:
+    if (review := plan.target.review_apps) is None or review == plan.current.review_apps:
+        return {}
+    template_id = next((id for id, name in plan.snapshot.app_names.items() if name == review.template), "")
+    return {
+        REVIEW_TEMPLATE_META_KEY: template_id if review.is_enabled else None,
+        REVIEW_COPY_META_KEY: find_resource(session, review.copy_data).name if review.copy_data else None,
+    }

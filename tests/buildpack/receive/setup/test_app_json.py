@@ -1,0 +1,108 @@
+"""Finding and parsing app.json."""
+
+from __future__ import annotations
+
+import io
+import json
+import tarfile
+from collections.abc import AsyncIterator
+
+import pytest
+
+from buildpack.errors import PushRefused
+from buildpack.receive.setup.app_json import parse_app_json
+from buildpack.receive.setup.first_deploy import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
+from controller.types import REVIEW_PARENT_META_KEY, App, AppSetup
+
+APP = App(id="1", name="shop")
+
+
+def test_every_spelling_of_the_schema_is_read() -> None:
+    document = {
+        "addons": ["heroku-postgresql:mini", {"plan": "heroku-redis", "as": "QUEUE"}, "jawsdb", "papertrail:choklad"],
+        "env": {
+            "MODE": "live",
+            "WORKERS": 2,
+            "DEBUG": {"value": False},
+            "KEY": {"generator": "secret"},
+            "TOKEN": {"description": "From the vendor"},
+            "EMPTY": {"value": "", "required": True},
+            "OPTIONAL": {"required": "false"},
+            "HEROKU_APP_NAME": {"required": True},
+            "HEROKU_PARENT_APP_NAME": {"required": True},
+        },
+        "formation": [{"process": "web", "quantity": "2", "size": "eco"}, {"process": "worker", "quantity": 50}],
+        "scripts": {"postdeploy": {"command": "seed"}, "dokku": {"predeploy": "x"}},
+    }
+    result = parse_app_json(json.dumps(document).encode("utf-8-sig"), APP)
+    assert result.setup == AppSetup(
+        defaults={"MODE": "live", "WORKERS": "2", "DEBUG": "false", "HEROKU_APP_NAME": "shop"},
+        generated=("KEY",),
+        required={"TOKEN": "From the vendor", "EMPTY": ""},
+        resources={"DATABASE_URL": "postgres", "QUEUE_URL": "redis", "JAWSDB_URL": "mysql"},
+        counts={"web": 2, "worker": 4},
+    )
+    assert result.postdeploy == "seed"
+    assert [warning.split("'")[1] for warning in result.warnings] == ["papertrail:choklad", "worker"]
+
+
+def test_review_environment_applies_only_to_review_apps() -> None:
+    content = b'{"addons": ["jawsdb"], "environments": {"review": {"addons": [], "scripts": {"postdeploy": "seed"}}}}'
+    review = parse_app_json(content, App(id="2", name="review", meta={REVIEW_PARENT_META_KEY: "1"}))
+    assert (review.postdeploy, review.setup) == ("seed", AppSetup())
+    assert parse_app_json(content, APP).postdeploy == ""
+
+
+@pytest.mark.parametrize("content", [b"", b"[1]", b'{"expo": {"name": "x"}}', b'{"env": [], "addons": null}'])
+def test_unrelated_or_empty_file_asks_for_nothing(content: bytes) -> None:
+    assert parse_app_json(content, APP).setup == AppSetup()
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b'{\n  "env" 1}', "app.json:2:9"),
+        (b'{"addons": [3]}', r"addons\[0\]"),
+        (b'{"env": {"A": "\\ud800"}}', "invalid"),
+        pytest.param(b"[" * 100_000, "app.json", id="deep"),
+    ],
+)
+def test_malformed_file_is_refused(content: bytes, message: str) -> None:
+    with pytest.raises(PushRefused, match=message):
+        parse_app_json(content, APP)
+
+
+async def test_file_is_read_from_the_app_directory_during_the_upload() -> None:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for name, content in {"app.json": b" " * (APP_JSON_MAX_BYTES + 1), "./api/app.json": b"{}"}.items():
+            member = tarfile.TarInfo(name)
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield buffer.getvalue()
+
+    async def upload(stream: AsyncIterator[bytes]) -> None:
+        assert b"".join([chunk async for chunk in stream]) == buffer.getvalue()
+
+    assert await upload_and_read(chunks(), upload, app_json_path({"APP_BASE": "/api/"})) == b"{}"
+    assert await upload_and_read(chunks(), upload, app_json_path({"APP_JSON_PATH": ""})) == b""
+    with pytest.raises(PushRefused, match="larger than"):
+        await upload_and_read(chunks(), upload, app_json_path({}))
+
+
+async def test_huge_header_exhausts_only_the_reader() -> None:
+    header = tarfile.TarInfo("name")
+    header.type, header.size = tarfile.GNUTYPE_LONGNAME, 256 * 2**20
+
+    async def chunks() -> AsyncIterator[bytes]:
+        yield header.tobuf()
+        for _ in range(256):
+            yield bytes(2**20)
+
+    async def upload(stream: AsyncIterator[bytes]) -> None:
+        assert sum([len(chunk) async for chunk in stream]) > header.size
+
+    with pytest.raises(PushRefused, match="damaged"):
+        await upload_and_read(chunks(), upload, "app.json")

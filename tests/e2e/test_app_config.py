@@ -1,0 +1,82 @@
+"""app.json at the first push, and an app that `flynn apply` creates from an image."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.e2e.apps import sample_app
+from vagrant.lab.apps import commit
+from vagrant.lab.registry import LabRegistry
+from vagrant.lab.sandbox import Sandbox
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
+APP_JSON = {
+    "addons": ["papertrail"],
+    "env": {"KEY": {"generator": "secret"}, "TOKEN": {"description": "From the vendor"}},
+    "formation": {"web": {"quantity": 2}, "worker": {"quantity": 1}},
+    "scripts": {"postdeploy": "[[ $TOKEN = right ]] && echo $KEY >> /data/seeded"},
+}
+CONFIG = """
+name: queue
+source: {image: "IMAGE"}
+processes:
+  server:
+    count: 2
+    command: echo started >> /data/log; exec httpd -f -p 7000
+    ports: [{target: 7000}]
+    volumes: [{name: data, path: /data}]
+"""
+
+
+@pytest.mark.usefixtures("registered_key")
+def test_app_json_is_applied_once_across_failed_first_pushes(sandbox: Sandbox) -> None:
+    with sample_app(sandbox, "static") as app:
+
+        def push(worker: str, *, succeeds: bool) -> str:
+            (app.directory / "Procfile").write_text(f"worker: {worker}\n")
+            commit(sandbox, app.directory, "Change the worker")
+            result = sandbox.try_run("git", "push", "flynn", "main", cwd=app.directory)
+            assert (result.status == 0) == ("Application deployed" in result.text) == succeeds, result.text
+            return result.text
+
+        (app.directory / "app.json").write_text(json.dumps(APP_JSON))
+        app.flynn("volume add data:/data")
+        app.flynn("limit set worker memory=100M")
+        output = push("exit 1", succeeds=False)
+        assert "flynn -a static env set TOKEN=VALUE" in output
+        assert "'papertrail' is not available" in output
+        app.flynn("env set TOKEN=wrong")
+        assert "the postdeploy script exited with status 1" in push("exit 2", succeeds=False)
+        key = app.flynn("env get KEY")
+        app.flynn("env set TOKEN=right")
+        assert "ended with status 3" in push("exit 3", succeeds=False)
+        assert key.strip() not in push("test -s /data/seeded && exec sleep inf", succeeds=True)
+        assert app.flynn("run cat /data/seeded") == key
+        assert app.flynn("scale").split() == ["web=2", "worker=1"]
+        assert "100M" in app.flynn("limit")
+
+
+def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox, registry: LabRegistry) -> None:
+    def flynn(*args: str) -> str:
+        return sandbox.run("flynn", "-a", "queue", *args).out
+
+    image, file = registry.add("tiny", name="team/queue:v1"), sandbox.directory / "queue.yaml"
+    flynn("registry", "add", registry.address, "--insecure")
+    try:
+        file.write_text(CONFIG.replace("IMAGE", image))
+        flynn("apply", str(file), "-y")
+        assert len(json.loads(flynn("deployment", "--json"))) == 1
+        assert flynn("run", "cat", "/data/log").split() == ["started"] * 2
+        assert flynn("apply", str(file), "--prune") == "No changes to queue\n"
+
+        exported = flynn("export")
+        file.write_text(CONFIG.replace("IMAGE", image + "-missing") + "env: {A: b}")
+        assert sandbox.try_run("flynn", "apply", str(file), "-y").status != 0
+        flynn("deploy", "--image", image)
+        assert flynn("export") == exported
+        assert flynn("scale").split() == ["server=2"]
+    finally:
+        sandbox.try_run("flynn", "-a", "queue", "delete", "-y", "--with-volumes")
+        sandbox.try_run("flynn", "registry", "remove", registry.address)
