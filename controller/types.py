@@ -130,6 +130,19 @@ class App(StrictStruct, frozen=True, kw_only=True):
     updated_at: float = 0
 
 
+AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asleep", "maintenance"]
+
+
+class AppStatus(App, frozen=True, kw_only=True):
+    """An app with its state and its best URL, which is empty if it has no HTTP route.
+
+    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some healthy jobs, and `down` has none.
+    """
+
+    state: AppState
+    url: str = ""
+
+
 class NewApp(StrictStruct, frozen=True, kw_only=True):
     """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
 
@@ -451,6 +464,8 @@ class NewJob(StrictStruct, frozen=True, kw_only=True):
     can_bind_mount: bool = False
     inherits_proxy: bool = False
     working_dir: str = ""
+    user: str | msgspec.UnsetType = msgspec.UNSET
+    """`USER[:GROUP]`, as names or IDs. The default is the image's user."""
     labels: dict[str, str] = {}
 
 

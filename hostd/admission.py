@@ -51,6 +51,7 @@ VOLUME_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,127}")
 _EXEC_INFIX = ".exec-"
 _HOSTNAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9._-]{0,62}")
 _SERVICE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_NAMED_USER = re.compile(r"\w[\w.-]{0,63}(:\w[\w.-]{0,63})?", re.ASCII)
 _USER = re.compile(r"(\d{1,10})(?::(\d{1,10})((?:,\d{1,10}){0,64}))?")
 _TEXT_MAX_BYTES = 1024 * 1024
 _LABEL_MAX_BYTES = 4096
@@ -66,7 +67,7 @@ def check(spec: JobSpec) -> None:
     check_files(spec)
     _check_args(spec.args)
     _check_env(spec.env)
-    highest_id = max(*user_of(spec), *groups_of(spec))
+    highest_id = 0 if has_user_name(spec) else max(*user_of(spec), *groups_of(spec))
     if spec.user_namespace == "job" and highest_id >= USERNS_ID_COUNT:
         raise _invalid_field(
             "user", spec.user, f"at most {USERNS_ID_COUNT - 1}, the highest ID in a job's user namespace"
@@ -169,11 +170,16 @@ def capabilities_of(spec: JobSpec) -> tuple[str, ...]:
     return tuple(sorted({*DEFAULT_CAPABILITIES, *added_names}))
 
 
+def has_user_name(spec: JobSpec) -> bool:
+    """Return whether the job's user or group is a name, which must be resolved in its image before the launch."""
+    return bool(_NAMED_USER.fullmatch(spec.user)) and not _USER.fullmatch(spec.user)
+
+
 def user_of(spec: JobSpec | ExecSpec) -> tuple[int, int]:
     """Return the UID and GID. The GID defaults to the UID. Raises `InvalidSpec`."""
     match = _USER.fullmatch(spec.user)
     if match is None:
-        raise _invalid_field("user", spec.user, "a numeric uid, uid:gid or uid:gid,gid…")
+        raise _invalid_field("user", spec.user, "USER or USER:GROUP, as names or IDs, or UID:GID,GID…")
     uid = int(match[1])
     return uid, int(match[2]) if match[2] else uid
 

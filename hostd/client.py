@@ -8,7 +8,7 @@ from __future__ import annotations
 import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
 
@@ -27,6 +27,7 @@ from hostd.types import (
     ROSTER_KEY,
     ClusterRecord,
     Condition,
+    ExecSpec,
     HostImage,
     HostStatus,
     Job,
@@ -141,6 +142,13 @@ class HostClient:
     def attach(self, job_id: str, *, replay_log: bool = False) -> AbstractAsyncContextManager[ClientWebSocket]:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
         return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if replay_log else None)
+
+    @asynccontextmanager
+    async def exec(self, job_id: str, spec: ExecSpec) -> AsyncIterator[ClientWebSocket]:
+        """Run a command inside a job, and attach to it. Leaving the block terminates the command."""
+        async with self._http.websocket(_job_path(job_id) + "/exec") as websocket:
+            await websocket.send_text(msgspec.json.encode(spec).decode())
+            yield websocket
 
     # logs and events
 

@@ -447,6 +447,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
     Attributes:
         args: The full command.
         user: Numeric `uid[:gid[,gid…]]`. 0 is root inside the job. Groups after the first are supplementary.
+            Names in `user[:group]` are resolved in the job's image at each launch.
         has_tty: Allocate a pseudo-terminal of `rows` x `columns`.
         has_stdin: Keep stdin open until an attached client closes it.
         attach_timeout_s: The time that a job with `has_tty` or `has_stdin` waits for its first client before it starts.

@@ -106,7 +106,7 @@ async def _is_push_job(request: ApiRequest[None]) -> bool:
 
 async def _starts_push_job(request: ApiRequest[NewJob]) -> bool:
     store, new = request.backend.store, request.body
-    if not new.is_detached or new.has_tty or new.working_dir:
+    if not new.is_detached or new.has_tty or new.working_dir or new.user:
         return False
     if new.labels == {"purpose": "build"}:
         return await is_pull_job(store, new) or await _is_build(store, new)

@@ -167,12 +167,51 @@ class ScheduleStore:
         if not (await self._store.raw.txn([compare_exists(key)], [Delete(key), event])).succeeded:
             raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
 
+    async def run_now(self, app: App, name: str, jobs: AppJobs) -> ScheduleRun:
+        """Start an additional run, which `Cron` then tracks like any other. The next due time stays the same.
+
+        Raises `ScheduleNotFound`, `Conflict` while another run is active, and the errors of `AppJobs.place`.
+        """
+        if (stored := await self._store.get(keyspace.schedule(app.id, name), Schedule)) is None:
+            raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
+        schedule = stored[0]
+        if active_run := _active_run(schedule):
+            hint = f"wait for it, or stop it with `flynn kill {active_run.job_id}`"
+            raise Conflict(f"the previous run of {name} has not ended", hint=hint)
+        host_id, spec = await jobs.place(app, _new_job(schedule), name=name)
+        run = ScheduleRun(due_at=clock.now_s(), state="running", job_id=spec.id, started_at=clock.now_s())
+        schedule = await self.record(schedule, run)
+        try:
+            await jobs.start(host_id, spec)
+        except ServiceError as error:
+            if not error.retry:
+                await self.record(schedule, replace(run, state="failed", reason=error.message))
+            raise
+        return run
+
+    async def record(self, schedule: Schedule, run: ScheduleRun, **changes: float | str) -> Schedule:
+        """Add or update a run, and set other fields. Raises `Conflict` if the stored schedule has changed."""
+        after = replace(with_run(schedule, run), **changes)
+        await self.compare_and_swap(schedule, after, event_put("run", schedule.app_id, schedule.name, run))
+        if run.reason:
+            log.warning("schedule %s/%s: run %s: %s", schedule.app_id, schedule.name, run.state, run.reason)
+        return after
+
+    async def compare_and_swap(self, before: Schedule, after: Schedule, *events: Put) -> None:
+        """Replace a stored schedule. Raises `Conflict` if it no longer equals `before`."""
+        key = keyspace.schedule(before.app_id, before.name)
+        stored, revision = await self._store.get(key, Schedule) or (None, 0)
+        writes = [Put(key, encode(after)), *events]
+        if stored != before or not (await self._store.raw.txn([compare_revision(key, revision)], writes)).succeeded:
+            raise Conflict("the schedule was modified concurrently", hint="try again")
+
 
 class Cron:
     """Start runs when they are due, and track them until they end."""
 
     def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs) -> None:
         self._store = store
+        self._schedules = ScheduleStore(store)
         self._desired = desired
         self._hosts = hosts
         self._jobs = jobs
@@ -206,10 +245,12 @@ class Cron:
     async def _reconcile(self, id: str, schedule: Schedule) -> None:
         try:
             if (run := _active_run(schedule)) and (ended_run := await self._check_run(run, schedule.timeout_s)):
-                schedule = await self._record(schedule, ended_run, due_at=self._due_at_after_run(schedule, ended_run))
+                schedule = await self._schedules.record(
+                    schedule, ended_run, due_at=self._due_at_after_run(schedule, ended_run)
+                )
                 self._running_since_s.pop(run.job_id, None)
             if (due_s := corrected_due_at(schedule, clock.now_s())) < schedule.due_at:
-                await self._compare_and_swap(schedule, replace(schedule, due_at=due_s))
+                await self._schedules.compare_and_swap(schedule, replace(schedule, due_at=due_s))
             elif schedule.due_at <= clock.now_s():
                 await self._start(await self._skip_missed(schedule))
         except ServiceError as error:
@@ -260,7 +301,7 @@ class Cron:
         reason = schedule.wait_reason or "the cluster was down"
         if last_due_s > second_due_s:
             reason += "; later runs were also missed"
-        return await self._record(
+        return await self._schedules.record(
             schedule, ScheduleRun(due_at=schedule.due_at, state="missed", reason=reason), due_at=last_due_s
         )
 
@@ -268,40 +309,33 @@ class Cron:
         is_done = any(run.due_at == schedule.due_at and run.state == "done" for run in schedule.runs)
         # A clock that was behind can make a completed run due again.
         if is_done and clock.now_s() - schedule.due_at > CLOCK_JUMP_S:
-            await self._compare_and_swap(schedule, replace(schedule, due_at=next_due_at(schedule, schedule.due_at)))
+            await self._schedules.compare_and_swap(
+                schedule, replace(schedule, due_at=next_due_at(schedule, schedule.due_at))
+            )
             return
         try:
             if _active_run(schedule):
                 raise Conflict("the previous run has not ended")
-            new = NewJob(args=schedule.args, is_detached=True, labels={"schedule": schedule.name})
+            new = _new_job(schedule)
             host_id, spec = await self._jobs.place(await self._store.app(schedule.app_id), new, name=schedule.name)
         except ServiceError as error:
             if schedule.wait_reason != error.message:
-                await self._compare_and_swap(schedule, replace(schedule, wait_reason=error.message))
+                await self._schedules.compare_and_swap(schedule, replace(schedule, wait_reason=error.message))
             return
         run = ScheduleRun(due_at=schedule.due_at, state="running", job_id=spec.id, started_at=clock.now_s())
-        schedule = await self._record(schedule, run, due_at=next_due_at(schedule, schedule.due_at), wait_reason="")
+        schedule = await self._schedules.record(
+            schedule, run, due_at=next_due_at(schedule, schedule.due_at), wait_reason=""
+        )
         try:
             await self._jobs.start(host_id, spec)
         except ServiceError as error:
             # After a retryable error the job may have started anyway. `_check_run` resolves that case.
             if not error.retry:
-                await self._record(schedule, replace(run, state="failed", reason=error.message))
+                await self._schedules.record(schedule, replace(run, state="failed", reason=error.message))
 
-    async def _record(self, schedule: Schedule, run: ScheduleRun, **changes: float | str) -> Schedule:
-        after = replace(with_run(schedule, run), **changes)
-        await self._compare_and_swap(schedule, after, event_put("run", schedule.app_id, schedule.name, run))
-        if run.reason:
-            log.warning("schedule %s/%s: run %s: %s", schedule.app_id, schedule.name, run.state, run.reason)
-        return after
 
-    async def _compare_and_swap(self, before: Schedule, after: Schedule, *events: Put) -> None:
-        """Replace a stored schedule. Raises `Conflict` if it no longer equals `before`."""
-        key = keyspace.schedule(before.app_id, before.name)
-        stored, revision = await self._store.get(key, Schedule) or (None, 0)
-        writes = [Put(key, encode(after)), *events]
-        if stored != before or not (await self._store.raw.txn([compare_revision(key, revision)], writes)).succeeded:
-            raise Conflict("the schedule was modified concurrently")
+def _new_job(schedule: Schedule) -> NewJob:
+    return NewJob(args=schedule.args, is_detached=True, labels={"schedule": schedule.name})
 
 
 def _active_run(schedule: Schedule) -> ScheduleRun | None:

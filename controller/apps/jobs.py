@@ -94,7 +94,7 @@ class AppJobs:
             message = (
                 f"{app.name} has no job {job_id[:80]!r} on the nodes that are up; node {', '.join(down_nodes)} is down"
             )
-            hint = "a job and its log are stored on one node; `flynn ps -a` shows which one"
+            hint = "a job and its log are stored on one node; `flynn ps --all` shows which one"
             raise AppJobNotFound(message, hint=hint)
         if job is None or job.spec.labels.get("app") != app.id:
             raise AppJobNotFound(f"{app.name} has no job {job_id[:80]!r}", hint="run `flynn ps` to list the app's jobs")
@@ -261,7 +261,7 @@ class AppJobs:
         if host is None:
             raise NotFound(f"node {job.host_id} is no longer available")
         async with host.client.attach(job.spec.id, replay_log=replay_logs) as upstream:
-            close_code = await _relay(client, upstream, transport_of(client).is_closing)
+            close_code = await relay(client, upstream, transport_of(client).is_closing)
             if close_code in (None, _CLOSE_SERVICE_RESTART) or not job.spec.has_stdin:
                 return
             with suppress(OSError):  # The signal may be stuck behind input that the job does not read.
@@ -282,7 +282,7 @@ def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:
     return tuple({mount.path: mount for mount in mounts}.values())
 
 
-async def _relay(client: MessageSocket, host: MessageSocket, is_client_gone: Callable[[], bool]) -> int | None:
+async def relay(client: MessageSocket, host: MessageSocket, is_client_gone: Callable[[], bool]) -> int | None:
     """Relay messages in both directions until the host has sent the exit status or the client disconnects.
 
     Return the client's close code (RFC 6455, section 7.4.1) if the client disconnected first. Raises `OSError` if the

@@ -83,6 +83,8 @@ class Permission(StrEnum):
     JOB_STOP = auto()
     JOB_RESTART = auto()
     JOB_ATTACH = auto()
+    JOB_EXEC = auto()
+    """Run any command inside a running job, as any of its users."""
     LOG_READ = auto()
     RELEASE_READ = auto()
     RELEASE_READ_CURRENT = auto()
@@ -101,6 +103,7 @@ class Permission(StrEnum):
     ROUTE_READ = auto()
     ROUTE_WRITE = auto()
     SCHEDULE_READ = auto()
+    SCHEDULE_RUN = auto()
     SCHEDULE_WRITE = auto()
     VOLUME_MOVE = auto()
     VOLUME_READ = auto()

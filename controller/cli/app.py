@@ -10,9 +10,9 @@ import click
 
 from controller.cli import git, output
 from controller.cli.edge import sleep
-from controller.cli.edge.urls import get_urls, port_url, print_urls
+from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
-from controller.cli.session import DEFAULT_REMOTE, Session
+from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, Session
 from controller.errors import AppHasVolumes
 from controller.resources.types import ResourceInfo
 from controller.types import (
@@ -20,6 +20,7 @@ from controller.types import (
     REVIEW_PARENT_META_KEY,
     App,
     AppDeleted,
+    AppStatus,
     AppVolume,
     Formation,
     Maintenance,
@@ -35,7 +36,7 @@ _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
 
 @click.command("create", cls=CliCommand, example="flynn create example")
-@click.argument("name", default="", help="Name of the app. Default: a random name.")
+@click.argument("name", default="", help="Name of the app. Default: the value of -a, or else a random name.")
 @click.option(
     "-r",
     "--remote",
@@ -45,26 +46,19 @@ _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
     help="Git remote to add, or '' for none.",
 )
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Replace an existing git remote without asking.")
-@with_cluster
+@with_app
 def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None:
     """Create an app and add a git remote for it.
 
     A name has 1 to 40 lowercase letters, digits and dashes. The command prints the app's URL.
     """
+    name = name or click.get_current_context().meta.get(APP_OPTION, "")
     if name:
         parse_app_name(name)
-    if remote and not _REMOTE_NAME_PATTERN.fullmatch(remote):
-        raise Invalid(f"invalid git remote name {remote!r}", hint="use letters, digits, dots, dashes and underscores")
+    if remote:
+        url = git.app_url(session.cluster.git_address, name)
+        confirm_remote(remote, url, is_confirmed=is_confirmed, rename_hint="-r NAME to use another name")
     should_add_remote = bool(remote) and git.is_repository()
-    existing_url = git.remotes().get(remote) if should_add_remote else None
-    if existing_url not in (None, git.app_url(session.cluster.git_address, name)) and not is_confirmed:
-        if not sys.stdin.isatty():
-            raise Conflict(
-                f"git remote {remote!r} already exists ({existing_url})",
-                hint="pass -y to replace it, or -r NAME to use another name",
-            )
-        if not output.confirm(f"Git remote {remote!r} already exists ({existing_url}). Replace it?"):
-            raise CommandFailed("cancelled; no app was created")
     app = session.request("POST", "/apps", App, NewApp(name=name))
     url = git.app_url(session.cluster.git_address, app.name)
     if should_add_remote:
@@ -78,20 +72,37 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
         )
 
 
+def confirm_remote(remote: str, url: str, *, is_confirmed: bool, rename_hint: str) -> None:
+    """Validate the name of a git remote, and ask before replacing another URL. Raises an error unless it may be set."""
+    if not _REMOTE_NAME_PATTERN.fullmatch(remote):
+        raise Invalid(f"invalid git remote name {remote!r}", hint="use letters, digits, dots, dashes and underscores")
+    existing_url = git.remotes().get(remote)
+    if existing_url in (None, url) or is_confirmed:
+        return
+    if not sys.stdin.isatty():
+        hint = f"pass -y to replace it, or {rename_hint}"
+        raise Conflict(f"git remote {remote!r} already exists ({existing_url})", hint=hint)
+    if not output.confirm(f"Git remote {remote!r} already exists ({existing_url}). Replace it?"):
+        raise CommandFailed("cancelled; nothing was changed")
+
+
 @click.command("apps", cls=CliCommand, example="flynn apps")
+@click.option("--all", "show_all", is_flag=True, help="Include the platform's own apps and the servers of databases.")
 @json_option
 @with_cluster
-def list_apps(session: Session, is_json: bool) -> None:
-    """List the apps.
+def list_apps(session: Session, show_all: bool, is_json: bool) -> None:
+    """List the apps, with their state and URL.
 
-    The list includes the platform's own apps and the servers of databases, which `flynn resource` manages.
+    STATE is up (all jobs are healthy), degraded (some are), down (none is), stopped (scaled to 0), asleep, maintenance,
+    deploying or new (never deployed).
     """
-    apps = session.request("GET", "/apps", list[App])
+    apps = session.request("GET", "/app-statuses", list[AppStatus], query=urls_query(session))
+    apps = [app for app in apps if show_all or app.meta.get("system") != "true"]
     if is_json:
         output.print_json(apps)
         return
-    rows = [(app.id, app.name, _appliance_note(app)) for app in sorted(apps, key=lambda app: app.name)]
-    output.print_table(("ID", "NAME", "NOTE" if any(note for _, _, note in rows) else ""), rows)
+    rows = [(app.name, app.state, app.url, _appliance_note(app)) for app in apps]
+    output.print_table(("NAME", "STATE", "URL", "NOTE" if any(row[-1] for row in rows) else ""), rows)
 
 
 def _appliance_note(app: App) -> str:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import re
 import socket
 import sys
+from itertools import pairwise
 
 import click
 import msgspec
@@ -14,7 +16,7 @@ from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.options import json_option
 from controller.cli.session import SyncControllerClient, is_plaintext, refresh_cluster_profile
 from controller.types import ClusterInfo
-from discovery.wire.cli import CliGroup
+from discovery.wire.cli import CliCommand, CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
 
@@ -45,15 +47,26 @@ def list_clusters(is_json: bool) -> None:
     output.print_table(("NAME", "CONTROLLER", "GIT", ""), rows)
 
 
+class _AddClusterCommand(CliCommand):
+    """Accept `-a IP`, as in the line that earlier versions printed. An address is never the name of an app."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        pairs = pairwise([*args, ""])
+        args = ["--address" if arg == "-a" and re.search("[.:]", value) else arg for arg, value in pairs]
+        return super().parse_args(ctx, args)
+
+
 @group.command(
-    "add", example="flynn cluster add -p Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og= default example.test KEY"
+    "add",
+    cls=_AddClusterCommand,
+    example="flynn cluster add -p Hey8twCAAZtTJBc8QO7zyOhh+EOMRU6MHdAv5Sb32og= default example.test KEY",
 )
 @click.argument("name", help="Local name for the cluster.")
 @click.argument("domain", help="The cluster's domain, or the URL of its controller.")
 @click.argument("key", required=False, help="The controller key, or - to read it from stdin.")
 @click.option("-g", "--git", default="", metavar="HOST:PORT", help=f"Address for git. Default: DOMAIN:{GIT_PORT}.")
 @click.option("-p", "--pin", default="", metavar="PIN", help="Base64 SHA-256 digest of the controller's certificate.")
-@click.option("-a", "--address", default="", metavar="IP", help="Connect to this address instead of resolving DOMAIN.")
+@click.option("--address", default="", metavar="IP", help="Connect to this address instead of resolving DOMAIN.")
 @click.option("--host-socket", default="", metavar="FILE", help="On a node: hostd's socket, to bypass the router.")
 @click.option("-d", "--default", "is_default", is_flag=True, help="Make this the default cluster.")
 @click.option("-f", "--force", "is_forced", is_flag=True, help="Replace a cluster with the same name.")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import time
 from datetime import UTC, datetime
 
 import click
@@ -12,7 +13,10 @@ from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
 from controller.errors import ScheduleNotFound
 from controller.types import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
+from discovery.wire import clock
 from discovery.wire.cli import CliGroup
+
+RECORD_TIMEOUT_S = 10.0
 
 group = CliGroup("cron", help="Run commands on a schedule.", default_command="list")
 
@@ -81,6 +85,31 @@ def add(session: Session, name: str, schedule: str, command: tuple[str, ...], ti
     )
     new_schedule = session.request("POST", session.app_path("schedules"), Schedule, body)
     print(f"Added {new_schedule.name}; its first run is at {_format_time(new_schedule.due_at)}")
+
+
+@group.command("run", example="flynn cron run cleanup")
+@click.argument("name")
+@click.option("-d", "--detached", "is_detached", is_flag=True, help="Print the job's ID and return immediately.")
+@with_app
+def run_now(session: Session, name: str, is_detached: bool) -> int:
+    """Run a scheduled command now, and show its output.
+
+    The run has the schedule's timeout and appears in its history. It is refused while another run is active. The exit
+    status is the command's.
+    """
+    from discovery.wire import terminal
+
+    run = session.request("POST", session.app_path("schedules", name, "runs"), ScheduleRun)
+    if is_detached:
+        print(run.job_id)
+        return 0
+    path = session.app_path("jobs", run.job_id, "attach") + "?logs=1"
+    status = terminal.attach(session.client, path, has_tty=False, stdin=None)
+    # Until the leader has recorded the end, the history is out of date and another run is refused.
+    deadline_s = clock.monotonic_s() + RECORD_TIMEOUT_S
+    while clock.monotonic_s() < deadline_s and any(run in schedule.runs for schedule in get_schedules(session)):
+        time.sleep(0.25)
+    return status
 
 
 @group.command("history", example="flynn cron history cleanup")

@@ -11,6 +11,7 @@ import msgspec
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
+from controller.cli.envfile import parse_env_file, quote_value
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.types import Release, is_port
@@ -47,12 +48,16 @@ def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
         key, separator, value = assignment.partition("=")
         if not separator:
             raise Invalid(f"{assignment!r} is not KEY=VALUE", hint="for example: COLOR=blue")
-        if "\0" in value:
-            raise Invalid(f"the value of {key} contains a NUL character")
-        if key == "PORT" and value and not is_port(value):
-            raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
+        _check_value(key, value)
         env[parse_variable_name(key)] = value
     return env
+
+
+def _check_value(key: str, value: str) -> None:
+    if "\0" in value:
+        raise Invalid(f"the value of {key} contains a NUL character")
+    if key == "PORT" and value and not is_port(value):
+        raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
 
 
 def _env(release: Release | None, process_type: str) -> dict[str, str]:
@@ -96,7 +101,8 @@ def list_variables(session: Session, process_type: str, is_json: bool) -> None:
         output.print_json(env)
         return
     for key, value in sorted(env.items()):
-        print(f"{key}={value}")
+        has_line_break = "\n" in value or "\r" in value
+        print(f"{key}={quote_value(value) if has_line_break else value}")
 
 
 @group.command("get", example="flynn env get COLOR")
@@ -149,6 +155,55 @@ def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
         _refuse_resource_variables(session, missing_keys)
         raise NotFound(f"{missing_keys[0]} is not set", hint="`flynn env` lists the variables")
     _replace_env(session, current, process_type, {key: value for key, value in env.items() if key not in keys})
+
+
+@group.command("import", example="flynn env import .env")
+@click.argument("file", default="-", type=click.Path(), help="A dotenv or JSON file. Default: stdin.")
+@click.option("--replace", "replaces_all", is_flag=True, help="Also remove the variables that the file lacks.")
+@_type_option
+@with_app
+def import_variables(session: Session, file: str, replaces_all: bool, process_type: str) -> None:
+    """Set variables from a dotenv or JSON file.
+
+    This creates and deploys one release, or changes nothing if the file has an error. A quoted value can have several
+    lines. References such as $HOME are not expanded.
+    """
+    file_name = "standard input" if file == "-" else file
+    with click.open_file(file, "rb") as stream:
+        if stream.isatty():
+            output.print_notice("Enter NAME=VALUE lines, and then press Ctrl-D.")
+        changes = parse_env_file(stream.read(), file_name)
+    if not changes:  # With --replace, a failed command before the pipe would remove every variable.
+        raise Invalid(f"{file_name} contains no variables", hint="write one NAME=VALUE per line")
+    for key, value in changes.items():
+        _check_value(key, value)
+    changes = dict(changes.items() - _resource_env(session).items())
+    _refuse_resource_variables(session, changes)
+    current = current_release(session)
+    _replace_env(session, current, process_type, changes if replaces_all else _env(current, process_type) | changes)
+
+
+@group.command("export", example="flynn env export")
+@click.option("--with-resources", is_flag=True, help="Include the variables that resources set.")
+@_type_option
+@json_option
+@with_app
+def export_variables(session: Session, with_resources: bool, process_type: str, is_json: bool) -> None:
+    """Print the variables as a dotenv file for `flynn env import`.
+
+    The variables of resources are omitted, so that a copy of the app does not use this app's database.
+    """
+    env, resource_env = _env(current_release(session), process_type), {} if process_type else _resource_env(session)
+    if with_resources:
+        env = env | resource_env
+    elif resource_env:
+        env = {key: value for key, value in env.items() if key not in resource_env}
+        output.print_notice(f"Omitted {', '.join(sorted(resource_env))}; --with-resources includes resources")
+    if is_json:
+        output.print_json(env)
+        return
+    for key, value in sorted(env.items()):
+        print(f"{key}={quote_value(value)}")
 
 
 def _replace_env(session: Session, current: Release | None, process_type: str, env: dict[str, str]) -> None:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
-from controller.cli.options import json_option, with_app
+from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
 from controller.types import App, Artifact, is_web, service_name
 from discovery.wire.cli import CliGroup, WholeNumber
@@ -21,6 +21,7 @@ from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, ImageDefaults, Port
 
 _DEFAULT_CHECK = HealthCheck()
+_DEFAULT_TIMING = {name: getattr(_DEFAULT_CHECK, name) for name in ("interval_s", "timeout_s", "failures_until_down")}
 
 group = CliGroup("healthcheck", help="Manage the health checks of web processes.", default_command="list")
 
@@ -44,6 +45,9 @@ def list_checks(session: Session, is_json: bool) -> None:
         for name, check in checks.items():
             if check.command:
                 print(f"{name} is checked with: {shlex.join(check.command)}")
+            if any(getattr(check, field) != default for field, default in _DEFAULT_TIMING.items()):
+                timing = f"every {check.interval_s:g} s with a timeout of {check.timeout_s:g} s"
+                print(f"{name} is checked {timing}, and is down after {check.failures_until_down} failures")
 
 
 def _columns(check: HealthCheck) -> tuple[str, ...]:
@@ -55,9 +59,19 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
 
 @group.command("set", example="flynn healthcheck set web --path /health --start-timeout 300")
 @click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
-@click.option("--path", metavar="PATH", help="Path to request. '' resets the path, the host and the status.")
+@click.option("--path", metavar="PATH", help="Path to request. '' resets all but the start timeout.")
 @click.option("--host", metavar="HOST", help="Host header to send, for apps that check it. '' resets it.")
 @click.option("--status", metavar="CODE", help="Require exactly this HTTP status. '' accepts any status below 400.")
+@click.option("--command", metavar="COMMAND", help="Run this in the job instead of a request. '' resets like --path.")
+@click.option("--interval", "interval_s", metavar="SECONDS", type=WholeNumber(1, 3600), help="Time between checks.")
+@click.option("--timeout", "timeout_s", metavar="SECONDS", type=WholeNumber(1, 3600), help="Time limit of one check.")
+@click.option(
+    "--failures",
+    "failures_until_down",
+    metavar="N",
+    type=WholeNumber(1, 1000),
+    help="Consecutive failures after which a job gets no more traffic.",
+)
 @click.option(
     "--start-timeout",
     "start_timeout_s",
@@ -68,18 +82,25 @@ def _columns(check: HealthCheck) -> tuple[str, ...]:
 @with_app
 def set_check(
     session: Session,
+    *,
     process_type: str,
     path: str | None,
     host: str | None,
     status: str | None,
+    command: str | None,
     start_timeout_s: int | None,
+    **timing: int | None,
 ) -> None:
     """Change the health check of a process type's first port.
 
     By default, a web process is healthy once it sends any HTTP response. With --path, it is healthy while that path
-    returns a status below 400. Omitted options keep their values. This creates and deploys a release.
+    returns a status below 400. With --command, it is healthy while that command exits with status 0. Omitted options
+    keep their values. This creates and deploys a release.
     """
-    changes = _parse_changes(path, host, status, start_timeout_s)
+    changes = _parse_changes(path, host, status, command, start_timeout_s)
+    changes |= {field: value for field, value in timing.items() if value is not None}
+    if not changes:
+        raise Invalid("no setting was given", hint="pass --path, --command or another option from --help")
     current = current_release(session)
     process = get_process_type(current, process_type)
     ports = process.ports
@@ -88,15 +109,21 @@ def set_check(
         ports = (Port(service=service_name(app.name, process_type)),)
     if not ports:
         raise Invalid(f"process type {process_type!r} has no port to check", hint="`flynn port add` declares one")
-    if ports[0].protocol == "udp" and "kind" in changes:
-        hint = "only --start-timeout applies to it"
+    if ports[0].protocol == "udp" and changes.get("kind") == "http":
+        hint = "use --command instead"
         raise Invalid(f"the first port of {process_type!r} is a UDP port, which cannot have an HTTP check", hint=hint)
-    ports = (replace(ports[0], check=replace(ports[0].check, **changes)), *ports[1:])
+    check = replace(ports[0].check, **changes)
+    if check.kind == _DEFAULT_CHECK.kind and ports[0].protocol == "udp":
+        check = replace(check, kind="udp")
+    elif check.kind == _DEFAULT_CHECK.kind and is_web(process_type) and any(timing.values()):
+        # The scheduler would take it for a plain TCP check, which passes before the app responds.
+        raise Invalid("the default check of a web process has fixed timing", hint="also pass --path or --command")
+    ports = (replace(ports[0], check=check), *ports[1:])
     update_process_type(session, current, process_type, replace(process, ports=ports))
 
 
 def _parse_changes(
-    path: str | None, host: str | None, status: str | None, start_timeout_s: int | None
+    path: str | None, host: str | None, status: str | None, command: str | None, start_timeout_s: int | None
 ) -> dict[str, Any]:
     """Convert the options to fields of `HealthCheck`. Raises `Invalid`."""
     if path and not re.fullmatch(r"/\S*", path):
@@ -105,11 +132,15 @@ def _parse_changes(
         raise Invalid(f"invalid host name {host!r}", hint="for example: --host example.com")
     if status and not re.fullmatch(r"[2-5][0-9][0-9]", status):
         raise Invalid(f"invalid HTTP status {status!r}", hint="use a number from 200 to 599")
-    changes: dict[str, Any] = {}
-    if path == "":
-        changes.update(kind=_DEFAULT_CHECK.kind, path=_DEFAULT_CHECK.path, host=UNSET, status=UNSET)
+    if command and (path or host or status):
+        raise Invalid("--command cannot be combined with --path, --host or --status", hint="choose one kind of check")
+    changes: dict[str, Any] = dict(_DEFAULT_TIMING) if "" in (path, command) else {}
+    if path == "" or command is not None:
+        changes.update(kind=_DEFAULT_CHECK.kind, path=_DEFAULT_CHECK.path, host=UNSET, status=UNSET, command=())
+    if command:
+        changes.update(kind="command", command=job_args((command,)))
     if path or host or status:
-        changes["kind"] = "http"
+        changes.update(kind="http", command=())
     if path:
         changes["path"] = path
     if host is not None:
@@ -118,6 +149,4 @@ def _parse_changes(
         changes["status"] = int(status) if status else UNSET
     if start_timeout_s is not None:
         changes["start_timeout_s"] = float(start_timeout_s) or UNSET
-    if not changes:
-        raise Invalid("no setting was given", hint="pass --path, --host, --status or --start-timeout")
     return changes

@@ -10,12 +10,13 @@ from contextlib import suppress
 from itertools import pairwise
 
 import click
+from msgspec import UNSET
 
 from controller.cli import completion, cron, output
 from controller.cli.app import get_release, release_label
 from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
-from controller.cli.options import app_option, job_args, json_option, with_app, with_cluster
+from controller.cli.options import job_args, json_option, user_option, with_app
 from controller.cli.session import Session
 from controller.types import AppJob, ClusterInfo, NewJob, Release, is_web
 from discovery.wire.cli import CliCommand
@@ -24,30 +25,29 @@ from hostd.types import parse_job_id
 
 
 class _PsCommand(CliCommand):
-    """`flynn ps`, where `-a` means `--all` as it does in Flynn. In other commands it selects the app."""
+    """`flynn ps`, where `-a` meant `--all` in earlier versions."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        for option, value in pairwise(args):
-            if option == "-a" and not value.startswith("-") and not ctx.resilient_parsing:
-                raise Invalid("for `flynn ps`, -a means --all", hint=f"to select an app, run `flynn -a {value} ps`")
+        for option, value in pairwise([*args, "-"]):
+            if option == "-a" and value.startswith("-") and not ctx.resilient_parsing:
+                raise Invalid("-a needs the name of an app", hint="to include finished jobs, run `flynn ps --all`")
         return super().parse_args(ctx, args)
 
 
 @click.command("ps", cls=_PsCommand, example="flynn ps")
-@click.option("-a", "--all", "show_all", is_flag=True, help="Include finished jobs and their exit status.")
+@click.option("--all", "show_all", is_flag=True, help="Include finished jobs and their exit status.")
 @click.option("-c", "--command", "show_command", is_flag=True, help="Show each job's command.")
 @click.option("-q", "--quiet", "is_quiet", is_flag=True, help="Print only job IDs.")
 @click.option("-t", "--type", "process_type", metavar="TYPE", help="Only this process type (`run` for one-off jobs).")
 @json_option
-@app_option("--app")
-@with_cluster
+@with_app
 def ps(
     session: Session, *, show_all: bool, show_command: bool, is_quiet: bool, process_type: str | None, is_json: bool
 ) -> None:
     """List an app's jobs.
 
-    STATE is pending, starting, up (healthy) or stopping, and with -a also down, crashed or failed. Process types that
-    are waiting for a node, and schedules that recently failed or missed a run, are reported below the table.
+    STATE is pending, starting, up (healthy) or stopping, and with --all also down, crashed or failed. Process types
+    that are waiting for a node, and schedules that recently failed or missed a run, are reported below the table.
     """
     jobs = session.request("GET", session.app_path("jobs"), list[AppJob], query={"all": "1"} if show_all else {})
     jobs = [job for job in jobs if process_type in (None, job.type or "run")]
@@ -113,6 +113,7 @@ def kill(session: Session, job_ids: tuple[str, ...]) -> None:
 @click.option("-l", "--enable-log", "has_log", is_flag=True, help="Store the job's output in the app's log.")
 @click.option("-r", "--release", metavar="RELEASE", help="Release ID or version (v3). Default: the current release.")
 @click.option("-T", "--no-tty", is_flag=True, help="Do not allocate a terminal.")
+@user_option
 @with_app
 def run(
     session: Session,
@@ -123,6 +124,7 @@ def run(
     has_log: bool,
     release: str | None,
     no_tty: bool,
+    user: str,
 ) -> int:
     """Run a one-off job with the app's code and environment.
 
@@ -140,6 +142,7 @@ def run(
         args=job_args(command),
         release_id=get_release(session, release).id if release else "",
         env=env,
+        user=user or UNSET,
         has_tty=has_tty,
         rows=rows,
         columns=columns,

@@ -26,7 +26,7 @@ STDERR_STREAM = 2
 
 @click.command("log", cls=CliCommand, example="flynn log -f -t web")
 @click.option("--access", "is_access", is_flag=True, help="Show HTTP requests instead. See `flynn access-log`.")
-@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")
+@click.option("-f", "--follow", "--tail", "follow", is_flag=True, help="Keep printing new lines.")
 @click.option("-j", "--job", metavar="JOB", shell_complete=completion.jobs, help="Only this job.")
 @click.option(
     "-n",

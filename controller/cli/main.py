@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import sys
 
 import click
 
 from controller.cli import output
+from controller.cli.equivalents import find_equivalent
 from controller.cli.options import app_option, cluster_option, json_option
 from discovery.wire.cli import CliGroup, completion_command, run_cli
+from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 
 COMMANDS = {
@@ -29,6 +32,8 @@ COMMANDS = {
     "restart": "controller.cli.restart:restart",
     "kill": "controller.cli.job:kill",
     "run": "controller.cli.job:run",
+    "exec": "controller.cli.exec:exec_in_job",
+    "cp": "controller.cli.copy:copy",
     "cron": "controller.cli.cron:group",
     "log": "controller.cli.log:log",
     "access-log": "controller.cli.edge.access_log:group",
@@ -47,12 +52,14 @@ COMMANDS = {
     "link": "controller.cli.link:group",
     "release": "controller.cli.release:group",
     "registry": "controller.cli.registry:group",
+    "remote": "controller.cli.remote:group",
     "repository": "controller.cli.repository:group",
     "review": "controller.cli.review:group",
     "deployment": "controller.cli.deployment:group",
 }
 COMMAND_ALIASES = {
     "server": "cluster",
+    "logs": "log",
     "keys": "key",
     "registries": "registry",
     "resources": "resource",
@@ -63,6 +70,7 @@ COMMAND_ALIASES = {
     "releases": "release",
     "deployments": "deployment",
 }
+_SELECTION_OPTIONS = ("-a", "--app", "--cluster")
 
 
 class FlynnGroup(CliGroup):
@@ -71,11 +79,40 @@ class FlynnGroup(CliGroup):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Split a dashed name that starts with the name of a group, then resolve the command."""
+        """Resolve a command. Raises `Invalid`, with the equivalent, for a command of Heroku, Dokku or Fly."""
         parts = args[0].split("-")
         if isinstance(self.get_command(ctx, parts[0]), click.Group):
             args = [*parts, *args[1:]]
-        return super().resolve_command(ctx, args)
+        names, selection, rest = self._split(ctx, args)
+        if not ctx.resilient_parsing:
+            self._refuse_foreign_command(ctx, names, rest)
+        return super().resolve_command(ctx, [*names, *selection, *rest])
+
+    def _split(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str], list[str]]:
+        """Split `env -a shop set A=1` into the names of commands, the options between them, and the remainder."""
+        names: list[str] = []
+        selection: list[str] = []
+        command: click.Command = self
+        while args and isinstance(command, click.Group):
+            if args[0] in _SELECTION_OPTIONS or re.match("-a|--app=|--cluster=", args[0]):
+                count = 2 if args[0] in _SELECTION_OPTIONS else 1
+                selection, args = selection + args[:count], args[count:]
+            elif subcommand := command.get_command(ctx, args[0]):
+                command, names, args = subcommand, [*names, args[0]], args[1:]
+            else:
+                break
+        return names, selection, args
+
+    def _refuse_foreign_command(self, ctx: click.Context, names: list[str], rest: list[str]) -> None:
+        if names == ["run"]:  # Its arguments are the user's own command.
+            return
+        words = [*names, *rest] if names else [*rest[0].split(":"), *rest[1:]]
+        known_names = self._split(ctx, words)[0]
+        foreign, command = find_equivalent(words[:3], len(known_names)) or ("", "")
+        if not names:  # Many commands differ only in their colons, such as `maintenance:on`.
+            foreign, command = rest[0], command or " ".join(known_names)
+        if command:
+            raise Invalid(f"unknown command {foreign!r} for `flynn`", hint=f"use `flynn {command}`")
 
 
 @click.group(

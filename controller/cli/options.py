@@ -20,6 +20,10 @@ def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str 
     # An unset variable in a script must not select the default, which may be another app or cluster.
     if value == "" and not ctx.resilient_parsing:
         raise Invalid(f"the value of --{parameter.name} is empty", hint="pass a name, or omit the option")
+    if value and value.startswith("-") and not ctx.resilient_parsing:
+        raise Invalid(
+            f"--{parameter.name} needs a name, but got {value[:60]!r}", hint=f"pass the {parameter.name}'s name"
+        )
     # All contexts share `meta`, so these options work both before and after the command name.
     if value:
         ctx.meta[APP_OPTION if parameter.name == "app" else CLUSTER_OPTION] = value
@@ -59,6 +63,9 @@ def cluster_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:
 
 
 json_option = click.option("--json", "is_json", is_flag=True, help="Print JSON.")
+user_option = click.option(
+    "-u", "--user", metavar="USER[:GROUP]", default="", help="Run as this user of the image, given by name or ID."
+)
 yes_option = click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Do not ask for confirmation.")
 
 

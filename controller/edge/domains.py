@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -20,12 +20,14 @@ from discovery.wire.errors import ServiceError
 from hostd.client import NodeRecords
 from hostd.types import NODES_PREFIX, Node
 from router.client import SETTINGS_KEY, Certificates, covering_names, host_names, update_settings
-from router.types import EdgeSettings, Route
+from router.types import CertificateRecord, EdgeSettings, Route
 
 log = logging.getLogger(__name__)
 PLACEHOLDER_DOMAINS = frozenset({"flynn.test", "cluster.test"})
 """The default domains of `make up` and `hostd bootstrap`. They do not resolve, so URLs use an alias instead."""
 RETRY_DELAY_S = 2.0
+_SINGLE_READS_MAX = 10
+"""For more routes than this, all certificates are read in one request."""
 _LOOPBACK_ADDRESS = "127.0.0.1"
 
 
@@ -69,6 +71,7 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
     Routes that serve the app come before redirects. Among them, HTTPS comes first, and then the oldest.
     """
     ranked_urls = []
+    all_records = await Certificates(store).list() if len(routes) > _SINGLE_READS_MAX else None
     for route in (route for route in routes if route.kind == "http"):
         names, local_url = host_names(route, settings), ""
         label, _, parent = route.domain.partition(".")
@@ -80,15 +83,19 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
                 name = f"{label}.localhost"
             else:
                 name, local_url = f"{label}.{sslip_domain(address)}", f"http://{label}.localhost{path}"
-        is_https = bool(route.certificate and name == route.domain) or await _has_public_certificate(store, name)
+        has_own_certificate = bool(route.certificate and name == route.domain)
+        is_https = has_own_certificate or await _has_public_certificate(store, name, all_records)
         url = f"{'https' if is_https else 'http'}://{name}{path}"
         rank = (bool(route.redirect_host), bool(path), not is_https)
         ranked_urls.append((rank, RouteUrl(route_id=route.id, url=url, local_url=local_url, host_names=names)))
     return [url for _, url in sorted(ranked_urls, key=lambda pair: pair[0])]
 
 
-async def _has_public_certificate(store: Store, name: str) -> bool:
-    records = [await Certificates(store).get(candidate) for candidate in covering_names(name)]
+async def _has_public_certificate(store: Store, name: str, all_records: Mapping[str, CertificateRecord] | None) -> bool:
+    records = [
+        await Certificates(store).get(candidate) if all_records is None else all_records.get(candidate)
+        for candidate in covering_names(name)
+    ]
     return any(record and record.is_public and record.expires_at > clock.now_s() for record in records)
 
 

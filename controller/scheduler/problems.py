@@ -97,7 +97,7 @@ class AppProblems:
                     kind, reason = "app-degraded", f"has only {up_count} of {desired_count} jobs up"
                 else:
                     continue
-                hint = f"See `flynn -a {app.name} ps -a` and `flynn -a {app.name} log -t {group.type}`."
+                hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
                 problems.append(
                     Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name)
                 )

@@ -301,7 +301,7 @@ def one_off_spec(
         | new.env
         | _platform_env(app, release_id, "", host, ProcessType()),
         working_dir=new.working_dir or config.working_dir or "/",
-        user=config.user or "0",
+        user=new.user or config.user or "0",
         has_tty=new.has_tty,
         rows=new.rows,
         columns=new.columns,

@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
-import msgspec
 from starlette.responses import Response
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
@@ -30,7 +29,6 @@ from hostd.types import ExecSpec, Job
 
 _PAYLOAD_MAX_BYTES = frames.FRAME_MAX_BYTES - 2
 _UNKNOWN_EXIT_STATUS = 255
-_EXEC_SPEC_TIMEOUT_S = 10.0
 
 
 async def _send(websocket: WebSocket, stream: int, data: bytes) -> None:
@@ -153,27 +151,13 @@ async def exec_client(execs: ExecManager, request: server.RequestContext) -> Res
     job_id = request.path["id"]
     execs.require_running(job_id)  # before the upgrade, so that an unknown job is an ordinary 404
     async with server.open_websocket(request) as websocket:
-        spec = await _receive_exec_spec(websocket)
+        spec = await server.receive_first_message(websocket, ExecSpec)
         process = await execs.start(job_id, spec)
         try:
             await _run_duplex(_forward_input(process, process.signal, websocket), _send_exec_output(process, websocket))
         finally:
             process.terminate()
     return server.RESPONSE_SENT
-
-
-async def _receive_exec_spec(websocket: WebSocket) -> ExecSpec:
-    try:
-        async with asyncio.timeout(_EXEC_SPEC_TIMEOUT_S):
-            message = await websocket.receive()
-    except TimeoutError:
-        raise Invalid(f"the client sent no ExecSpec within {_EXEC_SPEC_TIMEOUT_S:g} s") from None
-    if (text := message.get("text")) is None:
-        raise Invalid("the first message must be a text message that contains an ExecSpec")
-    try:
-        return msgspec.json.decode(text, type=ExecSpec)
-    except msgspec.MsgspecError as error:
-        raise Invalid(f"invalid ExecSpec: {error}", hint="see /openapi.json for the fields") from error
 
 
 async def _send_exec_output(process: ExecProcess, websocket: WebSocket) -> None:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
+from hostd import admission
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
 from hostd.jobs.records import JobRecords
@@ -21,7 +24,7 @@ from hostd.runtime.launch import Launcher
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import Condition
+from hostd.types import Condition, JobSpec
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,3 +53,12 @@ class HostContext:
     cluster: ClusterView | None
     join_server: JoinServer | None
     peer_prober: PeerProber | None
+
+    async def with_numeric_user(self, spec: JobSpec) -> JobSpec:
+        """Resolve the names of a job's user and group in its image. Raises `InvalidSpec` and layer errors."""
+        if not admission.has_user_name(spec):
+            return spec
+        user = await self.storage.resolve_user(spec.layers, spec.user)
+        spec = replace(spec, user=user.numeric, env=({"HOME": user.home} if user.home else {}) | spec.env)
+        admission.check(spec)  # The image chose the IDs.
+        return spec

@@ -160,7 +160,8 @@ class ExecManager:
             spec = msgspec.structs.replace(spec, user=user.numeric, env=env)
         admission.check_exec(spec)
         process_id = admission.exec_id(job_id, secrets.token_hex(4))
-        request = self._context.launcher.exec_request(process_id, job.spec, job.ports, spec)
+        job_spec = await self._context.with_numeric_user(job.spec)
+        request = self._context.launcher.exec_request(process_id, job_spec, job.ports, spec)
         process = self._processes[request.id] = ExecProcess(request, self._spawner)
         start_result: asyncio.Future[ExecProcess] = asyncio.get_running_loop().create_future()
         # Start in a separate task, so that cancelling the caller cannot leave an untracked process.

@@ -197,14 +197,15 @@ class JobRun:
 
     async def _try_launch(self) -> LaunchedJob | ServiceError:
         try:
+            spec = await self._context.with_numeric_user(self.spec)
             if self.spec.is_singleton:
                 await self._context.registry.fence()
             for _ in range(_LAUNCH_RETRIES_MAX):
                 try:
-                    return await self._context.launcher.launch(self.spec)
+                    return await self._context.launcher.launch(spec)
                 except SpawnerUnavailable as error:  # The launch was undone, and the command has not run.
                     log.warning("job %s: %s; launching it again", self.spec.id, error.message)
-            return await self._context.launcher.launch(self.spec)
+            return await self._context.launcher.launch(spec)
         except ServiceError as error:
             return error
         except OSError as error:

@@ -106,5 +106,5 @@ async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> 
             await asyncio.sleep(0.01)
             received_frames.append(data)
 
-    assert await jobs._relay(SlowClientWebSocket(), ClosedHostWebSocket(), lambda: False) is None
+    assert await jobs.relay(SlowClientWebSocket(), ClosedHostWebSocket(), lambda: False) is None
     assert received_frames == [b"output", b"exit"]

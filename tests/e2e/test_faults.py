@@ -585,7 +585,7 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
         assert result.status == 0, result.text
         for app, count in SYSTEM_JOB_COUNTS.items():
             assert len(up_jobs(other_sandbox, app)) == len(jobs_of(other_sandbox, app)) == count, app
-        assert other_sandbox.run("flynn", "apps").out.count("\n") == len(SYSTEM_JOB_COUNTS) + 1
+        assert other_sandbox.run("flynn", "apps", "--all").out.count("\n") == len(SYSTEM_JOB_COUNTS) + 1
         check_no_leftovers(other_sandbox)
 
 

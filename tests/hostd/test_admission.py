@@ -40,7 +40,7 @@ def test_valid_spec_is_accepted() -> None:
         {"env": {"A": "\0"}},
         {"working_dir": "relative"},
         {"working_dir": "/a/../b"},
-        {"user": "root"},
+        {"user": "../root"},
         {"user": "-1"},
         {"hostname": "a b"},
         {"volumes": (VolumeMount(name="..", path="/data"),)},

@@ -103,7 +103,7 @@ def test_missing_program_fails_the_job_and_is_named_in_the_error(node: LabNode) 
 
 def test_invalid_spec_is_rejected_and_not_recorded(node: LabNode) -> None:
     with pytest.raises(Invalid):
-        node.start(node.spec("bad", "/bin/true", user="root"))
+        node.start(node.spec("bad", "/bin/true", user="../root"))
     with pytest.raises(NotFound):
         node.job("bad")
 

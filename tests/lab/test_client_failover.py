@@ -39,7 +39,9 @@ def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine)
     script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')
     script.chmod(0o755)
     cluster = tomllib.loads(node.run("cat", ".flynnrc"))["cluster"][0]
-    client.run("flynn", "cluster", "add", "-p", cluster["pin"], "-a", node.address, "lab", "flynn.test", cluster["key"])
+    client.run(
+        "flynn", "cluster", "add", "-p", cluster["pin"], "--address", node.address, "lab", "flynn.test", cluster["key"]
+    )
 
     def runs_on_every_node(app: str) -> bool:
         jobs = json.loads(client.run("flynn", "-a", app, "ps", "--json"))

@@ -132,7 +132,7 @@ def stopped_backup_store(node: Machine) -> Iterator[None]:
 def test_interrupted_add_is_completed_by_running_it_again(app: DatabaseApp) -> None:
     (resource,) = app.resources("--all")
     assert (resource.name, resource.state, len(resource.members)) == ("hello-postgres", "ready", 1)
-    servers = [name for name in app.node.run("flynn", "apps").split() if name.startswith("postgres-")]
+    servers = [name for name in app.node.run("flynn", "apps", "--all").split() if name.startswith("postgres-")]
     assert servers == [resource.appliance]
     assert len(app.query("SELECT 1 FROM pg_database WHERE datname ~ '^db_'")) == 1
     jobs = [job for job in active_jobs(app.node, "hello") if not job.is_stop_requested]

@@ -94,7 +94,7 @@ def other_jobs_unaffected(node: Machine, saved_state: object) -> Iterator[None]:
     job_ids_before = unrelated_job_ids(node)
     assert len(job_ids_before) == 2
     yield
-    print(node.try_run(*FLYNN_COMMAND, "ps", "-a").text, node.try_run(*FLYNN_COMMAND, "volume").text)
+    print(node.try_run(*FLYNN_COMMAND, "ps", "--all").text, node.try_run(*FLYNN_COMMAND, "volume").text)
     assert unrelated_job_ids(node) == job_ids_before
     assert node.run("curl", "-s", "-H", "Host: other.flynn.test", "http://127.0.0.1") == "Hello\n"
 

@@ -102,7 +102,9 @@ def test_deploys_scaling_and_pushes_work_while_one_disk_is_full(lab: Lab, node: 
         wait_until("the node runs a job again", lambda: full_node.name in web_jobs(node).values(), 120)
     finally:
         print(
-            full_node.name, node.try_run("hostd", "nodes").text, node.try_run("flynn", "-a", "hello", "ps", "-a").text
+            full_node.name,
+            node.try_run("hostd", "nodes").text,
+            node.try_run("flynn", "-a", "hello", "ps", "--all").text,
         )
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.api.endpoints.edge.routes import URLS_QUERY, urls_of
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.appconfig import setup
+from controller.apps.status import app_statuses
 from controller.auth.permissions import Permission
 from controller.errors import AppHasVolumes
 from controller.state import validation
@@ -17,6 +19,7 @@ from controller.types import (
     AppDeleted,
     AppSetup,
     AppSetupResult,
+    AppStatus,
     NewApp,
 )
 from discovery.wire.errors import Invalid
@@ -30,6 +33,16 @@ endpoints = EndpointGroup()
 async def list_apps(request: ApiRequest[None]) -> list[App]:
     """List apps, sorted by name."""
     return await request.backend.store.apps()
+
+
+@endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY)
+async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
+    """List apps with their state and URL, sorted by name."""
+    await request.backend.jobs.wait_for_hosts()
+    routes = await request.backend.routes.list(kind="http")
+    owners = {route.id: route.owner for route in routes}
+    urls = {owners[url.route_id]: url.url for url in reversed(await urls_of(request, routes)) if not url.is_wildcard}
+    return await app_statuses(request.backend.store, request.backend.hosts, urls)
 
 
 @endpoints.add("POST", "/apps", Permission.APP_CREATE)

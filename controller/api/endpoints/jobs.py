@@ -5,6 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.api.routing import ApiRequest, EndpointGroup
+from controller.apps.execs import relay_exec
 from controller.apps.pulls import registry_files
 from controller.auth.permissions import Permission
 from controller.scheduler.translate import app_job_of
@@ -15,6 +16,7 @@ from controller.types import (
 from discovery.wire.http.server import RESPONSE_SENT, open_websocket, send_events
 
 _ATTACH_QUERY = {"logs": "first replay the output that the job has written so far"}
+_EXEC_QUERY = {"profile": "load the environment that the app's buildpack prepared"}
 
 endpoints = EndpointGroup()
 
@@ -50,6 +52,16 @@ async def attach_job(request: ApiRequest[None]) -> Response:
     job = await request.backend.jobs.find(request.app, request.http.path["job"])
     async with open_websocket(request.http) as websocket:
         await request.backend.jobs.attach(request.app, job, websocket, replay_logs=request.http.query_flag("logs"))
+    return RESPONSE_SENT
+
+
+@endpoints.add("GET", "/apps/{app}/jobs/{job}/exec", Permission.JOB_EXEC, query=_EXEC_QUERY, is_websocket=True)
+async def exec_in_job(request: ApiRequest[None]) -> Response:
+    """Run a command inside a job and attach to it. The first message is a `hostd.types.ExecSpec`, as text."""
+    backend, loads_profile = request.backend, request.http.query_flag("profile")
+    job = await backend.jobs.find(request.app, request.http.path["job"])
+    async with open_websocket(request.http) as websocket:
+        await relay_exec(backend.store, backend.hosts, request.app, job, websocket, loads_profile=loads_profile)
     return RESPONSE_SENT
 
 

@@ -7,6 +7,7 @@ from controller.auth.permissions import Permission
 from controller.types import (
     NewSchedule,
     Schedule,
+    ScheduleRun,
 )
 
 endpoints = EndpointGroup()
@@ -28,3 +29,9 @@ async def add_schedule(request: ApiRequest[NewSchedule]) -> Schedule:
 async def remove_schedule(request: ApiRequest[None]) -> None:
     """Remove a schedule."""
     await request.backend.schedules.remove(request.app, request.http.path["schedule"])
+
+
+@endpoints.add("POST", "/apps/{app}/schedules/{schedule}/runs", Permission.SCHEDULE_RUN)
+async def run_schedule(request: ApiRequest[None]) -> ScheduleRun:
+    """Run a scheduled command now."""
+    return await request.backend.schedules.run_now(request.app, request.http.path["schedule"], request.backend.jobs)

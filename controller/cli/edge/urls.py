@@ -18,10 +18,14 @@ from discovery.wire.errors import NotFound
 from router.types import Route
 
 
+def urls_query(session: Session) -> dict[str, str]:
+    """Return the query that asks for URLs on the node that this client uses."""
+    return {"address": session.client.connect_to or urlsplit(session.cluster.url).hostname or ""}
+
+
 def get_urls(session: Session) -> list[RouteUrl]:
     """Return the URLs of the app's HTTP routes, for the node that this client uses. The best one is first."""
-    address = session.client.connect_to or urlsplit(session.cluster.url).hostname or ""
-    return session.request("GET", session.app_path("urls"), list[RouteUrl], query={"address": address})
+    return session.request("GET", session.app_path("urls"), list[RouteUrl], query=urls_query(session))
 
 
 def print_urls(session: Session, urls: Iterable[RouteUrl]) -> None:

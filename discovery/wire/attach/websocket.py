@@ -34,6 +34,12 @@ class ClientWebSocket:
         self._write()
         await self._writer.drain()
 
+    async def send_text(self, data: str) -> None:
+        """Send a text message."""
+        self._protocol.send_message(data)
+        self._write()
+        await self._writer.drain()
+
     async def receive(self) -> dict[str, Any]:
         """Return the next message in ASGI format, or `websocket.disconnect` after the last one."""
         while not self._protocol.messages:

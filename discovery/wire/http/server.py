@@ -495,6 +495,21 @@ async def open_websocket(ctx: RequestContext) -> AsyncIterator[WebSocket]:
             await websocket.close()
 
 
+async def receive_first_message(websocket: WebSocket, into: type[T], timeout_s: float = 10.0) -> T:
+    """Decode the JSON text message with which a client states its request. Raises `Invalid`."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            message = await websocket.receive()
+    except TimeoutError:
+        raise Invalid(f"the client sent no {into.__name__} within {timeout_s:g} s") from None
+    if (text := message.get("text")) is None:
+        raise Invalid(f"the first message must be a text message that contains the {into.__name__}")
+    try:
+        return msgspec.json.decode(text, type=into)
+    except msgspec.MsgspecError as error:
+        raise Invalid(f"invalid {into.__name__}: {error}", hint="see /openapi.json for the fields") from error
+
+
 class MessageSocket(Protocol):
     """Either end of an attach connection: Starlette's `WebSocket` or the client's."""
 

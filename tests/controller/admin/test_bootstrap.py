@@ -103,7 +103,7 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
     assert re.findall(r"\b[0-9a-f]{32}\b", output) == [key[1]] * 2  # no other key is shown
     assert "PRIVATE KEY" not in output
     assert re.fullmatch(
-        rf"flynn cluster add -g 127.0.0.1:2222 -p \S{{44}} -a 127.0.0.1 default lab.test {key[1]}", last_line
+        rf"flynn cluster add -g 127.0.0.1:2222 -p \S{{44}} --address 127.0.0.1 default lab.test {key[1]}", last_line
     )
     assert set(running_jobs(bootstrap_host)) == {"controller", "blobstore", "router", "gitreceive"}
 

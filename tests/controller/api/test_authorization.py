@@ -63,8 +63,9 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "PUT /apps/{app}/setup",
     "GET /deployments/{deployment}/events",
 }
+JOB_ACCESS_ENDPOINTS = {"GET /apps/{app}/jobs/{job}/attach", "GET /apps/{app}/jobs/{job}/exec"}
 APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}
-CLUSTER_KEY_SYSTEM_APP_ENDPOINTS = (ALL_ENDPOINTS - APP_WRITE_ENDPOINTS - {"GET /apps/{app}/jobs/{job}/attach"}) | {
+CLUSTER_KEY_SYSTEM_APP_ENDPOINTS = (ALL_ENDPOINTS - APP_WRITE_ENDPOINTS - JOB_ACCESS_ENDPOINTS) | {
     "PUT /apps/{app}/scale"
 }
 

@@ -140,6 +140,9 @@ class FakeControllerApi:
     async def list_apps(self, request: server.RequestContext) -> list[types.App]:
         return list(self.apps.values())
 
+    async def list_app_statuses(self, request: server.RequestContext) -> list[types.AppStatus]:
+        return [types.AppStatus(**msgspec.structs.asdict(app), state="new") for app in await self.list_apps(request)]
+
     async def create_app(self, request: server.RequestContext) -> types.App:
         name = request.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
@@ -483,6 +486,7 @@ class FakeControllerApi:
         table: list[tuple[str, str, Any, Any]] = [
             ("GET", "/cluster", self.cluster, None),
             ("GET", "/apps", self.list_apps, None),
+            ("GET", "/app-statuses", self.list_app_statuses, None),
             ("POST", "/apps", self.create_app, types.NewApp),
             ("GET", "/apps/{app}", self.get_app, None),
             ("POST", "/apps/{app}", self.change_app, types.AppChange),

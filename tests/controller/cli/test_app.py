@@ -65,12 +65,26 @@ def test_duplicate_app_name_is_rejected(flynn: FlynnRunner, controller: FakeCont
     assert flynn("create", "example").code == 73
 
 
-def test_apps_lists_id_and_name(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
-    controller.add_app("zebra")
+def test_apps_hides_the_platform_unless_asked(flynn: FlynnRunner, controller: FakeControllerApi) -> None:
     controller.add_app("ant")
-    lines = [line.split() for line in flynn.ok("apps").splitlines()]
-    assert lines == [["ID", "NAME"], ["app0002", "ant"], ["app0001", "zebra"]]
-    assert {app["name"] for app in json.loads(flynn.ok("apps", "--json"))} == {"ant", "zebra"}
+    controller.add_app("router").meta["system"] = "true"
+    assert flynn.ok("apps").split() == ["NAME", "STATE", "URL", "ant", "new"]
+    assert {app["name"] for app in json.loads(flynn.ok("apps", "--all", "--json"))} == {"ant", "router"}
+
+
+def test_remote_of_an_existing_app_is_added(
+    flynn: FlynnRunner, controller: FakeControllerApi, repository: Path
+) -> None:
+    controller.add_app("shop")
+    controller.add_app("blog")
+    assert flynn("remote", "add", "-a", "nosuch").code == 66
+    flynn.ok("remote", "add", "-a", "shop")
+    assert flynn("remote", "add", "-a", "blog").code == 75
+    flynn.ok("remote", "add", "staging", "-a", "blog")
+    assert git.remotes() == {
+        "flynn": "ssh://git@git.example.test:2222/shop.git",
+        "staging": "ssh://git@git.example.test:2222/blog.git",
+    }
 
 
 def test_info_shows_addresses_release_and_scale(flynn: FlynnRunner, controller: FakeControllerApi) -> None:

@@ -116,7 +116,7 @@ def test_several_clusters_without_a_default_require_a_selection(flynn: FlynnRunn
         ["-g", "nohost", "x", "example.test", KEY],
         ["x", "example.test"],
         ["x", "http://controller.example.test", KEY],
-        ["-a", "198.51.100.1", "x", "http://localhost", KEY],
+        ["--address", "198.51.100.1", "x", "http://localhost", KEY],
         ["x", "http://127.0.0.1.example.test", KEY],
     ],
 )
@@ -206,3 +206,8 @@ def test_key_is_not_sent_over_remote_plain_http(unconfigured_flynn: FlynnRunner,
 def test_plain_http_on_loopback_causes_a_warning(unconfigured_flynn: FlynnRunner, url: str) -> None:
     assert url.startswith("http://127.0.0.1:")
     assert "sends the key unencrypted" in unconfigured_flynn("cluster", "add", "default", url, KEY).err
+
+
+def test_line_printed_by_earlier_versions_still_works(unconfigured_flynn: FlynnRunner, url: str) -> None:
+    unconfigured_flynn.ok("cluster", "add", "-g", "127.0.0.1:2222", "-a", "127.0.0.1", "default", url, KEY)
+    assert '"address": "127.0.0.1"' in unconfigured_flynn.ok("cluster", "--json")

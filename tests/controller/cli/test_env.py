@@ -1,10 +1,14 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from controller.cli import deployment
+from controller.cli.envfile import parse_env_file, quote_value
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 
@@ -105,3 +109,45 @@ def test_invalid_assignment_is_rejected(
 ) -> None:
     assert flynn("env", "set", assignment).code == 64
     assert controller.requests == []
+
+
+@given(st.lists(st.text() | st.text("\\'\"\n\r\t #$={}n"), max_size=3))
+def test_every_value_survives_a_dotenv_file(values: list[str]) -> None:
+    env = {f"key.{index}": value for index, value in enumerate(values)}
+    assert parse_env_file("".join(f"{key}={quote_value(env[key])}\n" for key in env).encode(), "file") == env
+
+
+def test_exported_variables_are_imported_unchanged(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path
+) -> None:
+    (home / "file").write_bytes(b'\xef\xbb\xbf# note\r\nexport A=${HOME} # note\r\nKEY="one\r\nB=two"\r\n')
+    flynn.ok("env", "import", "file")
+    assert latest_env(controller) == {"A": "${HOME}", "COLOUR": "blue", "KEY": "one\nB=two"}
+    assert len(flynn.ok("env").splitlines()) == 3
+    for options in ((), ("--json",)):
+        (home / "file").write_text(flynn.ok("env", "export", *options))
+        assert flynn.ok("env", "import", "--replace", "file") == "nothing to change\n"
+    (home / "file").write_text('{"SIZE": 2, "DEBUG": false}')
+    flynn.ok("env", "import", "--replace", "file")
+    assert latest_env(controller) == {"SIZE": "2", "DEBUG": "false"}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (b'A=2\n\n\nB="hunter2\n', "line 4 of file"),
+        (b"A=2\nhunter2\n", "line 2 of file"),
+        (b"A=2\nhunter2/x==\n", "line 2 of file"),
+        (b'{"A": ["hunter2"]}', "got `array`"),
+        (b"A=hunter2\xff", "not UTF-8"),
+        (b"A=hunter2\0", "NUL"),
+        (b"", "no variables"),
+    ],
+)
+def test_malformed_file_changes_nothing_and_is_not_quoted(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, home: Path, content: bytes, message: str
+) -> None:
+    (home / "file").write_bytes(content)
+    result = flynn("env", "import", "--replace", "file")
+    assert (result.code, message in result.err, "hunter2" in result.err) == (64, True, False), result
+    assert latest_env(controller) == {"A": "1", "COLOUR": "blue"}

@@ -88,6 +88,7 @@ async def test_app_can_be_created_scaled_and_deleted(
     scale_lines = (await flynn("scale", "web=3")).out.splitlines()
     assert scale_lines[0].startswith("scaling web: ")
     assert scale_lines[-1].startswith("scale completed in ")
+    assert (await flynn("apps")).out.split()[3:] == ["example", "up", "http://example.localhost"]
     table = (await flynn("ps")).out.splitlines()
     assert table[0].split() == ["ID", "TYPE", "STATE", "CREATED", "RELEASE"]
     assert [line.split()[1:3] for line in table[1:]] == [["web", "up"]] * 3
@@ -108,7 +109,7 @@ async def test_app_can_be_created_scaled_and_deleted(
     await flynn("log", "-n", "5")
     await flynn("key", "list")
     assert (await flynn("delete", "-y")).out.startswith("Deleted example (releases: 1, routes: 1)")
-    assert (await flynn("apps")).out.split() == ["ID", "NAME"]
+    assert (await flynn("apps")).out.split() == ["NAME", "STATE", "URL"]
 
 
 async def test_env_set_deploys_a_release_and_rollback_reverts_it(

@@ -38,7 +38,7 @@ def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeController
     assert lines[1] == "job0004  run   up     2 minutes ago  v1"
     assert lines[2] == "job0003  web   up     2 minutes ago  v1"
     assert len(lines) == 3
-    all_lines = flynn.ok("ps", "-a", "-c").splitlines()
+    all_lines = flynn.ok("ps", "--all", "-c").splitlines()
     assert all_lines[0].split()[-2:] == ["EXIT", "COMMAND"]
     assert all_lines[-1].endswith("crashed  2 minutes ago  v1       137   node 'a b.js'")
     assert flynn.ok("ps", "-q", "-t", "run") == "job0004\n"
@@ -46,10 +46,10 @@ def test_ps_lists_jobs_in_a_table(flynn: FlynnRunner, controller: FakeController
     assert flynn("ps", "--app", "nosuch").code == 66
 
 
-def test_ps_explains_that_dash_a_does_not_select_the_app(flynn: FlynnRunner, app: str) -> None:
-    result = flynn("ps", "-a", "shop")
+def test_ps_explains_that_dash_a_no_longer_means_all(flynn: FlynnRunner, app: str) -> None:
+    result = flynn("ps", "-a")
     assert result.code == 64
-    assert "run `flynn -a shop ps`" in result.err
+    assert "run `flynn ps --all`" in result.err
 
 
 def test_ps_names_the_nodes_if_there_are_several(flynn: FlynnRunner, controller: FakeControllerApi, app: str) -> None:

@@ -10,6 +10,8 @@ import click
 import pytest
 
 from controller.cli import main as cli
+from controller.cli.equivalents import FOREIGN_COMMANDS
+from controller.cli.session import APP_OPTION
 from discovery.wire.cli import CliCommand, walk_commands
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
@@ -50,6 +52,55 @@ def test_help_has_a_summary_a_valid_example_and_the_exit_statuses(
     assert unconfigured_flynn(*args).code == 42
 
 
+def test_dash_a_selects_the_app_at_every_position(
+    unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for ctx in walk_commands(cli.flynn):
+        assert all(("-a" in param.opts) == ("--app" in param.opts) for param in ctx.command.params), ctx.command_path
+    for name, command in LEAF_COMMANDS.items():
+        if any(param.name == "app" for param in command.params):
+            monkeypatch.setattr(command, "callback", lambda **_: print(click.get_current_context().meta[APP_OPTION]))
+            for param in command.params:
+                monkeypatch.setattr(param, "required", False)
+            words = name.split()
+            for index in range(len(words) + 1):
+                assert unconfigured_flynn.ok(*words[:index], "-a", "shop", *words[index:]) == "shop\n", name
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("", "||"),
+        ("web -u me", "web|me|"),
+        ("-- ls -a", "||ls -a"),
+        ("-u me web -a shop ls -u", "web|me|ls -u"),
+        ("web -- git log -- file", "web||git log -- file"),
+    ],
+)
+def test_exec_separates_its_options_from_the_command(
+    unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch, line: str, expected: str
+) -> None:
+    def callback(target: str, user: str, command: tuple[str, ...], **_: object) -> None:
+        print(target, user, " ".join(command), sep="|", end="")
+
+    monkeypatch.setattr(LEAF_COMMANDS["exec"], "callback", callback)
+    assert unconfigured_flynn.ok("exec", *line.split()) == expected
+
+
+def test_commands_of_other_platforms_suggest_a_valid_command(
+    unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in LEAF_COMMANDS:
+        stub_callback(monkeypatch, name)
+    Path("FILE").touch()
+    for command, foreign_names in FOREIGN_COMMANDS.items():
+        assert unconfigured_flynn(*command.split()).code == 42, command
+        for foreign in foreign_names.split():
+            for args in ([foreign], [foreign] if foreign.startswith("run:") else foreign.split(":")):
+                result = unconfigured_flynn(*args, "-a", "shop")
+                assert result.err.endswith(f"hint: use `flynn {command}`\n"), (args, result)
+
+
 def test_read_only_commands_accept_json() -> None:
     read_only_commands = {"apps", "info", "ps", "log", "version", "scale", "env get", "release show", "deployment show"}
     read_only_commands |= {name for name in LEAF_COMMANDS if name.endswith(" list")}
@@ -79,6 +130,7 @@ def test_group_help_lists_its_commands(unconfigured_flynn: FlynnRunner) -> None:
         ("route-add-tcp", "route add tcp"),
         ("env-set", "env set"),
         ("release-rollback", "release rollback"),
+        ("logs --tail", "log"),
         ("routes --json", "route list"),
     ],
 )
@@ -92,6 +144,9 @@ def test_dashed_spellings_and_aliases_select_the_same_command(
     ("args", "message"),
     [
         (["scael"], "did you mean `flynn scale`?"),
+        (["maintenance:on", "-a", "shop"], "use `flynn maintenance on`"),
+        (["config:set", "A=1"], "use `flynn env set KEY=VALUE`"),
+        (["ssh", "console"], "use `flynn exec`"),
         (["xyzzy"], "`flynn --help` lists"),
         (["route", "ad"], "did you mean `flynn route add`?"),
         (["route", "xyzzy"], "available commands: list, show, add, update, remove"),

@@ -28,7 +28,7 @@ from router.types import CertificateRecord, Route, RouteStatus, SleepState
 
 RouteT = TypeVar("RouteT", bound=Route)
 
-_URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
+URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
 
 endpoints = EndpointGroup()
 
@@ -45,14 +45,19 @@ async def list_routes(request: ApiRequest[None]) -> list[RouteStatus]:
     return [_redact(route) for route in await request.backend.routes.statuses(request.app.id)]
 
 
-@endpoints.add("GET", "/apps/{app}/urls", Permission.APP_READ, query=_URLS_QUERY)
+@endpoints.add("GET", "/apps/{app}/urls", Permission.APP_READ, query=URLS_QUERY)
 async def list_urls(request: ApiRequest[None]) -> list[RouteUrl]:
     """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
+    return await urls_of(request, await request.backend.routes.list(request.app.id))
+
+
+async def urls_of(request: ApiRequest[None], routes: list[Route]) -> list[RouteUrl]:
+    """Return the URLs of the HTTP routes for the client of a request with `URLS_QUERY`, best first."""
     backend, store = request.backend, request.backend.store.raw
     nodes = await NodeRecords(store).list()
     settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
     address = domains.choose_address(nodes, backend.hosts.by_id.keys(), request.http.query.get("address", ""))
-    return await domains.route_urls(store, await backend.routes.list(request.app.id), settings, address)
+    return await domains.route_urls(store, routes, settings, address)
 
 
 @endpoints.add("GET", "/apps/{app}/probe", Permission.DEPLOYMENT_WATCH)

@@ -1,0 +1,184 @@
+"""`flynn cp`: copy files to and from a running job, as a tar stream through `exec`.
+
+Both directions unpack into a temporary directory first, so that an interrupted transfer replaces no file.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+import tarfile
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import BinaryIO
+
+import click
+import msgspec
+
+from controller.cli import output
+from controller.cli.exec import select_job
+from controller.cli.extract import extract, merge
+from controller.cli.options import user_option, with_app
+from controller.cli.session import Session
+from discovery.wire.cli import CliCommand, CommandFailed
+from discovery.wire.errors import Invalid, NotFound
+from hostd.errors import LaunchFailed
+from hostd.types import ExecSpec
+
+_REMOTE_PATTERN = re.compile(r"(?P<target>[A-Za-z0-9_-]*):(?P<path>.*)", re.DOTALL)
+_ERROR_MAX_BYTES = 2000
+_COMMAND_NOT_FOUND_STATUS = 127
+_TOOLS_HINT = "copying needs /bin/sh and tar in the app's image"
+PACK_SCRIPT = """\
+[ -d "$1" ] && exec tar -cf - -C "$1" .
+[ -f "$1" ] || { echo "$1 is not a readable file or directory" >&2; exit 1; }
+exec tar -chf - -C "${1%/*}/" "./${1##*/}"
+"""
+"""Write an archive of the path `$1`, which contains a slash."""
+UNPACK_SCRIPT = """\
+set -e
+target=$1
+[ ! -d "$target" ] || target=$target/$2
+[ -d "$target" ] && parent=$target || parent=$(dirname "$target")
+[ -d "$parent" ] || { echo "there is no directory $parent" >&2; exit 1; }
+staging=$(mktemp -d "$parent/.flynn-cp.XXXXXX")
+trap 'rm -rf "$staging"' EXIT
+trap 'exit 1' HUP INT TERM PIPE
+tar -xof - -C "$staging"
+cat >/dev/null
+[ -f "$staging/complete" ] || { echo "the upload was interrupted" >&2; exit 1; }
+if [ -d "$target" ]; then cp -RPf "$staging/content/." "$target"; else mv -f "$staging/content" "$target"; fi
+"""
+"""Unpack the archive of `pack` to the path `$1`, or to the name `$2` in it if it is a directory."""
+
+
+@click.command("cp", cls=CliCommand, example="flynn cp web:/data/uploads .")
+@click.argument("source", help="A local path, TYPE:PATH or JOB:PATH.")
+@click.argument("destination", help="TYPE:PATH or JOB:PATH if SOURCE is local, and otherwise a local path.")
+@user_option
+@with_app
+def copy(session: Session, source: str, destination: str, user: str) -> None:
+    """Copy a file or directory to or from a running process.
+
+    As with `cp -R`, SOURCE is copied into DESTINATION if that is a directory, and DIRECTORY/. copies only the contents.
+    Files outside a volume are lost when the job ends. A download skips special files, and links that lead outside the
+    copied directory. The image must contain /bin/sh and tar.
+    """
+    remote_source, remote_destination = _REMOTE_PATTERN.fullmatch(source), _REMOTE_PATTERN.fullmatch(destination)
+    remote = remote_source or remote_destination
+    if remote is None or (remote_source and remote_destination) or not (source and destination):
+        raise Invalid(
+            "one path must be local, and the other must be TYPE:PATH or JOB:PATH",
+            hint="for example: flynn cp web:/data/report.csv . (write ./ before a local name with a colon)",
+        )
+    if remote_destination and not (Path(source).is_file() or Path(source).is_dir()):
+        raise NotFound(f"{source} is not a file or directory", hint="check the path")
+    path = posixpath.join(".", remote["path"])  # No program may take it for an option.
+    shell = _JobShell(session, select_job(session, remote["target"]).id, user)
+    if remote_source:
+        _download(shell, path, destination)
+        print(f"Copied {shell.job_id}:{path} to {destination}")
+    else:
+        _upload(shell, source, path)
+        print(f"Copied {source} to {shell.job_id}:{path}")
+
+
+@dataclass(frozen=True)
+class _JobShell:
+    session: Session
+    job_id: str
+    user: str
+
+    def run(self, script: str, *args: str, stdin: int | None = None, stdout: BinaryIO | None = None) -> None:
+        """Run a shell script in the job. Raises `CommandFailed`, with the end of its error output."""
+        from discovery.wire import terminal
+
+        errors = bytearray()
+
+        def write_output(stream: int, data: bytes) -> None:
+            if stdout is not None and stream == 1:
+                stdout.write(data)
+            else:
+                errors[:] = (errors + data)[-_ERROR_MAX_BYTES:]
+
+        spec = ExecSpec(args=("/bin/sh", "-c", script, "sh", *args), user=self.user, has_stdin=stdin is not None)
+        try:
+            with output.Spinner("the copy"):
+                status = terminal.attach(
+                    self.session.client,
+                    self.session.app_path("jobs", self.job_id, "exec"),
+                    has_tty=False,
+                    stdin=stdin,
+                    first_message=msgspec.json.encode(spec).decode(),
+                    write_output=write_output,
+                )
+        except LaunchFailed as error:
+            raise CommandFailed(f"copying failed in {self.job_id}: {error.message}", _TOOLS_HINT) from error
+        if status:
+            reason = errors.decode(errors="replace").strip() or f"exit status {status}"
+            hint = _TOOLS_HINT if status == _COMMAND_NOT_FOUND_STATUS else f"inspect it with `flynn exec {self.job_id}`"
+            raise CommandFailed(f"copying failed in {self.job_id}: {reason}", hint)
+
+
+def _base_name(path: str) -> str:
+    """Return the name that a path gets inside a destination directory. It is empty if only its contents are copied."""
+    name = posixpath.basename(path.rstrip("/"))
+    return "" if name in (".", "..") else name
+
+
+def _download(shell: _JobShell, source: str, destination: str) -> None:
+    name, target = _base_name(source), Path(destination).resolve()
+    if target.is_dir():
+        target /= name
+    parent = target if target.is_dir() else target.parent
+    if not parent.is_dir():
+        raise NotFound(f"there is no directory {parent}", hint="create it first")
+    with tempfile.TemporaryDirectory(prefix=".flynn-cp.", dir=parent) as staging, ThreadPoolExecutor(1) as pool:
+        content, (reader, writer) = Path(staging, "content"), os.pipe()
+        extraction = pool.submit(_extract_pipe, reader, content, name)
+        try:
+            with suppress(BrokenPipeError), os.fdopen(writer, "wb") as stream:
+                shell.run(PACK_SCRIPT, source, stdout=stream)
+            skipped_names = extraction.result()
+        except CommandFailed:
+            with suppress(tarfile.TarError):  # The job's failure explains a truncated archive, but no other error.
+                extraction.result()
+            raise
+        except tarfile.TarError as error:
+            raise CommandFailed(f"{shell.job_id} sent an invalid archive: {error}", "nothing was copied") from error
+        if content.is_file() and destination.endswith("/") and not Path(destination).is_dir():
+            raise NotFound(f"there is no directory {destination}", hint="create it first")
+        merge(content, target)
+    for skipped_name in skipped_names:
+        output.print_notice(f"Skipped {skipped_name!r}: a special file, or a link that leads outside the directory")
+
+
+def _extract_pipe(descriptor: int, root: Path, name: str) -> list[str]:
+    with os.fdopen(descriptor, "rb") as stream:
+        skipped_names = extract(stream, root, name)
+        if stream.read(2 * tarfile.RECORDSIZE).strip(b"\0") or not root.exists():
+            raise tarfile.ReadError("it is empty, or has data after its end")
+        return skipped_names
+
+
+def _upload(shell: _JobShell, source: str, destination: str) -> None:
+    reader, writer = os.pipe()
+    with ThreadPoolExecutor(1) as pool:
+        packing = pool.submit(pack, Path(source), os.fdopen(writer, "wb"))
+        try:
+            shell.run(UNPACK_SCRIPT, destination, _base_name(source), stdin=reader)
+        finally:
+            os.close(reader)
+            with suppress(BrokenPipeError):  # Any other error explains why the job received too little.
+                packing.result()
+
+
+def pack(source: Path, stream: BinaryIO) -> None:
+    """Write the archive that `UNPACK_SCRIPT` expects, and close the stream."""
+    with stream, tarfile.open(fileobj=stream, mode="w|", format=tarfile.GNU_FORMAT) as archive:
+        archive.add(source.resolve(), "content")
+        archive.addfile(tarfile.TarInfo("complete"))  # tar accepts an archive that is cut off between two entries.
