@@ -522,6 +522,20 @@ class RestartPlan(StrictStruct, frozen=True, kw_only=True):
     kept_job_ids: tuple[str, ...] = ()
 
 
+class AppRename(StrictStruct, frozen=True, kw_only=True):
+    """A request to rename an app."""
+
+    name: str
+
+
+class RenamePlan(StrictStruct, frozen=True, kw_only=True):
+    """The two names of a rename. At its end, `stale_apps` names the linking apps that could not be restarted."""
+
+    old_name: str
+    new_name: str
+    stale_apps: tuple[str, ...] = ()
+
+
 class Deployment(StrictStruct, frozen=True, kw_only=True):
     """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
 
@@ -539,6 +553,7 @@ class Deployment(StrictStruct, frozen=True, kw_only=True):
     old_processes: dict[str, int] = {}
     restart: RestartPlan | msgspec.UnsetType = msgspec.UNSET
     """Set for a restart. Both releases are then the same, and `processes` counts the replacements."""
+    rename: RenamePlan | msgspec.UnsetType = msgspec.UNSET
     error: str = ""
     created_at: float = 0
     finished_at: float = 0

@@ -999,6 +999,8 @@ class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
     move: VolumeMove | None = None
     error: str = ""
     obsolete_copies: dict[str, str] = {}
+    first_app_name: str | msgspec.UnsetType = msgspec.UNSET
+    """Set once the app is renamed. A mounted volume cannot be renamed, so its name on the host stays the same."""
 
     @property
     def is_database_member(self) -> bool:
@@ -1006,8 +1008,12 @@ class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
         return re.fullmatch(f"{DATABASE_MEMBER_PREFIX}[0-9]+", self.name) is not None
 
     @property
+    def app_on_host(self) -> str:
+        return self.first_app_name or self.app_name
+
+    @property
     def name_on_host(self) -> str:
-        return str(VolumeName(self.app_name, self.name, self.id))
+        return str(VolumeName(self.app_on_host, self.name, self.id))
 
     @property
     def has_data(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from controller.apps.rename import RenameRollout
 from controller.apps.restart import RestartRollout
 from controller.apps.rollout import Rollout
 from controller.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound
@@ -51,7 +52,7 @@ class Deployer:
 
     async def _execute(self, deployment: Deployment) -> None:
         """Execute one deployment, retrying while the store or a host is unreachable."""
-        rollout_class = RestartRollout if deployment.restart else Rollout
+        rollout_class = RestartRollout if deployment.restart else RenameRollout if deployment.rename else Rollout
         # A new leader must not mistake the jobs that it has not seen yet for jobs that have ended.
         await self._hosts.notifier.wait_until(
             lambda: self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S), UNKNOWN_HOST_TIMEOUT_S

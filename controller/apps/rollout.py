@@ -364,7 +364,8 @@ class Rollout:
     def _overlap_hint(self, job: Job) -> str:
         """Return a line of advice if a failed job shared a volume with an old job, which may hold a lock on it."""
         type, volumes = job.spec.labels.get("type", ""), {mount.name for mount in job.spec.volumes}
-        old_jobs = filter(_is_up, self._jobs(self._deployment.old_release_id, type))
+        old_group = JobGroup(self._deployment.app_id, self._deployment.old_release_id, type)
+        old_jobs = [old_job for old_job in self._hosts.jobs() if group_of(old_job) == old_group and _is_up(old_job)]
         if not any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes):
             return ""
         return (

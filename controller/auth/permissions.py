@@ -65,6 +65,8 @@ class Permission(StrEnum):
     APP_SET_UP = auto()
     """Apply app.json to an app that has not been deployed."""
     APP_UPDATE = auto()
+    APP_RENAME = auto()
+    """Rename an app. This also updates and restarts the apps that link to it."""
     APP_DELETE = auto()
     BUILD_CREATE = auto()
     """Build and deploy code, as `git push` does."""

@@ -57,6 +57,7 @@ FOREIGN_COMMANDS = {
     "release rollback": "rollback",
     "release show": "releases:info",
     "remote add -a APP": "git:clone git:remote",
+    "rename NAME": "apps:rename",
     "repository reset": "repo:reset",
     "resource": "addons mysql:list pg:list postgres:list redis:list",
     "resource add mysql": "mariadb:create mysql:create",

@@ -16,7 +16,7 @@ from msgspec.json import Decoder
 
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.notifier import ChangeNotifier
-from controller.state import keyspace
+from controller.state import keyspace, ownership
 from controller.types import App, AutoscaleRule, Deployment, Formation, Schedule, is_web
 from discovery.client import Store
 from discovery.types import WatchEvent
@@ -80,6 +80,15 @@ class DesiredState:
             if count > 0
             and not (app_id in self.asleep_app_ids and is_web(type) and formation.release_id not in deploying_ids)
         }
+
+    def app_of(self, group: JobGroup) -> App:
+        """Return a group's app. The new jobs of a rename already get the new name. Raises `KeyError`."""
+        app = self.apps[group.app_id]
+        for deployment in self._active_deployments.values():
+            if deployment.rename and (deployment.app_id, deployment.new_release_id) == (app.id, group.release_id):
+                app = ownership.with_renamed_links(app, deployment.rename)
+                return msgspec.structs.replace(app, name=deployment.rename.new_name)
+        return app
 
     def active_deployments(self) -> list[Deployment]:
         return list(self._active_deployments.values())

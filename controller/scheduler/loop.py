@@ -375,7 +375,7 @@ class Scheduler:
             release = await self._store.release(group.app_id, group.release_id)
             artifacts = await self._store.artifacts(release.artifact_ids)
             release = translate.with_resource_env(release, self._desired.resource_env.get(group.app_id, {}))
-            return JobTemplate(self._desired.apps[group.app_id], release, artifacts, release.processes[group.type])
+            return JobTemplate(self._desired.app_of(group), release, artifacts, release.processes[group.type])
         except (KeyError, NotFound) as error:
             log.error("cannot start %s: %s", "/".join(group), error)
             return None

@@ -322,6 +322,7 @@ def _as_one_off(spec: JobSpec, new: NewJob, labels: dict[str, str]) -> JobSpec:
     return msgspec.structs.replace(
         spec,
         env=spec.env | new.env,
+        user=new.user or spec.user,
         ports=(),
         restart="never",
         is_singleton=False,

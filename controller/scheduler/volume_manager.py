@@ -195,7 +195,7 @@ class VolumeManager:
 
     async def _move(self, volume: VolumeRecord) -> None:
         assert volume.move is not None
-        move, sealed = volume.move, VolumeName(volume.app_name, volume.name, volume.id, volume.move.id)
+        move, sealed = volume.move, VolumeName(volume.app_on_host, volume.name, volume.id, volume.move.id)
         log.info("moving volume %s from %s to %s", volume.name_on_host, volume.host_id, move.host_id)
         error = await self._copy_while_hosts_are_up(volume, move, str(sealed))
         if error:
@@ -230,7 +230,7 @@ class VolumeManager:
         return ""
 
     async def _copy(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> None:
-        copy = str(VolumeName(volume.app_name, volume.name, move.id))
+        copy = str(VolumeName(volume.app_on_host, volume.name, move.id))
         while True:
             with suppress(VolumeInUse):  # its jobs are being stopped, or a former leader's copy is ending
                 await self._host(volume.host_id).client.rename_volume(volume.name_on_host, sealed)

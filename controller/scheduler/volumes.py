@@ -66,7 +66,7 @@ def without_move(volume: VolumeRecord, error: str) -> VolumeRecord:
     """Return the record with its move aborted. A copy that reached the target becomes obsolete."""
     if volume.move is None:
         return volume
-    copy = str(VolumeName(volume.app_name, volume.name, volume.move.id))
+    copy = str(VolumeName(volume.app_on_host, volume.name, volume.move.id))
     return replace(volume, move=None, error=error, obsolete_copies=volume.obsolete_copies | {copy: volume.move.host_id})
 
 

@@ -13,7 +13,15 @@ import msgspec
 
 from controller.errors import DeploymentNotFound
 from controller.state import keyspace
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, deployment_deletes, encode, event_put, outcome_put
+from controller.state.store import (
+    CAS_ATTEMPTS_MAX,
+    ControllerStore,
+    deployment_deletes,
+    encode,
+    event_put,
+    outcome_put,
+    reserved_names,
+)
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.types import Compare, Delete, Put, WriteOperation
@@ -65,6 +73,8 @@ class DeploymentStore:
         app to the new release immediately.
         """
         writes: list[WriteOperation] = [Put(keyspace.deployment_lock(app.id), deployment.id.encode())]
+        if deployment.rename:
+            writes.append(Put(keyspace.app_name(deployment.rename.new_name), app.id.encode()))
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
             writes = [Put(keyspace.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]
@@ -99,6 +109,7 @@ class DeploymentStore:
         status: DeploymentStatus = "failed" if error else "complete"
         finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
         lock = keyspace.deployment_lock(deployment.app_id)
+        has_new_release = deployment.new_release_id != deployment.old_release_id
         for _ in range(CAS_ATTEMPTS_MAX):
             app, revision = await self._store.app_with_revision(deployment.app_id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
@@ -116,7 +127,8 @@ class DeploymentStore:
                     Put(keyspace.app(app.id), encode(after)),
                     Put(keyspace.deployment(finished.id), encode(finished)),
                     Delete(lock),
-                    *([] if deployment.restart else [outcome_put(app.id, deployment.new_release_id, error)]),
+                    *([outcome_put(app.id, deployment.new_release_id, error)] if has_new_release else []),
+                    *(Delete(keyspace.app_name(name)) for name in reserved_names(deployment) - {app.name}),
                     *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in empty_formations),
                     self.event(finished, status=status, error=error),
                     event_put("deployment", app.id, finished.id, finished),

@@ -8,11 +8,12 @@ names that its existing releases have.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
+from msgspec.structs import replace
 
-from controller.types import App, NewRoute, Release, service_name
+from controller.types import App, NewRoute, ProcessType, Release, RenamePlan, service_name
 from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 from router.errors import InvalidRoute
@@ -49,8 +50,7 @@ def qualify_volumes(app_id: str, mounts: Iterable[VolumeMount], *, size_bytes: i
         return f"{app_id}.{short_name}"
 
     return tuple(
-        msgspec.structs.replace(mount, name=qualify(mount.name), size_bytes=mount.size_bytes or size_bytes)
-        for mount in mounts
+        replace(mount, name=qualify(mount.name), size_bytes=mount.size_bytes or size_bytes) for mount in mounts
     )
 
 
@@ -66,6 +66,40 @@ def services_of(releases: Iterable[Release]) -> frozenset[str]:
     return frozenset(port.service for port in ports if port.service)
 
 
+def service_owner(name: str) -> str:
+    """Return the name of the app that a service belongs to, or an empty string for a bare name."""
+    if "--" in name:
+        return name.partition("--")[0]
+    return name.removesuffix("-web") if name.endswith("-web") else ""
+
+
+def renamed_service(name: str, app_name: str) -> str:
+    """Return the same service of the app `app_name`. A bare name stays the same."""
+    return app_name + name.removeprefix(owner) if (owner := service_owner(name)) else name
+
+
+def renamed_processes(processes: Mapping[str, ProcessType], app_name: str) -> dict[str, ProcessType]:
+    """Return the process types with the services of the app `app_name`."""
+    return {
+        type: replace(
+            process,
+            ports=tuple(replace(port, service=renamed_service(port.service, app_name)) for port in process.ports),
+        )
+        for type, process in processes.items()
+    }
+
+
+def with_renamed_links(app: App, rename: RenamePlan) -> App:
+    """Return an app whose links to the renamed app point at the new services."""
+    links = tuple(
+        replace(link, service=renamed_service(link.service, rename.new_name))
+        if service_owner(link.service) == rename.old_name
+        else link
+        for link in app.links or ()
+    )
+    return replace(app, links=links or msgspec.UNSET)
+
+
 def is_own_service(app: App, name: str) -> bool:
     """Return whether a service name belongs to the app. This is unambiguous because app names cannot contain `--`."""
     return name == service_name(app.name, "web") or name.startswith(f"{app.name}--")
@@ -74,7 +108,8 @@ def is_own_service(app: App, name: str) -> bool:
 def check_services(names: Iterable[str], app: App, bare_names: Collection[str]) -> None:
     """Raise `Invalid` for a service name that neither belongs to the app nor is in `bare_names`."""
     for name in sorted(names):
-        if not is_own_service(app, name) and name not in bare_names:
+        # The releases from before a rename have services that another app can own now.
+        if not is_own_service(app, name) and (name not in bare_names or service_owner(name)):
             raise Invalid(
                 f"service {name[:80]!r} does not belong to app {app.name}",
                 hint=f"use {service_name(app.name, 'web')} or {service_name(app.name, 'NAME')}",

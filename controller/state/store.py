@@ -93,6 +93,12 @@ def deployment_deletes(deployments: Iterable[Deployment]) -> list[WriteOperation
     ]
 
 
+def reserved_names(deployment: Deployment) -> set[str]:
+    """Return the two names that an app holds while this deployment renames it, or else none."""
+    rename = deployment.rename
+    return {rename.old_name, rename.new_name} if rename and not deployment.finished_at else set()
+
+
 class ControllerStore:
     """Typed access to the controller's records of one cluster."""
 
@@ -191,6 +197,8 @@ class ControllerStore:
 
     async def delete_app(self, app: App) -> int:
         """Delete an app's records, except its routes, and return its number of releases. Its jobs stop later."""
+        app, revision = await self.app_with_revision(app.id)
+        lock = await self.raw.get(keyspace.deployment_lock(app.id))
         releases = await self.releases(app.id)
         deployments = [
             deployment
@@ -198,10 +206,13 @@ class ControllerStore:
             if deployment.app_id == app.id
         ]
         result = await self.raw.txn(
-            [compare_exists(keyspace.app(app.id))],
+            [
+                compare_revision(keyspace.app(app.id), revision),
+                compare_revision(keyspace.deployment_lock(app.id), lock.mod_revision if lock else 0),
+            ],
             [
                 Delete(keyspace.app(app.id)),
-                Delete(keyspace.app_name(app.name)),
+                *(Delete(keyspace.app_name(name)) for name in {app.name}.union(*map(reserved_names, deployments))),
                 Delete(keyspace.releases(app.id), is_prefix=True),
                 Delete(keyspace.outcomes(app.id), is_prefix=True),
                 Delete(keyspace.release_number(app.id)),
@@ -216,8 +227,8 @@ class ControllerStore:
                 *deployment_deletes(deployments),
             ],
         )
-        if not result.succeeded:
-            raise AppNotFound(f"app {app.name!r} not found")
+        if not result.succeeded:  # A concurrent rename may have changed the names to delete.
+            return await self.delete_app(app)
         return len(releases)
 
     async def reset_repository(self, app: App) -> None:

@@ -12,6 +12,7 @@ from controller.types import (
     App,
     AppChange,
     AppJob,
+    AppRename,
     AppVolume,
     Artifact,
     CertificateInfo,
@@ -57,6 +58,9 @@ class FullControllerClient(client.ControllerClient):
 
     async def restart(self, app: str, target: str = "") -> Deployment:
         return await self._request("POST", f"/apps/{app}/restart", Deployment, NewRestart(target=target))
+
+    async def rename(self, app: str, name: str) -> Deployment:
+        return await self._request("POST", f"/apps/{app}/rename", Deployment, AppRename(name=name))
 
     async def apps(self) -> list[App]:
         return await self._request("GET", "/apps", list[App])

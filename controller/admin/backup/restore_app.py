@@ -251,12 +251,15 @@ class AppRestore:
         app = self._app
         current_app, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
         names = {other.id: other.name for other in await self._records.apps()}
+        if current_app and current_app.name != app.name:
+            hint = f"run `flynn -a {current_app.name} rename {app.name}` first, or restore on another cluster"
+            raise Conflict(f"app {app.name} was renamed to {current_app.name} after this backup", hint=hint)
         for id, name in names.items():
-            if (id == app.id) != (name == app.name):
+            if name == app.name and id != app.id:
                 raise Conflict(
-                    f"the {'ID' if id == app.id else 'name'} of app {app.name} now belongs to another app "
+                    f"the name of app {app.name} now belongs to another app "
                     f"({name}, ID {id}; the backup has ID {app.id})",
-                    hint=f"delete that app first with `flynn -a {name} delete`, or restore on another cluster",
+                    hint=f"free the name with `flynn -a {name} rename NAME`, or restore on another cluster",
                 )
         await self._check_routes(names)
         await self._check_fixed_ports(names)

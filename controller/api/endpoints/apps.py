@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from controller.api.endpoints.edge.routes import URLS_QUERY, urls_of
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.appconfig import setup
+from controller.apps.rename import begin_rename
 from controller.apps.status import app_statuses
 from controller.auth.permissions import Permission
 from controller.errors import AppHasVolumes
@@ -17,9 +18,11 @@ from controller.types import (
     App,
     AppChange,
     AppDeleted,
+    AppRename,
     AppSetup,
     AppSetupResult,
     AppStatus,
+    Deployment,
     NewApp,
 )
 from discovery.wire.errors import Invalid
@@ -87,6 +90,12 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
 async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
     """Add the variables, resources and counts of an app.json to an app that has not been deployed."""
     return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
+
+
+@endpoints.add("POST", "/apps/{app}/rename", Permission.APP_RENAME)
+async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
+    """Start the deployment that renames an app."""
+    return await begin_rename(request.backend.store, request.app, request.body.name)
 
 
 @endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)

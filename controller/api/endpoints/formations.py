@@ -6,7 +6,7 @@ from controller.api.endpoints.releases import current_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.edge.autoscaling.records import AutoscaleRules
-from controller.state import validation
+from controller.state import ownership, validation
 from controller.types import (
     Formation,
     Scale,
@@ -29,6 +29,8 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
     if release.id == app.release_id:
         await AutoscaleRules(store).check_manual_scale(app, release, scale.processes)
+    elif any(scale.processes.values()):
+        await store.check_services(app, ownership.services_of([release]))  # It may be from before a rename.
     formation = await store.set_formation(
         app.id, release.id, lambda counts: validation.validate_scale(scale, release, app, counts)
     )

@@ -103,6 +103,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
     if current is None or release.number == current.number or not release.artifact_ids:
         return release
     if release.number > current.number:
+        await store.check_services(app, ownership.services_of([release]))  # It may be left from a failed rename.
         # Check again, because a volume may have received data since the release was created.
         await backend.volumes.check_release(app, release)
         return release
@@ -116,7 +117,7 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
     rollback_release = replace(
         release,
         id=new_id(),
-        processes=release_history.rollback_processes(release, current),
+        processes=ownership.renamed_processes(release_history.rollback_processes(release, current), app.name),
         reason=f"rollback to v{release.number}",
         rollback_to=release.rollback_to or release.number,
         created_at=clock.now_s(),

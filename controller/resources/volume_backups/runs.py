@@ -214,7 +214,7 @@ def _restore_item(
         name=name,
         volume_id=volume.id,
         repository=status.repository,
-        name_on_host=str(VolumeName(volume.app_name, name, new_volume_id())),
+        name_on_host=str(VolumeName(volume.app_on_host, name, new_volume_id())),
         size_bytes=observed.size_bytes(name, status),
         backup=backup,
     )

@@ -24,6 +24,7 @@ from tests.controller.fake_host import FakeHost
 
 REQUEST_BODIES = {
     "AccessLogSetting": {"is_enabled": False},
+    "AppRename": {"name": "shop"},
     "Maintenance": {"is_enabled": False},
     "SleepSettings": {"after_s": 0},
     "MoveVolume": {"host_id": "one"},

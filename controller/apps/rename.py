@@ -1,0 +1,258 @@
+"""Rename an app.
+
+Records are keyed by the app's ID. Its name appears in its default domain and in the services that its jobs register, so
+a rename is a deployment of a release with renamed services:
+
+1. One transaction reserves the new name and records the deployment. The app holds both names until the end.
+2. The new jobs start beside the old ones. If that fails, the deployment is rolled back.
+3. One transaction changes the name, the current release and the default routes. From here on, there is no rollback.
+4. The other routes, the volumes' records and other apps' links are updated, and those apps are restarted.
+5. The old jobs stop, and the end of the deployment frees the old name.
+
+Every step can be repeated, so the next leader resumes an interrupted rename.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from controller.apps.restart import begin_restart
+from controller.apps.rollout import DRAIN_TIMEOUT_S, POLL_INTERVAL_S, Rollout, RolloutFailed, cannot_overlap
+from controller.errors import AppExists, AppNotFound, DeploymentInProgress, DeploymentNotFound, NothingToRestart
+from controller.state import keyspace, ownership
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore, encode, event_put, new_id
+from controller.types import PUSH_KEY_PREFIX, App, Deployment, Release, RenamePlan, parse_app_name
+from discovery.client import compare_missing, compare_revision, compare_value
+from discovery.types import Compare, Delete, Put, WriteOperation
+from discovery.wire import clock
+from discovery.wire.errors import Conflict, Invalid, Unavailable
+from router import client as router
+from router.errors import InvalidRoute, RouteExists, RouteNotFound
+from router.types import EdgeSettings, Route
+
+MOVED_ROUTES_MAX = 60
+"""Each moved route takes two of a transaction's 128 operations."""
+ROUTE_SWITCH_DELAY_S = 1.0
+"""Routers watch routes and instances separately. They get this long to see the routes before the old jobs stop."""
+
+
+def renamed_route(route: Route, rename: RenamePlan, settings: EdgeSettings) -> Route:
+    """Return a route with the new service. `OLD.DOMAIN`, its aliases and the names below them get the new name."""
+
+    def renamed_host(name: str) -> str:
+        suffix = router.cluster_suffix(name, settings)
+        if suffix and f".{name}".endswith(f".{rename.old_name}.{suffix}"):
+            return name.removesuffix(f"{rename.old_name}.{suffix}") + f"{rename.new_name}.{suffix}"
+        return name
+
+    if (domain := renamed_host(route.domain)) != route.domain:
+        route = replace(route, domain=domain, certificate="", private_key="")
+    service = ownership.renamed_service(route.service, rename.new_name)
+    return replace(route, service=service, redirect_host=renamed_host(route.redirect_host))
+
+
+async def _plan_route_moves(
+    store: ControllerStore, app_id: str, rename: RenamePlan
+) -> tuple[list[Compare], list[WriteOperation]]:
+    """Return the transaction for the routes whose domain changes. Raises `RouteExists` or `InvalidRoute`."""
+    last_added = await store.raw.get(router.LAST_ADDED_KEY)
+    revisions = {item.key: item.mod_revision for item in (await store.raw.range(router.ROUTES_PREFIX)).items}
+    routes, settings = await router.Routes(store.raw).list(), await router.read_settings(store.raw)
+    guards = [compare_revision(router.LAST_ADDED_KEY, last_added.mod_revision if last_added else 0)]
+    writes: list[WriteOperation] = [Put(router.LAST_ADDED_KEY, app_id.encode())]
+    for route in (route for route in routes if route.owner == app_id):
+        new_route, key = router.validate_route(renamed_route(route, rename, settings)), router.route_key(route)
+        if new_route.domain == route.domain:
+            continue
+        is_default = new_route.domain.startswith(f"{rename.new_name}.")
+        if conflict := router.find_conflict(new_route, routes, settings, is_default=is_default):
+            hint = "remove that route first, or choose another name"
+            raise RouteExists(f"{router.route_name(conflict)} is already routed", hint=hint)
+        if len(guards) > MOVED_ROUTES_MAX:  # They move together, because some paths may protect others.
+            message = f"{rename.old_name} has more than {MOVED_ROUTES_MAX} routes under its default domain"
+            raise InvalidRoute(message, hint="remove some, and add them again after the rename")
+        guards.append(compare_revision(key, revisions.get(key, 0)))
+        writes += [Delete(key), Put(router.route_key(new_route), router.encode_route(new_route))]
+    return guards, writes
+
+
+async def begin_rename(store: ControllerStore, app: App, name: str) -> Deployment:
+    """Reserve the name and record the rename.
+
+    Raises:
+        Invalid: The name is malformed or unchanged.
+        AlreadyExists: The name or its domain is in use.
+        Conflict: A deployment, a push or a restore of the app is in progress.
+    """
+    deployments = DeploymentStore(store)
+    await store.raise_guard_failure(app.id, "")
+    app, formations, guards = await deployments.read_for_planning(app.id, "")
+    if parse_app_name(name) == app.name:
+        raise Invalid(f"the app is already named {name}", hint="choose another name")
+    name_error = AppExists(f"an app named {name} already exists", hint="choose another name")
+    busy_error = Conflict(f"a push or a restore of {app.name} is in progress", hint="try again when it has finished")
+    for key, error in {
+        keyspace.app_name(name): name_error,
+        keyspace.app(name): name_error,
+        PUSH_KEY_PREFIX + app.id: busy_error,
+        keyspace.restore_journal(app.id): busy_error,
+    }.items():
+        if await store.raw.get(key):
+            raise error
+        guards.append(compare_missing(key))
+    rename = RenamePlan(old_name=app.name, new_name=name)
+    await _plan_route_moves(store, app.id, rename)
+    counts = formations[0].processes if formations else {}
+    deployment = Deployment(
+        id=new_id(),
+        app_id=app.id,
+        old_release_id=app.release_id,
+        new_release_id=(await _create_release(store, app, name)).id if app.release_id else "",
+        status="pending",
+        timeout_s=app.deploy_timeout_s,
+        processes=counts,
+        old_processes=counts,
+        rename=rename,
+        created_at=clock.now_s(),
+    )
+    if not await deployments.begin(app, deployment, guards):
+        raise Conflict(f"{app.name} changed while the rename was planned", hint="try again", retry=True)
+    return deployment
+
+
+async def _create_release(store: ControllerStore, app: App, name: str) -> Release:
+    release = await store.release(app.id, app.release_id)
+    return await store.create_release(
+        replace(
+            release,
+            id=new_id(),
+            processes=ownership.renamed_processes(release.processes, name),
+            reason=f"rename to {name}",
+            rollback_to=0,
+            created_at=clock.now_s(),
+        )
+    )
+
+
+class RenameRollout(Rollout):
+    """The execution of a rename."""
+
+    @property
+    def _rename(self) -> RenamePlan:
+        assert isinstance(self._deployment.rename, RenamePlan)
+        return self._deployment.rename
+
+    async def run(self) -> None:
+        """Rename the app, or roll back if its new jobs fail. Record the outcome before returning."""
+        deployment = await self._deployments.get(self._deployment.id)
+        if deployment.finished_at:
+            return
+        if (await self._store.app(deployment.app_id)).name != self._rename.new_name:
+            release = await self._release(deployment.new_release_id)
+            try:
+                if release:
+                    await self._start_new_jobs(release)
+                await self._commit()
+            except RolloutFailed as failure:
+                await self._rename_volumes(self._rename.old_name)  # A new job may have created one.
+                if release:
+                    await self._roll_back(str(failure), release, None)
+                else:
+                    await self._deployments.finish(deployment, error=str(failure))
+                return
+        await self._update_routes()
+        await self._rename_volumes(self._rename.new_name)
+        stale_apps = [app.name for app in await self._update_links() if not await self._restart(app)]
+        await self._stop_old_jobs()
+        deployment = replace(deployment, rename=replace(self._rename, stale_apps=tuple(stale_apps)))
+        await self._deployments.finish(deployment, release_id=deployment.new_release_id)
+
+    async def _start_new_jobs(self, release: Release) -> None:
+        """Start all new jobs, because a route switches at once. Types that must stop first come last."""
+        counts = self._deployment.processes
+        await self._read_settings(release)
+        self._crashing_types = set(filter(self._was_crashing, counts))
+        for is_exclusive, type in sorted((cannot_overlap(type, [release]), type) for type in counts):
+            if type in self._crashing_types:
+                await self._replace_crashing_type(type)
+            elif is_exclusive:
+                await self._replace_incrementally(type, is_exclusive=True)
+            else:
+                await self._set_count(release.id, type, counts[type])
+                await self._wait_up(release.id, type, counts[type])
+
+    async def _commit(self) -> None:
+        deployment = self._deployment
+        app, revision = await self._store.app_with_revision(deployment.app_id)
+        try:
+            guards, writes = await _plan_route_moves(self._store, app.id, self._rename)
+        except (RouteExists, InvalidRoute) as error:
+            raise RolloutFailed(error.message) from error
+        app = ownership.with_renamed_links(app, self._rename)
+        app = replace(app, name=self._rename.new_name, release_id=deployment.new_release_id, updated_at=clock.now_s())
+        guards += [compare_revision(keyspace.app(app.id), revision)]
+        guards += [compare_value(keyspace.deployment_lock(app.id), deployment.id.encode())]
+        writes += [Put(keyspace.app(app.id), encode(app)), event_put("app", app.id, app.id, app)]
+        if not (await self._store.raw.txn(guards, writes)).succeeded:
+            await self._store.raise_guard_failure(app.id, deployment.id)
+            raise Conflict("the app or the routes were modified concurrently")
+
+    async def _update_routes(self) -> None:
+        routes, settings = router.Routes(self._store.raw), await router.read_settings(self._store.raw)
+
+        def change(route: Route) -> Route:
+            return replace(renamed_route(route, self._rename, settings), domain=route.domain)
+
+        for route in await routes.list(self._deployment.app_id):
+            with suppress(RouteNotFound):
+                await routes.change(route.id, change)
+
+    async def _rename_volumes(self, name: str) -> None:
+        for volume in (await self._store.volumes(self._deployment.app_id)).values():
+            renamed_volume = replace(volume, app_name=name, first_app_name=volume.app_on_host)
+            if volume.app_name != name and not await self._store.swap_volumes((volume, renamed_volume)):
+                raise Conflict(f"volume {volume.name} was modified concurrently")
+
+    async def _update_links(self) -> list[App]:
+        """Point other apps' links at the new services. Return the apps with such links, also after a resumption."""
+        linking_apps = []
+        for app in await self._store.apps():
+            owners = {ownership.service_owner(link.service) for link in app.links or ()}
+            if app.id != self._deployment.app_id and owners & {self._rename.old_name, self._rename.new_name}:
+                with suppress(AppNotFound):
+                    await self._store.change_app(app.id, lambda app: ownership.with_renamed_links(app, self._rename))
+                    linking_apps.append(app)
+        return linking_apps
+
+    async def _restart(self, app: App) -> bool:
+        """Restart another app, because a job keeps the links that it started with. Return whether that succeeded."""
+        deadline_s = clock.monotonic_s() + self._deployment.timeout_s  # That app's own rename may wait for this one.
+        while self._hosts.fleet.jobs_of(app.id):
+            try:
+                restart = await begin_restart(self._store, self._hosts, app)
+                events = [event async for event in self._deployments.watch_events(restart.id)]
+                return all(event.status != "failed" for event in events)
+            except (AppNotFound, DeploymentNotFound, NothingToRestart):
+                break
+            except DeploymentInProgress:
+                if clock.monotonic_s() > deadline_s:
+                    return False
+                await asyncio.sleep(POLL_INTERVAL_S)
+        return True
+
+    async def _stop_old_jobs(self) -> None:
+        deployment = self._deployment
+        if not deployment.old_processes:
+            return
+        await asyncio.sleep(ROUTE_SWITCH_DELAY_S)
+        await self._update_formation(deployment.old_release_id, lambda _: {})
+        try:
+            for type in deployment.old_processes:
+                await self._wait_down(deployment.old_release_id, type, 0, must_end=False)
+        except RolloutFailed as failure:  # The old name stays reserved while a job is registered under it.
+            raise Unavailable(str(failure)) from failure
+        await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)
