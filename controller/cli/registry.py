@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import BinaryIO
+from pathlib import Path
 
 import click
 from msgspec.structs import replace
@@ -26,11 +26,17 @@ _insecure_option = click.option(
     default=None,
     help="Allow plain HTTP and any certificate. This exposes the password and the images to the network.",
 )
-_ca_option = click.option("--ca-file", type=click.File("rb"), help="Certificate of the registry's private CA (PEM).")
+_ca_option = click.option(
+    "--ca-file", type=click.Path(readable=False, path_type=Path), help="Certificate of the registry's private CA (PEM)."
+)
 
 
-def _tls_change(is_insecure: bool | None, ca_file: BinaryIO | None) -> RegistryChange:
-    return RegistryChange(is_insecure=is_insecure, ca_pem=ca_file.read().decode("ascii", "ignore") if ca_file else None)
+def _tls_change(is_insecure: bool | None, ca_file: Path | None) -> RegistryChange:
+    try:
+        ca_pem = ca_file.read_text("ascii", "ignore") if ca_file else None
+    except OSError as error:
+        raise NotFound(f"cannot read {ca_file}: {error.strerror}") from error
+    return RegistryChange(is_insecure=is_insecure, ca_pem=ca_pem)
 
 
 def _path(host: str) -> str:
@@ -71,7 +77,7 @@ def list_registries(session: Session, is_json: bool) -> None:
 @_ca_option
 @with_cluster
 def login(
-    session: Session, host: str, username: str, password_stdin: bool, is_insecure: bool | None, ca_file: BinaryIO | None
+    session: Session, host: str, username: str, password_stdin: bool, is_insecure: bool | None, ca_file: Path | None
 ) -> None:
     """Verify a login from the cluster, and store it.
 
@@ -102,7 +108,7 @@ def logout(session: Session, host: str) -> None:
 @_insecure_option
 @_ca_option
 @with_cluster
-def add(session: Session, host: str, is_insecure: bool | None, ca_file: BinaryIO | None) -> None:
+def add(session: Session, host: str, is_insecure: bool | None, ca_file: Path | None) -> None:
     """Allow a registry that has a private CA or no TLS."""
     if is_insecure is None and ca_file is None:
         raise Invalid("no setting was given", hint="pass --ca-file or --insecure; other registries need not be added")
@@ -128,7 +134,7 @@ def remove(session: Session, host: str) -> None:
 @_insecure_option
 @_ca_option
 @with_cluster
-def set_mirror(session: Session, mirror: str, host: str, is_insecure: bool | None, ca_file: BinaryIO | None) -> None:
+def set_mirror(session: Session, mirror: str, host: str, is_insecure: bool | None, ca_file: Path | None) -> None:
     """Download a registry's images from a mirror.
 
     The registry itself is used for images that the mirror cannot provide. --insecure and --ca-file apply to the mirror.
