@@ -19,6 +19,7 @@ from controller.resources.volume_backups.service import check_policy
 from controller.state import ownership, validation
 from controller.types import (
     BUILD_MEMORY_META_KEY,
+    DEFAULT_REGISTRY,
     DEPLOY_TIMEOUT_MAX_S,
     SLEEP_AFTER_MAX_S,
     SOURCE_DIGEST_META_KEY,
@@ -28,6 +29,8 @@ from controller.types import (
 )
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound
+from rootfs.errors import NameInvalid
+from rootfs.oci import reference
 from router.client import find_conflict, validate_route
 from router.types import EdgeSettings
 
@@ -99,6 +102,8 @@ def _section(path: str) -> Iterator[None]:
     """Prefix a validation error with its place in the configuration."""
     try:
         yield
+    except NameInvalid as error:
+        raise Invalid(f"{path}: {error}", hint=error.hint) from error
     except (Invalid, NotFound) as error:
         raise Invalid(f"{path}: {error.message}", hint=error.hint) from error
 
@@ -107,6 +112,9 @@ def _normalize(snapshot: AppSnapshot, current: AppConfig, wanted: AppConfig) -> 
     """Return `wanted` in the form in which `current_config` will report it, and notes on what has to wait."""
     if wanted.source and bool(wanted.source.image) == bool(wanted.source.directory):
         raise Invalid("source: set either image or directory")
+    if wanted.source and wanted.source.image:
+        with _section("source.image"):
+            reference.parse(wanted.source.image, DEFAULT_REGISTRY)
     routes, notes = wanted.routes, []
     has_web = "web" in wanted.processes or all(process.command is None for process in wanted.processes.values())
     if not routes and snapshot.app.id:

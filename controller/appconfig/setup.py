@@ -6,7 +6,6 @@ resource, and the numbers of resources and jobs are limited. Repeating it create
 
 from __future__ import annotations
 
-import itertools
 import secrets
 from collections.abc import Collection, Sequence
 
@@ -36,6 +35,7 @@ from discovery.wire.errors import Conflict, Invalid
 
 RESOURCES_MAX, JOBS_MAX, VARIABLES_MAX = 4, 16, 500
 _POSTDEPLOY_META_KEY = "setup.postdeploy"
+_BASE_META_KEY = "setup.base"
 _REASON = "app.json"
 
 
@@ -60,7 +60,7 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
     _check_required(app, setup, provided)
     release = validation.validate_release(_release_with_setup(base, current, setup, provided), app, clock.now_s())
     if (release.env, release.processes) != (current.env, current.processes):
-        await store.create_release(replace(release, reason=_REASON))
+        await store.create_release(replace(release, reason=_REASON, meta={_BASE_META_KEY: current.id}))
 
         def set_release(latest: App) -> App:
             validation.check_base_release(ReleaseRef(release_id=release.id, base_id=current.id), latest)
@@ -82,9 +82,10 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
 def _operator_settings(current: Release, releases: Sequence[Release]) -> Release:
     """Return `current` without the values that earlier setups added, so that a corrected file takes effect."""
     env, processes = dict(current.env), dict(current.processes)
-    settings = sorted((item for item in releases if not item.artifact_ids), key=lambda item: item.number)
-    for before, after in itertools.pairwise([NO_RELEASE, *settings]):
-        if after.reason != _REASON:
+    releases_by_id = {item.id: item for item in (NO_RELEASE, *releases)}
+    for after in releases:
+        # Clients choose a release's metadata, but only the controller sets its reason.
+        if after.reason != _REASON or (before := releases_by_id.get(after.meta[_BASE_META_KEY])) is None:
             continue
         for name, _ in (after.env.items() - before.env.items()) & env.items():
             del env[name]

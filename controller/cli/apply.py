@@ -181,6 +181,7 @@ def apply_plan(session: Session, plan: ConfigPlan) -> None:
     if not plan.snapshot.deployed_types:
         _update_routes(session, plan)
     _apply_resources(session, plan)
+    _stop_unwanted_types(session, plan)
     _apply_release(session, plan, needs_restart=needs_restart)
     if plan.snapshot.deployed_types:
         _update_routes(session, plan)
@@ -249,10 +250,17 @@ def _apply_resources(session: Session, plan: ConfigPlan) -> None:
             resource = session.request("PUT", path, ResourceInfo, NewAttachment(variable=variable))
             resource = operations.wait_until_ready(session, resource)
             print(f"Attached {resource.name} as {variable}", flush=True)
-        elif resource.state == "provisioning":  # An interrupted apply created it.
+        elif resource.state in ("provisioning", "failed"):  # An earlier apply created it.
             resource = operations.wait_until_ready(session, resource)
         if new.memory_bytes not in (0, resource.memory_bytes) or new.volume_bytes > resource.volume_bytes:
             resize_resource(session, resource, new.memory_bytes, new.volume_bytes)
+
+
+def _stop_unwanted_types(session: Session, plan: ConfigPlan) -> None:
+    """Apply the counts of 0 first, so that a type that keeps crashing cannot fail the deployment."""
+    types = [type for type, item in plan.target.processes.items() if item.count == 0 and plan.snapshot.counts.get(type)]
+    if types:
+        scale_and_wait(session, plan.snapshot.release, dict.fromkeys(types, 0), plan.snapshot.app.deploy_timeout_s)
 
 
 def _apply_release(session: Session, plan: ConfigPlan, *, needs_restart: bool) -> None:

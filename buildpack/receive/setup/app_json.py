@@ -62,7 +62,7 @@ class _AppJsonScripts(msgspec.Struct, frozen=True):
 
 class _AppJsonDocument(msgspec.Struct, frozen=True):
     env: dict[str, _AppJsonVariable | str | int | float | bool | None] = {}
-    addons: list[_AppJsonAddon | str] = []
+    addons: list[_AppJsonAddon | str] | str = []
     formation: dict[str, _AppJsonProcess] | list[_AppJsonProcess] = {}
     scripts: _AppJsonScripts = _AppJsonScripts()
 
@@ -81,7 +81,7 @@ def parse_app_json(content: bytes, app: App) -> AppJson:
     document = _decode(content, is_review=REVIEW_PARENT_META_KEY in app.meta)
     resources: dict[str, str] = {}
     counts, warnings = {}, []
-    for entry in document.addons:
+    for entry in [document.addons] if isinstance(document.addons, str) else document.addons:
         addon = _AppJsonAddon(entry) if isinstance(entry, str) else entry
         provider, variable = _ADDONS.get(addon.plan.partition(":")[0], ("", ""))
         variable = addon.alias.upper().removesuffix("_URL") + "_URL" if addon.alias else variable

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from controller.appconfig.diff import diff, for_app, resolve
@@ -29,6 +31,7 @@ def test_file_covers_every_setting_of_a_process_type() -> None:
     [
         ("env: {A: null}", "has a value for A"),
         ("env: {1A: b}", "env: invalid environment variable"),
+        ("source: {image: Shop}", "source.image: invalid image name"),
         ("source: {}", "either image or directory"),
         ("processes: {web: {count: 2, is_singleton: true}}", "processes.web: invalid count"),
         ("processes: {web: {limits: {memory_bytes: 512}}}", "processes.web: .*memory_bytes"),
@@ -53,6 +56,12 @@ def test_invalid_configuration_is_refused_before_the_app_exists(text: str, messa
     snapshot = AppSnapshot(app=App(id="", name="shop"), domain="cluster.test", routes=[route], app_names={"2": "other"})
     with pytest.raises(Invalid, match=message):
         plan(snapshot, config(text))
+
+
+def test_example_in_the_guide_is_valid() -> None:
+    guide = (Path(__file__).parents[3] / "docs/app-configuration.md").read_text()
+    example = guide.split("```yaml")[1].split("```")[0].replace("null", "token")
+    assert plan(AppSnapshot(app=App(id="", name="shop"), domain="cluster.test"), config(example)).deploys_source
 
 
 def test_diff_has_no_secret_values() -> None:

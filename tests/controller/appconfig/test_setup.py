@@ -54,7 +54,9 @@ async def test_setup_keeps_the_settings_of_the_operator(
     env = {"MODE": "own", "KEY": "own", "REDIS_URL": "redis://example.test"}
     release = await client.create_release(app.id, NewRelease(artifact_ids=(), env=env))
     await store.change_app(app.id, lambda app: replace(app, release_id=release.id))
-    await pusher.set_up_app(app.id, SETUP)
+    await pusher.create_release(app.id, NewRelease(artifact_ids=()))  # An unused release must not hide their origin.
+    for _ in range(2):
+        await pusher.set_up_app(app.id, SETUP)
     assert (await client.current_release(app.id)).env == env
     assert await pusher.review_resources(app.id) == []
 

@@ -47,10 +47,11 @@ def test_every_spelling_of_the_schema_is_read() -> None:
 
 
 def test_review_environment_applies_only_to_review_apps() -> None:
-    content = b'{"addons": ["jawsdb"], "environments": {"review": {"addons": [], "scripts": {"postdeploy": "seed"}}}}'
+    content = b'{"addons": "jawsdb", "environments": {"review": {"addons": [], "scripts": {"postdeploy": "seed"}}}}'
     review = parse_app_json(content, App(id="2", name="review", meta={REVIEW_PARENT_META_KEY: "1"}))
     assert (review.postdeploy, review.setup) == ("seed", AppSetup())
-    assert parse_app_json(content, APP).postdeploy == ""
+    parent = parse_app_json(content, APP)
+    assert (parent.postdeploy, parent.setup.resources) == ("", {"JAWSDB_URL": "mysql"})
 
 
 @pytest.mark.parametrize("content", [b"", b"[1]", b'{"expo": {"name": "x"}}', b'{"env": [], "addons": null}'])
