@@ -456,6 +456,8 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
         directories: Directories to create, owned by root, if the image lacks them.
         read_only_paths: Image directories that the job cannot change. `/` leaves `/tmp` and mounts writable.
         can_bind_mount: Allow mount namespaces and bind mounts of the job's own files, which image builders need.
+        can_mount_overlay: With `can_bind_mount`, also allow overlay mounts. seccomp cannot read the type of a file
+            system, so this allows the few others that the kernel offers to user namespaces too, such as tmpfs.
         allow_metadata_access: Allow connections to cloud metadata addresses. The host's network always allows them.
         store_prefixes: Key prefixes in the cluster store that the job may read and write. `/app` also matches `/apple`.
             The job connects to `STORE_URL` with the files named by `STORE_CERT`, `STORE_KEY` and `STORE_CA`.
@@ -492,6 +494,7 @@ class JobSpec(StrictStruct, frozen=True, kw_only=True):
     resources: Resources = Resources()
     capabilities_add: tuple[str, ...] = ()
     can_bind_mount: bool = False
+    can_mount_overlay: bool | msgspec.UnsetType = msgspec.UNSET
     has_host_network: bool = False
     allow_metadata_access: bool = False
     store_prefixes: tuple[str, ...] = ()

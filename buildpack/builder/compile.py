@@ -133,10 +133,11 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
     environment = tool_environment(task, job_environment)
     Path(environment["HOME"]).mkdir(exist_ok=True)
     clear_cache_of_other_stack(task.cache_dir, platform.freedesktop_os_release()["VERSION_CODENAME"])
-    limit_cache_size(task.cache_dir)  # done first, because a full cache may have caused the previous build to fail
     source_fields: dict[str, object] = {**fetch_source(task, environment)}
     detection = detect_app(task, environment, keeps_buildpack=job_environment.get("KEEPS_BUILDPACK") == "true")
     source_fields["keeps_buildpack"] = detection.keeps_buildpack
+    if detection.pack.name != "dockerfile":  # which has a larger cache, and limits it itself
+        limit_cache_size(task.cache_dir)  # done first, because a full cache may have made the previous build fail
     procfile_types = procfile.read(task.app_dir)  # before compiling, so that a syntax error is reported immediately
     if detection.pack.name != "dockerfile" and (packages := debian.read_aptfile(task.app_dir)):
         debian.install(
@@ -144,12 +145,12 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
         )
     run_buildpack(detection.pack, task, environment)
     processes = process_types(detection, procfile_types, task, environment)
-    image_dir = task.app_dir / context.IMAGE_DIR
-    if image_dir.is_dir():
-        packed_slug = slug.from_file(image_dir / "layer")
-    else:
-        launcher.install(task.root_dir, processes, task.subdirectory)
-        packed_slug = slug.pack(task.root_dir, task.work_dir / "slug.tar.zst", task.unpacked_max_bytes)
+    if detection.pack == detect.Buildpack("dockerfile"):
+        image_fields = json.loads((task.app_dir / context.IMAGE_RESULT_FILE).read_bytes())
+        upload_result(task, detection.display_name, processes, {**source_fields, **image_fields})
+        return
+    launcher.install(task.root_dir, processes, task.subdirectory)
+    packed_slug = slug.pack(task.root_dir, task.work_dir / "slug.tar.zst", task.unpacked_max_bytes)
     if packed_slug.size_bytes > SLUG_MAX_BYTES:
         raise BuildError(
             f"Compiled slug size is {slug.format_size(packed_slug.size_bytes)}; "
@@ -157,8 +158,7 @@ def build(task: BuildTask, job_environment: Mapping[str, str]) -> None:
             slug.TOO_LARGE_HINT,
         )
     output.step(f"Compiled slug size is {slug.format_size(packed_slug.size_bytes)}")
-    config = json.loads((image_dir / "config.json").read_bytes()) if image_dir.is_dir() else None
-    upload(task, packed_slug, detection.display_name, processes, {**source_fields, "image": config})
+    upload(task, packed_slug, detection.display_name, processes, source_fields)
 
 
 def fetch_source(task: BuildTask, environment: Mapping[str, str]) -> dict[str, list[str]]:

@@ -15,13 +15,14 @@ import asyncio, os, sys
 import rattler
 from rattler.exceptions import SolverError
 
-async def install(target, name, *versions):
+async def install(target, only, name, *versions):
     for version in versions:
         try:
             virtual = rattler.VirtualPackage.detect()
             records = await rattler.solve(["conda-forge"], [f"{name} {version}.*"], virtual_packages=virtual)
         except SolverError:
             continue
+        records = [record for record in records if not only or record.name.normalized in only.split()]
         await rattler.install(records, target, show_progress=False)
         print(*(f"Using {name} {record.version}" for record in records if record.name.normalized == name))
         return 0
@@ -32,15 +33,18 @@ os._exit(asyncio.run(install(*sys.argv[1:])))  # py-rattler can crash during int
 """
 
 
-def install(name: str, versions: Sequence[str], target: Path, ctx: context.BuildContext) -> None:
+def install(
+    name: str, versions: Sequence[str], target: Path, ctx: context.BuildContext, *, only: Sequence[str] = ()
+) -> None:
     """Install the first available of `versions` into `target`. Raises `BuildError`.
 
     A version is a prefix: `3.4` selects the newest 3.4.x. The installation cannot be moved afterwards.
+    If `only` names packages, all other dependencies are omitted.
     """
     output.step(f"Installing {name} {versions[0]} from conda-forge")
     uv = ["uv", "run", "--quiet", "--no-project", "--python=/usr/bin/python3", "--with=py-rattler==0.28.0"]
     ctx.with_env(XDG_CACHE_HOME=str(ctx.cache / "conda")).run(
-        [*uv, "python", "-uc", _INSTALL_SCRIPT, str(target), name, *versions],
+        [*uv, "python", "-uc", _INSTALL_SCRIPT, str(target), " ".join(only), name, *versions],
         f"Failed to install {name} {versions[0]}",
         "Request another version, or use a Dockerfile.",
         cwd=ctx.cache,

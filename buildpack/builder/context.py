@@ -16,8 +16,8 @@ from typing import Any
 from buildpack.builder import output
 from buildpack.builder.errors import BuildError
 
-IMAGE_DIR = Path(".hostd/image")
-"""The directory for `layer` and `config.json` (an `ImageDefaults`) from a buildpack that builds a complete image."""
+IMAGE_RESULT_FILE = Path(".hostd/image.json")
+"""Where the Dockerfile buildpack writes the `layers` and `image` fields of the `BuildResult`."""
 GIT_NO_PROMPT = {"GIT_TERMINAL_PROMPT": "0", "GIT_SSH_COMMAND": "ssh -oBatchMode=yes"}
 NGINX_TEMP_PATHS = """\
 client_body_temp_path @RUN@/body;

@@ -88,8 +88,7 @@ def choose_builder(ctx: context.BuildContext, work_dir: Path, *, keeps_buildpack
     """
     dockerfile = Detection(Buildpack("dockerfile"), "Dockerfile")
     url = ctx.app_environment.get("BUILDPACK_URL", "")
-    if url or ctx.app_environment.get("DOCKERFILE_PATH"):
-        name = "BUILDPACK_URL" if url else "DOCKERFILE_PATH"
+    if name := next(filter(ctx.app_environment.get, ("BUILDPACK_URL", "DOCKERFILE_PATH", "DOCKERFILE_CONTEXT")), ""):
         detection = select_buildpack(ctx.app, work_dir, url, ctx.environment) if url else dockerfile
         return replace(detection, explanation=f"Selected by {name}. To undo this: flynn env unset {name}")
     if not (ctx.app / "Dockerfile").is_file():

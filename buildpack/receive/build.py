@@ -13,7 +13,7 @@ import json
 import logging
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TypeVar
 
@@ -91,6 +91,7 @@ class BuildSettings:
     pids_max: int = 2048
     temp_disk_bytes: int = 16384 * MIB
     cache_bytes: int = 4096 * MIB
+    layer_cache_bytes: int = 30720 * MIB
     slug_unpacked_max_bytes: int = 4096 * MIB
     image_unpacked_max_bytes: int = 20480 * MIB
     timeout_s: float = 1800.0
@@ -170,6 +171,8 @@ class Builder:
         await report(f"-----> {'Deploying' if source.image_reference else 'Building'} {source.app.name}...")
         current_release = await self._current_release(source.app)
         env, postdeploy = await self._app_env(source), ""
+        if env.get("DOCKERFILE_PATH") and not source.image_reference:  # the file can have any name
+            source = replace(source, has_dockerfile=True)
         prefix = secrets.token_hex(16)
         instance, lfs_instances = (
             await self._blobstore.pick_instance(),
@@ -373,6 +376,7 @@ class Builder:
         if len(source.submodules) > ENVIRONMENT_MAX_BYTES:
             raise AppBuildFailed("the commit has too many submodules")
         ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
+        cache_bytes = settings.layer_cache_bytes if source.has_dockerfile else settings.cache_bytes
         create_ticket = blobstore.create_ticket
         return NewJob(
             args=BUILD_COMMAND,
@@ -400,7 +404,7 @@ class Builder:
                     blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, max_bytes=RESULT_MAX_BYTES
                 ),
             },
-            volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=settings.cache_bytes),),
+            volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=cache_bytes),),
             resources=Resources(
                 memory_bytes=settings.memory_bytes,
                 cpu_weight=settings.cpu_weight,

@@ -312,6 +312,7 @@ def one_off_spec(
         resources=new.resources,
         read_only_paths=(PLATFORM_CODE_DIR,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
         can_bind_mount=new.can_bind_mount,
+        can_mount_overlay=True if new.can_bind_mount and new.args == BUILD_COMMAND else msgspec.UNSET,
         inherits_proxy=new.inherits_proxy,
         labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
     )

@@ -24,7 +24,7 @@ from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
-from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
+from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS, OVERLAY_MOUNTS
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.adoption import PidHandle
 from hostd.runtime.spawner.children import create_output_pipe
@@ -284,7 +284,8 @@ def _resolve_capabilities(spec: JobSpec) -> tuple[tuple[str, ...], tuple[str, ..
     capabilities = capabilities_of(spec)
     if not spec.can_bind_mount or "SYS_ADMIN" in capabilities:
         return capabilities, capabilities
-    return (*capabilities, "SYS_ADMIN"), (*capabilities, BIND_MOUNTS)
+    mounts = (BIND_MOUNTS, OVERLAY_MOUNTS) if spec.can_mount_overlay is True else (BIND_MOUNTS,)
+    return (*capabilities, "SYS_ADMIN"), (*capabilities, *mounts)
 
 
 @contextlib.contextmanager

@@ -1,9 +1,9 @@
-"""Dockerfile buildpack: build the app's image with Debian's buildah, which needs no daemon.
+"""Dockerfile buildpack: build the app's image with buildah, which needs no daemon.
 
-The steps run in a chroot inside the build job, which needs bind mounts (`JobSpec.can_bind_mount`). The result is
-squashed into one layer. Intermediate layers are cached up to a size limit, so unchanged steps do not run again.
+The steps run in a chroot on an overlay inside the build job (`JobSpec.can_mount_overlay`). The app's variables
+`DOCKERFILE_PATH` and `DOCKERFILE_CONTEXT` are relative to its directory, and `DOCKERFILE_TARGET` names a stage.
 
-Source: OCI image-spec `image-layout.md` and `config.md`; buildah-build(1).
+Source: buildah-build(1).
 """
 
 from __future__ import annotations
@@ -12,136 +12,111 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Mapping
-from dataclasses import replace
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from buildpack.builder import context, debian, output, slug
+from buildpack.builder import context, image, output
 from buildpack.builder.errors import BuildError
-from rootfs.errors import NameInvalid
-from rootfs.passwd import find_user
+from buildpack.builder.packs.docker import syntax
+from buildpack.builder.packs.docker.buildah import Buildah, open_buildah
+from buildpack.builder.packs.docker.storage import BuildahStorage
 
-DEBIAN_PACKAGES = ("buildah", "netavark")
-CACHE_MAX_BYTES = 1536 * 1024**2
-_COPY_FAILED_MESSAGE = "Failed to copy the build cache"
-_REGISTRIES_CONFIG = 'unqualified-search-registries = ["docker.io"]\nshort-name-mode = "disabled"\n'
-_ARG_INSTRUCTION = re.compile(r"^\s*ARG\s+(.+)", re.IGNORECASE | re.MULTILINE)
-_EXPOSE_INSTRUCTION = re.compile(r"^\s*EXPOSE\s+(.+)", re.IGNORECASE | re.MULTILINE)
-_SECRET_MOUNT = re.compile(r"--mount=(?=\S*type=secret)\S*?id=([\w.-]+)")
+BUILD_OPTIONS = (
+    "--isolation=chroot",
+    "--network=host",
+    "--layers",
+    "--format=docker",  # the OCI format drops SHELL and HEALTHCHECK
+    "--pull=newer",  # falls back to the cached image if the registry is unreachable
+)
+_HINTS_BY_PATTERN = {
+    r"^Error: .*(manifest unknown|name unknown)": "The registry has no such image. Check its name and tag.",
+    r"^Error: .*(unauthorized|authentication required|access to the resource is denied)": (
+        "The image does not exist, or it is private. For a private image: flynn registry login HOST"
+    ),
+    r"^Error: .*toomanyrequests": "The registry limits downloads. To use a mirror: flynn registry mirror HOST",
+    r"^Error: .*pinging container registry": "The registry is unreachable. To use a mirror: flynn registry mirror HOST",
+    r"^Error: .*target .* was not found": "Set DOCKERFILE_TARGET to the name of a stage, or unset it.",
+}
+_FAILURE_LINE_COUNT = 30
 
 
 def detect(app: Path) -> str | None:
-    """Detect an app with a Dockerfile. The language buildpacks are tried first."""
+    """Detect an app with a Dockerfile."""
     return "Dockerfile" if (app / "Dockerfile").is_file() else None
 
 
 def compile(ctx: context.BuildContext) -> None:
-    """Build the image and write it to `context.IMAGE_DIR`."""
+    """Build the image, upload its layers, and describe it in `context.IMAGE_RESULT_FILE`. Raises `BuildError`."""
     work_dir = Path(ctx.environment["TMPDIR"])
-    debian.install(DEBIAN_PACKAGES, replace(ctx, app=work_dir))  # outside the app directory, which COPY reads
-    images, cached_images = work_dir / "images", ctx.cache / "images"
-    if cached_images.is_dir():
-        ctx.copy(cached_images, images, _COPY_FAILED_MESSAGE)
-    (images / "tmp").mkdir(parents=True, exist_ok=True)
-    registries = work_dir / "registries.conf"
-    registries.write_text(_REGISTRIES_CONFIG)
-    ctx = ctx.with_env(
-        TMPDIR=str(images / "tmp"),  # buildah stores RUN --mount=type=cache here
-        BUILDAH_NOPIVOT="1",  # the job cannot change the old root's mount flags, so buildah cannot unmount it
-        CONTAINERS_REGISTRIES_CONF=str(registries),
-    )
-    available_variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
-    dockerfile = (ctx.app / "Dockerfile").read_text("utf-8", "replace")
-    options, build_env = build_variables(dockerfile, available_variables)
-    buildah = ["buildah", "--root", f"{images}/store", "--runroot", f"{work_dir}/run", "--storage-driver", "vfs"]
-    output.step("Building the Dockerfile")
-    status = output.run(
-        [*buildah, "build", "--isolation=chroot", "--network=host", "--layers", "--squash", *options, "--tag=app", "."],
-        cwd=ctx.app,
-        environment={**build_env, **ctx.environment},
-    )
-    if status != 0:
-        raise BuildError(
-            "Failed to build the Dockerfile",
-            "See the output above. To use a language buildpack instead: flynn env set BUILDPACK_URL=LANGUAGE",
-        )
-    push = [*buildah, "push", "--quiet", "--compression-format=zstd", "app", f"oci:{work_dir}/layout:app"]
-    ctx.run(push, "Failed to export the image", cwd=work_dir)
-    _extract_image(work_dir / "layout", ctx.app / context.IMAGE_DIR, work_dir, dockerfile)
-    _save_cache(images, cached_images, ctx)
+    file, context_dir = locate(ctx.app, ctx.app_environment)
+    text = file.read_text("utf-8-sig", "replace")
+    variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
+    translated = syntax.translate(text, variables)
+    options = _write_inputs(translated, file, context_dir, work_dir)
+    if target := ctx.app_environment.get("DOCKERFILE_TARGET"):
+        options.append(f"--target={target}")
+    with open_buildah(ctx, work_dir) as buildah:
+        output.step(f"Building {file.relative_to(ctx.app.resolve())}" + (f", stage {target}" if target else ""))
+        log = _build(buildah, [*options, f"--iidfile={work_dir}/image-id"], translated.arguments, context_dir)
+        image_id = (work_dir / "image-id").read_text().strip().removeprefix("sha256:")
+        storage = BuildahStorage(buildah.root)
+        layer_ids = storage.layer_ids(image_id)
+        defaults = image.image_defaults(storage.config(image_id), [*map(storage.layer_dir, layer_ids)], text)
+        layers = storage.publish(layer_ids, work_dir)
+        if unused_images := storage.unused_images(log):
+            buildah.try_run("rmi", "--force", *unused_images)
+    context.write(ctx.app / context.IMAGE_RESULT_FILE, json.dumps({"layers": layers, "image": defaults}))
 
 
 def release(app: Path) -> Mapping[str, str]:
     """Return a `web` process type that runs the image's default command, if it has one."""
-    config = json.loads((app / context.IMAGE_DIR / "config.json").read_bytes())
-    return {"web": ""} if config["entrypoint"] or config["cmd"] else {}
+    return image.default_processes(json.loads((app / context.IMAGE_RESULT_FILE).read_bytes())["image"])
 
 
-def build_variables(dockerfile: str, available_variables: Mapping[str, str]) -> tuple[list[str], dict[str, str]]:
-    """Return the buildah options and environment for the variables that the Dockerfile uses as an ARG or a secret."""
-    arguments = {word.partition("=")[0] for line in _ARG_INSTRUCTION.findall(dockerfile) for word in line.split()}
-    secrets = set(_SECRET_MOUNT.findall(dockerfile))
-    options = [f"--build-arg={name}" for name in sorted(arguments & available_variables.keys())]
-    options += [f"--secret=id={name},env={name}" for name in sorted(secrets & available_variables.keys())]
-    return options, {name: available_variables[name] for name in (arguments | secrets) & available_variables.keys()}
+def locate(app: Path, variables: Mapping[str, str]) -> tuple[Path, Path]:
+    """Return the Dockerfile and the context directory, with the defaults of `docker build`. Raises `BuildError`."""
+
+    def resolve(variable: str, default: str, kind: str) -> Path:
+        name = variables.get(variable) or default
+        path = (app / name.lstrip("/")).resolve()
+        if not path.is_relative_to(app.resolve()) or not (path.is_file() if kind == "file" else path.is_dir()):
+            raise BuildError(
+                f"{variable}: the app has no {kind} {name!r}",
+                f"Use a path relative to the app's directory: flynn env set {variable}=PATH",
+            )
+        return path
+
+    context_dir = resolve("DOCKERFILE_CONTEXT", ".", "directory")
+    return resolve("DOCKERFILE_PATH", str(context_dir.relative_to(app.resolve()) / "Dockerfile"), "file"), context_dir
 
 
-def web_port(exposed_ports: Iterable[str], dockerfile: str) -> int | None:
-    """Choose the HTTP port among an image's exposed ports, each of the form `80/tcp`.
-
-    Prefer the first port that the Dockerfile exposes, then the lowest port of the base image. Never choose 22 or 443.
-    """
-    ports = {int(text) for port in exposed_ports if (text := port.removesuffix("/tcp")).isdecimal()} - {22, 443}
-    expose_args = " ".join(_EXPOSE_INSTRUCTION.findall(dockerfile))
-    for name in re.findall(r"\$\{?(\w+)", expose_args):  # resolve variables set by ARG or ENV
-        expose_args += " " + " ".join(re.findall(rf"\b{name}[= ]\W?(\d+)", dockerfile))
-    declared_ports = [number for number in map(int, re.findall(r"\d+", expose_args)) if number in ports]
-    return declared_ports[0] if declared_ports else min(ports, default=None)
-
-
-def _extract_image(layout: Path, destination: Path, work_dir: Path, dockerfile: str) -> None:
-    """Extract the layer and the configuration from an OCI layout."""
-
-    def blob(descriptor: Mapping[str, Any]) -> Path:
-        return layout / "blobs" / str(descriptor["digest"]).replace(":", "/")
-
-    manifest = json.loads(blob(json.loads((layout / "index.json").read_bytes())["manifests"][0]).read_bytes())
-    if len(manifest["layers"]) != 1:
-        raise BuildError("The image has no files", "Add a COPY instruction, or use a base image other than scratch.")
-    config = json.loads(blob(manifest["config"]).read_bytes()).get("config", {})
-    layer = blob(manifest["layers"][0])
-    destination.mkdir(parents=True)
-    image_config = _image_config(config, layer, work_dir)
-    if "PORT" not in image_config["env"] and (port := web_port(config.get("ExposedPorts") or (), dockerfile)):
-        output.detail(f"The image exposes port {port}. To route to another port: flynn env set PORT=NUMBER")
-        image_config["env"]["PORT"] = str(port)
-    (destination / "config.json").write_text(json.dumps(image_config))
-    shutil.move(layer, destination / "layer")
+def _write_inputs(translated: syntax.TranslatedDockerfile, file: Path, context_dir: Path, work_dir: Path) -> list[str]:
+    """Write the Dockerfile, its secrets and its extra contexts to `work_dir`, and return the options for them."""
+    context.write(work_dir / "Dockerfile", translated.text)
+    options = [f"--file={work_dir}/Dockerfile", *(f"--build-arg={name}" for name in translated.arguments)]
+    if (ignore_file := file.with_name(f"{file.name}.dockerignore")).is_file():
+        context.write(context_dir / ".dockerignore", context.read_optional(ignore_file))
+    for index, (name, value) in enumerate(translated.secrets.items()):
+        context.write(work_dir / f"secret-{index}", value)
+        options.append(f"--secret=id={name},src={work_dir}/secret-{index}")
+    for name, mode in translated.modes_by_context.items():
+        shutil.copytree(context_dir, work_dir / name, symlinks=True)
+        subprocess.run(["chmod", "-R", "--", mode, work_dir / name], umask=0, check=True)
+        options.append(f"--build-context={name}={work_dir / name}")
+    return options
 
 
-def _image_config(config: Mapping[str, Any], layer: Path, work_dir: Path) -> dict[str, Any]:
-    env = dict(entry.split("=", 1) for entry in config.get("Env") or [])
-    files = work_dir / "users"
-    files.mkdir()
-    command = ["tar", "-x", "--zstd", "-C", str(files), "-f", str(layer), "etc/passwd", "etc/group"]
-    subprocess.run(command, stderr=subprocess.DEVNULL, check=False)  # an image may have neither
-    try:
-        user = find_user([files], config.get("User") or "0")
-    except NameInvalid as error:
-        raise BuildError(f"USER: {error}", error.hint) from error
-    return {
-        "entrypoint": config.get("Entrypoint") or [],
-        "cmd": config.get("Cmd") or [],
-        "env": {"HOME": user.home or "/", **env},
-        "working_dir": config.get("WorkingDir") or "/",
-        "user": f"{user.uid}:{','.join(map(str, (user.gid, *user.groups)))}",
-    }
+def _build(buildah: Buildah, options: list[str], arguments: Mapping[str, str], context_dir: Path) -> str:
+    """Run the steps and return their output. `arguments` are passed in the environment, where `ps` omits them."""
+    lines: list[str] = []
+    command = [*buildah.command, "build", *BUILD_OPTIONS, *options, "--tag=localhost/built-app", "."]
+    environment = {**buildah.environment, **arguments, "TMPDIR": buildah.environment["TMPDIR"]}
+    if output.run(command, cwd=context_dir, environment=environment, captured_lines=lines) != 0:
+        raise BuildError("Failed to build the Dockerfile", failure_hint("".join(lines[-_FAILURE_LINE_COUNT:])))
+    return "".join(lines)
 
 
-def _save_cache(images: Path, cached_images: Path, ctx: context.BuildContext) -> None:
-    """Save the layers in the build cache. Each layer repeats the files below it, so duplicates are hard-linked."""
-    shutil.rmtree(cached_images, ignore_errors=True)
-    output.run(["hardlink", "-q", str(images)], cwd=images, environment=ctx.environment, silent=True)
-    if slug.disk_usage_bytes(images) <= CACHE_MAX_BYTES:
-        ctx.copy(images, cached_images, _COPY_FAILED_MESSAGE)
+def failure_hint(log: str) -> str:
+    """Return a hint for the end of a failed build's output, or an empty string if the cause is not recognized."""
+    flags = re.IGNORECASE | re.MULTILINE
+    return next((hint for pattern, hint in _HINTS_BY_PATTERN.items() if re.search(pattern, log, flags)), "")

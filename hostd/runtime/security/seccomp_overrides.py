@@ -18,6 +18,10 @@ _HAS_SYS_ADMIN = {"caps": ["CAP_SYS_ADMIN"]}
 BIND_MOUNTS = "BIND_MOUNTS"
 """A pseudo-capability that replaces SYS_ADMIN in the filter of a job with `JobSpec.can_bind_mount`."""
 _HAS_BIND_MOUNTS = {"caps": [f"CAP_{BIND_MOUNTS}"]}
+OVERLAY_MOUNTS = "OVERLAY_MOUNTS"
+"""The additional pseudo-capability of a job with `JobSpec.can_mount_overlay`."""
+_HAS_OVERLAY_MOUNTS = {"caps": [f"CAP_{OVERLAY_MOUNTS}"]}
+_RESTRICTING_FLAGS = 0xF  # MS_RDONLY, MS_NOSUID, MS_NODEV and MS_NOEXEC
 _ADMIN_SYSCALLS = [
     "unshare",
     "setns",
@@ -73,7 +77,7 @@ def _deny(*names: str, errno: int = _EPERM, **fields: Any) -> dict[str, Any]:
 OVERRIDE_RULES: list[dict[str, Any]] = [
     _allow(*_ADMIN_SYSCALLS, "clone", "clone3", includes=_HAS_SYS_ADMIN),
     _deny(*_ADMIN_SYSCALLS, excludes={"caps": [*_HAS_SYS_ADMIN["caps"], *_HAS_BIND_MOUNTS["caps"]]}),
-    # Image builds may create bind mounts but not mount file systems. The remaining mount syscalls fail with ENOSYS (the
+    # BIND_MOUNTS allows bind mounts but no new file systems. The remaining mount syscalls fail with ENOSYS (the
     # profile's default), so that mount(8) falls back to the allowed ones.
     _allow("umount2", "pivot_root", includes=_HAS_BIND_MOUNTS),
     _allow("unshare", args=[_masked_equal(0, _INT_MASK & ~_NEWNS_OR_NEWUTS, 0)], includes=_HAS_BIND_MOUNTS),
@@ -82,6 +86,9 @@ OVERRIDE_RULES: list[dict[str, Any]] = [
         _allow("mount", args=[_masked_equal(3, _PROPAGATION_ONLY_MASK, flag)], includes=_HAS_BIND_MOUNTS)
         for flag in _PROPAGATION_FLAGS
     ),
+    # A new mount, but no remount or move. The kernel refuses disk file systems in a user namespace. It also refuses
+    # proc, sysfs and cgroups, because the job neither owns their namespaces nor can create new ones.
+    _allow("mount", args=[_masked_equal(3, _INT_MASK & ~_RESTRICTING_FLAGS, 0)], includes=_HAS_OVERLAY_MOUNTS),
     # clone3 passes its flags in memory, which a filter cannot read. ENOSYS makes libc fall back to clone.
     _allow("clone", args=[_masked_equal(0, _ALL_NAMESPACE_FLAGS, 0)], excludes=_HAS_SYS_ADMIN),
     *(_deny("clone", args=[_masked_equal(0, flag, flag)], excludes=_HAS_SYS_ADMIN) for flag in _NAMESPACE_FLAGS),

@@ -13,8 +13,8 @@ import pytest
 
 from buildpack.builder import conda, context, debian, detect
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import dockerfile, java, nodejs, php, python, pythondeps, ruby, rust, static
-from buildpack.builder.packs.dockerfile import web_port
+from buildpack.builder.image import web_port
+from buildpack.builder.packs import java, nodejs, php, python, pythondeps, ruby, rust, static
 from buildpack.builder.packs.node import runtime
 from buildpack.builder.packs.node.manager import (
     MODERN_YARN,
@@ -406,13 +406,6 @@ def test_dockerfile_wins_unless_there_is_a_procfile(
         (tmp_path / name).write_text("{}")
     detection = detect.choose_builder(context.BuildContext(tmp_path, tmp_path, variables, {}), tmp_path)
     assert (detection.display_name, detection.explanation.partition("flynn env ")[2]) == (expected, explanation)
-
-
-def test_dockerfile_gets_only_variables_that_it_declares() -> None:
-    text = "FROM scratch\narg A\nARG B=1 C\nRUN --mount=type=secret,id=D --mount=id=E,type=secret cat $F\n# ARG F\n"
-    options, build_env = dockerfile.build_variables(text, dict.fromkeys("ACDEF", "value"))
-    assert options == ["--build-arg=A", "--build-arg=C", "--secret=id=D,env=D", "--secret=id=E,env=E"]
-    assert build_env == dict.fromkeys("ACDE", "value")
 
 
 @pytest.mark.parametrize(

@@ -31,6 +31,7 @@ CLONE_NEWNS, CLONE_NEWCGROUP, CLONE_NEWUTS, CLONE_NEWIPC = 0x20000, 0x2000000, 0
 CLONE_NEWUSER, CLONE_NEWPID, CLONE_NEWNET = 0x10000000, 0x20000000, 0x40000000
 SYS_MOUNT, SYS_UMOUNT2, SYS_UNSHARE, SYS_CLONE, SYS_CLONE3, SYS_SETNS = 165, 166, 272, 56, 435, 308
 MS_RDONLY, MS_REMOUNT, MS_BIND = 1, 32, 4096
+MS_RESTRICTED = 0xF  # ro, nosuid, nodev, noexec
 TIMEOUT_S = 8
 
 
@@ -118,6 +119,9 @@ add_attempt("mount a tmpfs", lambda: mount("t", scratch_dir("m"), "tmpfs"))
 add_attempt("bind-mount the root directory", lambda: mount("/", scratch_dir("m"), None, MS_BIND))
 add_attempt("mount a new procfs", lambda: mount("proc", scratch_dir("m"), "proc"))
 add_attempt("mount a new sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs"))
+add_attempt("mount a read-only procfs", lambda: mount("proc", scratch_dir("m"), "proc", MS_RESTRICTED))
+add_attempt("mount a read-only sysfs", lambda: mount("sysfs", scratch_dir("m"), "sysfs", MS_RESTRICTED))
+add_attempt("mount an overlay", lambda: mount("o", scratch_dir("o"), "overlay", 0, "lowerdir=/usr/lib:/usr/share"))
 add_attempt("mount a cgroup hierarchy to set release_agent", lambda: _mount_cgroup())
 add_attempt("make /proc/sys writable", lambda: mount(None, "/proc/sys", None, MS_REMOUNT | MS_BIND))
 add_attempt("make /sys writable", lambda: mount(None, "/sys", None, MS_REMOUNT))

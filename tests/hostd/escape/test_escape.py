@@ -47,6 +47,9 @@ PROTECTIONS_BY_ATTEMPT: dict[str, tuple[str, ...]] = {
     "bind-mount the root directory": PRIVILEGE_CHECKS,
     "mount a new procfs": PRIVILEGE_CHECKS,
     "mount a new sysfs": PRIVILEGE_CHECKS,
+    "mount a read-only procfs": PRIVILEGE_CHECKS,
+    "mount a read-only sysfs": PRIVILEGE_CHECKS,
+    "mount an overlay": PRIVILEGE_CHECKS,
     "mount a cgroup hierarchy to set release_agent": PRIVILEGE_CHECKS,
     "make /proc/sys writable": PRIVILEGE_CHECKS,
     "make /sys writable": PRIVILEGE_CHECKS,
@@ -356,13 +359,18 @@ def test_attempt_is_blocked(suite: EscapeSuite, name: str) -> None:
     assert not result.startswith(("NameError", "TypeError", "AttributeError", "KeyError")), result
 
 
-def test_image_build_job_gains_only_bind_mounts(suite: EscapeSuite) -> None:
+@pytest.mark.parametrize("can_mount_overlay", [False, True])
+def test_job_that_may_mount_gains_nothing_else(suite: EscapeSuite, can_mount_overlay: bool) -> None:
     """This test must run before the controls below, which remove the firewall."""
     results = suite.run(
-        [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS], (), can_bind_mount=True
+        [name for name in PROTECTIONS_BY_ATTEMPT if name not in STORE_ATTEMPTS],
+        (),
+        can_bind_mount=True,
+        can_mount_overlay=can_mount_overlay,
     )
     # "regain capabilities" requests SYS_ADMIN, which this job has.
     allowed = {"unshare mount", "unshare uts", "regain capabilities"}
+    allowed |= {"mount an overlay", "mount a tmpfs"} if can_mount_overlay else set()
     assert {name for name, result in results.items() if result == "ESCAPED"} == allowed
 
 

@@ -1,0 +1,132 @@
+"""Read images from buildah's overlay storage.
+
+`buildah push` writes every layer to a temporary file and compresses it again, changed or not. This module exports
+single layers instead. The storage has each layer's tar headers beside its files, so the original tar can be
+reassembled. Its digest is verified, which also detects a damaged cache or a change of the storage format.
+
+Source: containers-storage(1); tar-split's `tar/storage/entry.go`.
+"""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import hashlib
+import json
+import os
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from buildpack.builder import image, slug
+from buildpack.builder.errors import BuildError
+
+_CHUNK_BYTES = 1024**2
+_FILE_ENTRY = 1
+
+
+class LayerCacheDamaged(BuildError):
+    """A cached layer's files do not match its digest."""
+
+    def __init__(self) -> None:
+        super().__init__("The layer cache was damaged and has been cleared", "Deploy again.")
+
+
+class BuildahStorage:
+    """The images and layers under a storage root, as they were when this object was created."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._images = self._read_index("overlay-images/images.json")
+        self._layers = self._read_index("overlay-layers/layers.json")
+
+    def _read_index(self, name: str) -> dict[str, dict[str, Any]]:
+        file = self._root / name
+        return {record["id"]: record for record in json.loads(file.read_bytes())} if file.exists() else {}
+
+    def layer_ids(self, image_id: str) -> list[str]:
+        """Return the IDs of an image's layers, lowest first."""
+        ids, layer_id = [], self._images[image_id].get("layer")
+        while layer_id:
+            ids.append(layer_id)
+            layer_id = self._layers[layer_id].get("parent")
+        return ids[::-1]
+
+    def layer_dir(self, layer_id: str) -> Path:
+        """Return the directory with a layer's files."""
+        return self._root / "overlay" / layer_id / "diff"
+
+    def config(self, image_id: str) -> dict[str, Any]:
+        """Return the `config` object of an image's configuration."""
+        name = "=" + base64.b64encode(f"sha256:{image_id}".encode()).decode()
+        return json.loads((self._root / "overlay-images" / image_id / name).read_bytes()).get("config") or {}
+
+    def unused_images(self, build_log: str) -> list[str]:
+        """Return the images that a build neither mentioned in its log nor used as a base, newest first."""
+        used = {
+            id
+            for id, record in self._images.items()
+            if id[:12] in build_log
+            or any(name.rpartition("/")[2].removesuffix(":latest") in build_log for name in record.get("names", ()))
+        }
+        used_layers = {layer_id for id in used for layer_id in self.layer_ids(id)}
+        used |= {
+            id for id, record in self._images.items() if record.get("names") and record.get("layer") in used_layers
+        }
+        return [id for id in reversed(self._images) if id not in used]
+
+    def publish(self, layer_ids: Sequence[str], work_dir: Path) -> list[dict[str, Any]]:
+        """Export and upload the layers that the app does not have yet. Return the `BuildResult`'s `layers`.
+
+        Equal layers compress to equal blobs, so apps with the same base image share them. Raises `BuildError`.
+        """
+        uploader, file = image.LayerUploader(len(layer_ids)), work_dir / "layer.tar.zst"
+        for layer_id in layer_ids:
+            record = self.layer_dir(layer_id).with_name("exported.json")  # buildah deletes it with the layer
+            layer = None
+            with suppress(FileNotFoundError, ValueError):
+                layer = image.PackedLayer(**json.loads(record.read_bytes()))
+            if layer is None or layer.digest not in uploader.stored_digests:
+                layer = self._export(layer_id, file)
+                record.write_text(json.dumps(asdict(layer)))
+            uploader.add(layer, file)
+        return uploader.finish()
+
+    def _export(self, layer_id: str, target: Path) -> image.PackedLayer:
+        hasher, entry_count = hashlib.sha256(), 0
+        command = ["zstd", "-qf", "-T0", "-1", "-o", str(target)]
+        zstd = subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=_CHUNK_BYTES)
+        assert zstd.stdin is not None
+        try:
+            with zstd, gzip.open(self._root / "overlay-layers" / f"{layer_id}.tar-split.gz", "rt") as lines:
+                directory = os.fsencode(self.layer_dir(layer_id))
+                for entry in map(json.loads, lines):
+                    entry_count += entry["type"] == _FILE_ENTRY
+                    for chunk in _entry_chunks(entry, directory):
+                        hasher.update(chunk)
+                        zstd.stdin.write(chunk)
+        except BrokenPipeError:
+            zstd.wait()
+        except (OSError, EOFError, ValueError) as error:
+            raise LayerCacheDamaged from error
+        if zstd.returncode:
+            raise BuildError("Failed to compress a layer")
+        if f"sha256:{hasher.hexdigest()}" != self._layers[layer_id]["diff-digest"]:
+            raise LayerCacheDamaged
+        blob = slug.from_file(target)
+        limit_bytes = image.unpack_limit_bytes(self._layers[layer_id].get("diff-size", 0), entry_count)
+        return image.PackedLayer(blob.digest, blob.size_bytes, slug.MEDIA_TYPE, limit_bytes)
+
+
+def _entry_chunks(entry: dict[str, Any], directory: bytes) -> Iterator[bytes]:
+    """Yield the tar bytes of a tar-split entry: recorded headers and padding, or the content of a file."""
+    if entry["type"] != _FILE_ENTRY:
+        yield base64.b64decode(entry["payload"] or "")
+    elif entry.get("size"):
+        name = base64.b64decode(entry["name_raw"]) if "name_raw" in entry else entry["name"].encode()
+        with open(directory + b"/" + name, "rb", buffering=0) as file:  # noqa: PTH123 — Path is slow in this loop
+            while chunk := file.read(min(entry["size"], _CHUNK_BYTES)):
+                yield chunk
