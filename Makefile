@@ -53,7 +53,7 @@ database-failover-test: images ## Fail PostgreSQL over under constant writes, an
 	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
 
 scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
-	@$(PYTEST) -m scenario tests/lab $(if $(ONLY),-k '$(ONLY)')
+	@$(PYTEST) -m scenario tests/lab tests/e2e $(if $(ONLY),-k '$(ONLY)')
 
 wake-test: images ## Wake sleeping apps during reloads and deployments, and check every request (root, 10 minutes; WAKES=1000 SEED=1)
 	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m scenario -rP tests/lab/test_sleep.py

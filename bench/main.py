@@ -59,6 +59,7 @@ BENCHMARKS = {
     "idle": Benchmark(1, ("idle_pss", "idle_cpu")),
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "push_to_200": Benchmark(6, ("push_to_200",)),
+    "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
     "databases": Benchmark(
         5, ("pg_failover_crash", "pg_failover_power", "resource_add", "pgbench_url", "pgbench_select")
     ),

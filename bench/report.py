@@ -90,6 +90,10 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dns_rps": RowSpec("DNS over UDP, 1,000 services with 10 instances", 5000.0, True, True),
         "dns_p99": RowSpec("DNS latency at 5,000 queries per second", 5.0, has_absolute_target=True),
         "push_to_200": RowSpec("time from `git push` until the change is served"),
+        "dockerfile_build": RowSpec("first build of a Dockerfile with a 1 GB base and 20 steps", 1.2),
+        "dockerfile_disk": RowSpec("peak disk space of that build, including the stored layers", 2.0),
+        "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
+        "dockerfile_change": RowSpec("from `git push` to the first answer after a change in the last step", 0.15),
     },
     "Sleep": {
         "sleep_memory": RowSpec("memory of 1,000 sleeping Flask apps, including the platform's growth", 1.0),

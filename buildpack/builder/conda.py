@@ -10,7 +10,8 @@ from pathlib import Path
 
 from buildpack.builder import context, output
 
-_INSTALL_SCRIPT = """
+RATTLER_REQUIREMENT = "py-rattler==0.28.0"
+INSTALL_SCRIPT = """
 import asyncio, os, sys
 import rattler
 from rattler.exceptions import SolverError
@@ -42,9 +43,9 @@ def install(
     If `only` names packages, all other dependencies are omitted.
     """
     output.step(f"Installing {name} {versions[0]} from conda-forge")
-    uv = ["uv", "run", "--quiet", "--no-project", "--python=/usr/bin/python3", "--with=py-rattler==0.28.0"]
+    uv = ["uv", "run", "--quiet", "--no-project", "--python=/usr/bin/python3", f"--with={RATTLER_REQUIREMENT}"]
     ctx.with_env(XDG_CACHE_HOME=str(ctx.cache / "conda")).run(
-        [*uv, "python", "-uc", _INSTALL_SCRIPT, str(target), " ".join(only), name, *versions],
+        [*uv, "python", "-uc", INSTALL_SCRIPT, str(target), " ".join(only), name, *versions],
         f"Failed to install {name} {versions[0]}",
         "Request another version, or use a Dockerfile.",
         cwd=ctx.cache,

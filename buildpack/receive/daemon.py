@@ -17,7 +17,7 @@ Environment (defaults in parentheses):
     BUILD_ARTIFACT, STACK_ARTIFACT: the artifact IDs of the `build` and `stack` images.
     GIT_DATA (/data/repos), GIT_RESERVE_MIB (256): where repositories are stored, and the free space to keep.
     BUILD_DISK_MIB: the disk limit of a build (16384).
-    BUILD_CACHE_MIB: the size limit of each app's build cache (4096).
+    BUILD_CACHE_MIB: the size limit of the build cache of an app without a Dockerfile (4096).
     SLUG_UNPACKED_MIB: the size limit of an unpacked slug (4096).
     BUILDS_MAX: the number of concurrent builds (derived from the node's cores and memory).
     ROUTER_TOKEN: the route's `proxy_token`.

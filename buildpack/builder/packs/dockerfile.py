@@ -29,13 +29,13 @@ BUILD_OPTIONS = (
     "--pull=newer",  # falls back to the cached image if the registry is unreachable
 )
 _HINTS_BY_PATTERN = {
-    r"^Error: .*(manifest unknown|name unknown)": "The registry has no such image. Check its name and tag.",
-    r"^Error: .*(unauthorized|authentication required|access to the resource is denied)": (
+    r"(manifest unknown|name unknown)": "The registry has no such image. Check its name and tag.",
+    r"(unauthorized|authentication required|access to the resource is denied)": (
         "The image does not exist, or it is private. For a private image: flynn registry login HOST"
     ),
-    r"^Error: .*toomanyrequests": "The registry limits downloads. To use a mirror: flynn registry mirror HOST",
-    r"^Error: .*pinging container registry": "The registry is unreachable. To use a mirror: flynn registry mirror HOST",
-    r"^Error: .*target .* was not found": "Set DOCKERFILE_TARGET to the name of a stage, or unset it.",
+    r"toomanyrequests": "The registry limits downloads. To use a mirror: flynn registry mirror HOST",
+    r"pinging container registry": "The registry is unreachable. To use a mirror: flynn registry mirror HOST",
+    r"target .* was not found": "Set DOCKERFILE_TARGET to the name of a stage, or unset it.",
 }
 _FAILURE_LINE_COUNT = 30
 
@@ -118,5 +118,7 @@ def _build(buildah: Buildah, options: list[str], arguments: Mapping[str, str], c
 
 def failure_hint(log: str) -> str:
     """Return a hint for the end of a failed build's output, or an empty string if the cause is not recognized."""
-    flags = re.IGNORECASE | re.MULTILINE
-    return next((hint for pattern, hint in _HINTS_BY_PATTERN.items() if re.search(pattern, log, flags)), "")
+    error = log.rpartition("Error: ")[2]  # buildah's own message comes last
+    if error.startswith('building at STEP "RUN'):
+        return ""
+    return next((hint for pattern, hint in _HINTS_BY_PATTERN.items() if re.search(pattern, error)), "")

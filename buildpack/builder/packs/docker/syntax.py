@@ -3,7 +3,7 @@
 - A secret mount without `id` is named after its target or its variable.
 - A secret mount with `env` becomes a mounted shell script that exports the variable.
 - A symbolic `--chmod` becomes an octal mode, or a `COPY` from a copy of the context that already has the modes.
-- A bind mount gets an explicit type and source. Otherwise buildah reuses the step after the files have changed.
+- A bind mount gets an explicit type. Otherwise buildah reuses the step after the files have changed.
 - `--link` is dropped. It is a hint for BuildKit's cache.
 
 All other instructions are passed on unchanged.
@@ -101,7 +101,7 @@ def _translate_run(run: Instruction, variables: Mapping[str, str], secrets: dict
         fields = (part.partition("=") for part in re.sub("[\"']", "", flag).removeprefix("--mount=").split(","))
         mount = {"target" if key in ("dst", "destination") else key: value for key, _, value in fields}
         if mount.get("type") != "secret":
-            flags.append(_explicit_bind_mount(flag, mount))
+            flags.append(f"{flag},type=bind" if flag.startswith("--mount=") and "type" not in mount else flag)
             continue
         variable = mount.pop("env", "")
         if variable and not _VARIABLE_NAME.fullmatch(variable):
@@ -125,12 +125,6 @@ def _translate_run(run: Instruction, variables: Mapping[str, str], secrets: dict
             flags.append(f"--mount=type=secret,id={script},mode=0444")
             prelude += f"{{ . /run/secrets/{script}; }} 2>/dev/null; "  # a shell with -x would print the value
     return replace(_prepend(prelude, run) if prelude else run, flags=tuple(flags))
-
-
-def _explicit_bind_mount(flag: str, mount: Mapping[str, str]) -> str:
-    if not flag.startswith("--mount=") or "from" in mount or mount.get("type", "bind") != "bind":
-        return flag
-    return flag + ("" if "type" in mount else ",type=bind") + ("" if {"source", "src"} & mount.keys() else ",source=.")
 
 
 def _prepend(prelude: str, run: Instruction) -> Instruction:

@@ -1,0 +1,89 @@
+"""The translation of BuildKit's syntax, the location of the Dockerfile, and the hints for failed builds."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import dockerfile
+from buildpack.builder.packs.docker.syntax import translate
+
+
+def test_dockerfile_gets_only_variables_that_it_declares() -> None:
+    text = 'arg A\nARG B="1 F" \\\n C\nRUN --mount=type=secret,id=D --mount=id=e,type=secret cat $F\n# ARG F\n'
+    result = translate(text, dict.fromkeys("ACDEF", "value"))
+    assert (set(result.arguments), set(result.secrets)) == ({"A", "C"}, {"D", "e"})
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "# syntax=docker/dockerfile:1\n\nFROM a\nRUN a \\\n# comment\n\n  COPY --link\n",
+        "# escape=`\nRUN a `\n COPY --link a b\n",
+        "RUN cat <<-A <<'B'\nCOPY --link a b\n\tA\nCOPY --link a b\nB\n",
+        "COPY --chmod=$MODE a b\nCOPY --chmod=0644 a b\nRUN --mount=type=cache,target=/a b\n",
+    ],
+)
+def test_supported_syntax_is_unchanged(text: str) -> None:
+    assert translate(text, {}).text == text
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("copy --link \\\n --chmod=a+x a b", "COPY --chmod=755 a b"),
+        ('RUN echo "a <<B"\nADD --link=true a b', 'RUN echo "a <<B"\nADD a b'),
+        ("COPY --chmod=u+x <<E /a\ntext\nE", "COPY --chmod=744 <<E /a\ntext\nE"),
+        ("RUN --mount=target=. make", "RUN --mount=target=.,type=bind make"),
+        ("RUN --mount=type=secret,env=UNSET make", "RUN make"),
+    ],
+)
+def test_unsupported_syntax_is_rewritten(text: str, expected: str) -> None:
+    assert translate(text, {}).text == f"{expected}\n"
+
+
+@pytest.mark.parametrize("command", ["printenv KEY", '["printenv", "KEY"]', "<<E\n#!/bin/sh\nprintenv KEY\nE"])
+def test_secret_variable_keeps_its_bytes_and_is_not_traced(tmp_path: Path, command: str) -> None:
+    value = "it's $(sesame)\n\n"
+    result = translate(f"RUN --mount=type=secret,env=KEY {command}", {"KEY": value})
+    for name, content in result.secrets.items():
+        (tmp_path / name).write_text(content)
+    script = result.text.split(" ", 2)[2].replace("/run/secrets", str(tmp_path))
+    arguments = json.loads(script) if script.startswith("[") else ["sh", "-xc", script]
+    process = subprocess.run(arguments, capture_output=True, text=True, check=True)
+    assert process.stdout == f"{value}\n"
+    assert "sesame" not in process.stderr + result.text
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("RUN --mount=type=secret,id=key,required a", "requires the secret key"),
+        ("RUN --mount=type=secret,env=a;b a", "not a valid variable name"),
+        ("COPY --chmod=--help a b", "not a valid mode"),
+        ("COPY --from=a --chmod=g+w a b", "only in a COPY from the build context"),
+    ],
+)
+def test_untranslatable_syntax_is_refused(text: str, message: str) -> None:
+    with pytest.raises(BuildError, match=message):
+        translate(text, {})
+
+
+def test_dockerfile_defaults_to_its_context_and_stays_in_the_app(tmp_path: Path) -> None:
+    (tmp_path / "api").mkdir()
+    (tmp_path / "api/Dockerfile").touch()
+    (tmp_path / "link").symlink_to("/etc")
+    assert dockerfile.locate(tmp_path, {"DOCKERFILE_CONTEXT": "api"}) == (tmp_path / "api/Dockerfile", tmp_path / "api")
+    assert dockerfile.locate(tmp_path, {"DOCKERFILE_PATH": "api/Dockerfile"}) == (tmp_path / "api/Dockerfile", tmp_path)
+    for name, value in (("DOCKERFILE_PATH", "link/passwd"), ("DOCKERFILE_PATH", "api"), ("DOCKERFILE_CONTEXT", "..")):
+        with pytest.raises(BuildError, match=name):
+            dockerfile.locate(tmp_path, {name: value})
+
+
+def test_failed_step_gets_no_registry_hint() -> None:
+    log = 'Error: 401 Unauthorized\nError: building at STEP "RUN login || echo unauthorized": exit status 1\n'
+    assert not dockerfile.failure_hint(log)
