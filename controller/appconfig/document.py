@@ -134,7 +134,7 @@ def _read_scalar(node: yaml.Node, expected: inspect.Type, name: str) -> Any:
                 return text.encode("utf-16", "surrogatepass").decode("utf-16")  # JSON writes surrogate pairs.
             case inspect.LiteralType():
                 description = f"one of: {', '.join(map(str, expected.values))}"
-                return expected.values[expected.values.index(text)]  # type: ignore[arg-type]
+                return expected.values[expected.values.index(text)]
             case inspect.BoolType():
                 description = "true or false"
                 return yaml.SafeLoader.bool_values[text.lower()]
