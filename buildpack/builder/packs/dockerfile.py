@@ -37,6 +37,7 @@ _HINTS_BY_PATTERN = {
     r"pinging container registry": "The registry is unreachable. To use a mirror: flynn registry mirror HOST",
     r"target .* was not found": "Set DOCKERFILE_TARGET to the name of a stage, or unset it.",
 }
+_TAG = "localhost/built-app:latest"
 _FAILURE_LINE_COUNT = 30
 
 
@@ -57,9 +58,9 @@ def compile(ctx: context.BuildContext) -> None:
         options.append(f"--target={target}")
     with open_buildah(ctx, work_dir) as buildah:
         output.step(f"Building {file.relative_to(ctx.app.resolve())}" + (f", stage {target}" if target else ""))
-        log = _build(buildah, [*options, f"--iidfile={work_dir}/image-id"], translated.arguments, context_dir)
-        image_id = (work_dir / "image-id").read_text().strip().removeprefix("sha256:")
+        log = _build(buildah, options, translated.arguments, context_dir)
         storage = BuildahStorage(buildah.root)
+        image_id = storage.find_image(_TAG)  # --iidfile would remove the IDs from the log, and pruning needs them
         layer_ids = storage.layer_ids(image_id)
         defaults = image.image_defaults(storage.config(image_id), [*map(storage.layer_dir, layer_ids)], text)
         layers = storage.publish(layer_ids, work_dir)
@@ -109,7 +110,7 @@ def _write_inputs(translated: syntax.TranslatedDockerfile, file: Path, context_d
 def _build(buildah: Buildah, options: list[str], arguments: Mapping[str, str], context_dir: Path) -> str:
     """Run the steps and return their output. `arguments` are passed in the environment, where `ps` omits them."""
     lines: list[str] = []
-    command = [*buildah.command, "build", *BUILD_OPTIONS, *options, "--tag=localhost/built-app", "."]
+    command = [*buildah.command, "build", *BUILD_OPTIONS, *options, f"--tag={_TAG}", "."]
     environment = {**buildah.environment, **arguments, "TMPDIR": buildah.environment["TMPDIR"]}
     if output.run(command, cwd=context_dir, environment=environment, captured_lines=lines) != 0:
         raise BuildError("Failed to build the Dockerfile", failure_hint("".join(lines[-_FAILURE_LINE_COUNT:])))

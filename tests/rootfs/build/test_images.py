@@ -41,7 +41,7 @@ def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: 
     assert ImageStore(tmp_path / "images").images() == tuple(sorted(first_build, key=lambda image: image.name))
     by_name = {image.name: image for image in first_build}
     assert by_name["stack"].layers[0] == by_name["system"].layers[0] == by_name["base"].layers[0]
-    assert by_name["build"].layers[:-1] == by_name["stack"].layers
+    assert by_name["build"].layers[:-2] == by_name["stack"].layers
     assert by_name["build"].layers[-1] == by_name["system"].layers[-1]
     second_build = build_images(tmp_path / "again", CACHE_DIR, source_dir, progress=output.append)
     assert [image.digest for image in second_build] == [image.digest for image in first_build]

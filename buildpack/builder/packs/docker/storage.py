@@ -47,6 +47,10 @@ class BuildahStorage:
         file = self._root / name
         return {record["id"]: record for record in json.loads(file.read_bytes())} if file.exists() else {}
 
+    def find_image(self, name: str) -> str:
+        """Return the ID of the image with this full name, which must exist."""
+        return next(id for id, record in self._images.items() if name in record.get("names", ()))
+
     def layer_ids(self, image_id: str) -> list[str]:
         """Return the IDs of an image's layers, lowest first."""
         ids, layer_id = [], self._images[image_id].get("layer")
