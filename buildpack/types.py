@@ -60,5 +60,7 @@ class BuildResult(msgspec.Struct, frozen=True, kw_only=True):
     lfs_digests: tuple[str, ...] = ()
     paths: tuple[str, ...] = ()
     image: ImageDefaults | None = None
+    required_images: Annotated[tuple[str, ...], msgspec.Meta(max_length=50)] = ()
+    """If set, nothing was built, because a pull job must first copy these images into the build cache."""
     image_digest: str = ""
     """The digest that the reference of a pulled image resolved to."""

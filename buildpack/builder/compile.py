@@ -43,7 +43,7 @@ from buildpack.builder import (
     source,
     transfer,
 )
-from buildpack.builder.errors import BuildError
+from buildpack.builder.errors import BuildError, ImagesRequired
 
 CACHE_MAX_BYTES = 2 * 1024**3
 SLUG_MAX_BYTES = 1024**3
@@ -340,7 +340,11 @@ def main() -> int:
             fetch.fetch_branch(os.environ)
             return 0
         task = BuildTask.read(os.environ)
-        build(task, os.environ)
+        try:
+            build(task, os.environ)
+        except ImagesRequired as request:
+            output.detail("The build will restart after its images were pulled with the cluster's registry login")
+            upload_result(task, "", {}, {"required_images": request.references})
     except BuildError as error:
         cause = diagnosis.recognize(output.failure_lines, int(os.environ.get("BUILD_MEMORY_BYTES", "0")))
         output.print_error(BuildError(error.message, cause or error.hint))

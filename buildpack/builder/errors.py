@@ -1,4 +1,4 @@
-"""The error raised inside the build job."""
+"""The errors raised inside the build job."""
 
 from __future__ import annotations
 
@@ -10,3 +10,11 @@ class BuildError(Exception):
         super().__init__(message)
         self.message = message
         self.hint = hint
+
+
+class ImagesRequired(Exception):
+    """The build can continue only after a pull job has downloaded these images with the cluster's logins."""
+
+    def __init__(self, references: list[str]) -> None:
+        super().__init__(*references)
+        self.references = references

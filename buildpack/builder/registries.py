@@ -6,20 +6,48 @@ Source: containers-registries.conf(5), containers-certs.d(5), containers-auth.js
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
 from pathlib import Path
 from typing import Any
 
 from buildpack.builder import context
+from rootfs.errors import NameInvalid
+from rootfs.oci.reference import parse
 
 DEFAULT_REGISTRY = "docker.io"
+ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
+PULLED_IMAGES_DIR = "pulled-images"
+"""The directory of the build cache in which a pull job leaves images, in skopeo's `dir:` format."""
 
 
 def read_settings() -> dict[str, dict[str, Any]]:
     """Return the fields of each `controller.types.ImageRegistry` by host. Only a pull job also sees `password`."""
     text = context.read_optional(Path(os.environ.get("REGISTRIES_FILE", "/run/registries.json")))
     return {registry["host"]: registry for registry in json.loads(text or "[]")}
+
+
+def has_login(reference: str) -> bool:
+    """Return whether the cluster has a login for an image's registry or for its mirror."""
+    try:
+        host = parse(reference, DEFAULT_REGISTRY).registry
+    except NameInvalid:
+        return False
+    settings = read_settings()
+    registry = settings.get(DEFAULT_REGISTRY if host == f"index.{DEFAULT_REGISTRY}" else host, {})
+    mirror = settings.get(registry.get("mirror", "").partition("/")[0], {})
+    return bool(registry.get("username") or mirror.get("username"))
+
+
+def pulled_image_name(reference: str, digest: str) -> str:
+    """Return the name of an image in `PULLED_IMAGES_DIR`."""
+    return f"{hashlib.sha256(reference.encode()).hexdigest()[:16]}-{digest.removeprefix('sha256:')}"
+
+
+def pulled_image(cache_dir: Path, reference: str) -> Path | None:
+    """Return the directory in which the last pull job left an image."""
+    return next((cache_dir / PULLED_IMAGES_DIR).glob(pulled_image_name(reference, "*")), None)
 
 
 def configure(home: Path) -> dict[str, str]:

@@ -193,7 +193,8 @@ class Builder:
         try:
             await self._stop_orphans(source.app)
             if source.image_reference:
-                await self._pull(source, blobs, report)
+                request = images.image_pull_job(await self._job_request(source, {}, blobs), source.image_reference)
+                await self._pull(source.app, request, report)
             else:
                 postdeploy = await self._upload_and_set_up(source, current_release, blobs, report)
                 env = await self._app_env(source)
@@ -349,11 +350,23 @@ class Builder:
     async def _compile(
         self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs, report: ProgressCallback
     ) -> None:
-        _check_build_job(await self.run_job(source.app, await self._job_request(source, env, blobs), report))
+        """Run the build job. If it asks for images that need a registry login, pull them and run it again."""
+        request = await self._job_request(source, env, blobs)
+        _check_build_job(await self.run_job(source.app, request, report))
+        references: tuple[str, ...] = ()
+        if source.has_dockerfile:
+            with contextlib.suppress(BlobNotFound, msgspec.MsgspecError):  # `_collect_result` reports these
+                result = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
+                references = result.required_images
+        if references:
+            await self._pull(source.app, images.base_pull_job(request, references), report)
+            await self._blobstore.delete_temp(blobs.instance, blobs.result)
+            request = await self._job_request(source, env, blobs)
+            request = msgspec.structs.replace(request, env={**request.env, "HAS_PULLED_IMAGES": "1"})
+            _check_build_job(await self.run_job(source.app, request, report))
 
-    async def _pull(self, source: BuildSource, blobs: _TemporaryBlobs, report: ProgressCallback) -> None:
-        request = images.image_pull_job(await self._job_request(source, {}, blobs), source.image_reference)
-        job = await self.run_job(source.app, request, report)
+    async def _pull(self, app: App, request: NewJob, report: ProgressCallback) -> None:
+        job = await self.run_job(app, request, report)
         if job.exit_status != 0:
             hint = job.error or "see the output above; nothing was released"
             raise AppBuildFailed("failed to pull the image", hint=hint)
@@ -395,7 +408,9 @@ class Builder:
                     blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
                 ),
                 "SLUG_UNPACKED_MAX_BYTES": str(settings.slug_unpacked_max_bytes),
-                "SOURCE_URL": await create_ticket(blobs.instance, "GET", blobs.source, ttl_s=ttl_s),
+                "SOURCE_URL": await create_ticket(
+                    blobs.instance, "GET", blobs.source, ttl_s=ttl_s, keeps_blob=source.has_dockerfile
+                ),
                 "SLUG_URL": await create_ticket(
                     blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=SLUG_MAX_BYTES
                 ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 import shlex
@@ -27,6 +28,11 @@ def image_pull_job(build_job: NewJob, reference: str) -> NewJob:
     """Return a job that uses the tickets of `build_job` to copy an image instead of building one."""
     env = {name: value for name, value in build_job.env.items() if name in PULL_VARIABLES}
     return replace(_pull_job(build_job), env={**env, "PULL_IMAGE": reference}, volumes=())
+
+
+def base_pull_job(build_job: NewJob, references: tuple[str, ...]) -> NewJob:
+    """Return a job that copies images into the cache of `build_job`."""
+    return replace(_pull_job(build_job), env={"PULL_BASES": json.dumps(references)})
 
 
 def _pull_job(build_job: NewJob) -> NewJob:

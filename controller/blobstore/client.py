@@ -117,13 +117,19 @@ class BlobClient:
         ttl_s: float,
         max_bytes: int = 0,
         part_count: int = 0,
+        keeps_blob: bool = False,
     ) -> str:
         """Return a URL that permits one request for a temporary blob at the instance `url`.
 
         `max_bytes` limits an upload, unless it is 0. `delete_temp` revokes the ticket. See `NewTicket` for parts.
         """
         ticket = NewTicket(
-            token=secrets.token_hex(32), method=method, ttl_s=ttl_s, max_bytes=max_bytes, part_count=part_count
+            token=secrets.token_hex(32),
+            method=method,
+            ttl_s=ttl_s,
+            max_bytes=max_bytes,
+            part_count=part_count,
+            keeps_blob=keeps_blob,
         )
         await self._request(url, "POST", f"/temp/{name}/tickets", body=ticket)
         return f"{url}/temp/{name}?ticket={ticket.token}"

@@ -280,7 +280,7 @@ class BlobStore:
         name = parse_temp_name(request.path["name"])
         ticket = await self._authorize_temp(request, name)
         async with self._transfer(request, ticket) as report_progress:
-            response_class = _ReadOnceResponse if ticket else _BlobResponse
+            response_class = _ReadOnceResponse if ticket and not ticket.spec.keeps_blob else _BlobResponse
             response = response_class(
                 self._disk.find_temp(name), headers={"Cache-Control": "no-store"}, media_type=_OCTET_STREAM
             )

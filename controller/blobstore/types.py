@@ -27,6 +27,7 @@ class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `max_bytes`.
     With `digests`, it permits any number of downloads of those permanent blobs.
     With `part_count`, it permits one upload for each `part_name`, and `max_bytes` limits their total size.
+    A download deletes the temporary blob, unless `keeps_blob` is set.
     """
 
     token: Annotated[str, msgspec.Meta(min_length=32, max_length=128)]
@@ -35,6 +36,7 @@ class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     max_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
     digests: frozenset[str] = frozenset()
     part_count: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
+    keeps_blob: bool = False
 
 
 def part_name(name: str, index: int) -> str:

@@ -83,7 +83,7 @@ def show(session: Session, reference: str | None, is_json: bool) -> None:
     for artifact in release.artifact_ids:
         print(f"Artifact: {artifact}")
     for name, process in sorted(release.processes.items()):
-        print(f"Process:  {name}: {shlex.join(process.args)}")
+        print(f"Process:  {name}: {shlex.join(process.args) or '(default command)'}")
     if release.env:  # Only --json prints the values.
         print(f"Env:      {' '.join(sorted(release.env))}")
 

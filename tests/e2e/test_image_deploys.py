@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import subprocess
 from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -25,7 +27,7 @@ from tests.rootfs.ociimages import (
 from tests.rootfs.tars import directory, file, link, tar_of
 from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry, open_registry
-from vagrant.lab.sandbox import ProcessResult, Sandbox
+from vagrant.lab.sandbox import COMMAND_TIMEOUT_S, ProcessResult, Sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
 APP, PASSWORD = "from-registry", "open-sesame-27"
@@ -129,3 +131,35 @@ def test_failed_pull_names_its_cause_and_changes_nothing(
         sandbox.run("flynn", "registry", "remove", locked_registry.address)
     assert PASSWORD not in settings + sandbox.run("flynn", "-a", APP, "log").text
     assert json.loads(sandbox.run("flynn", "-a", APP, "release", "list", "--json").out) == []
+
+
+@pytest.mark.usefixtures("app")
+def test_dockerfile_uses_private_images_without_seeing_the_password(
+    sandbox: Sandbox, private_registry: LabRegistry, tmp_path: Path
+) -> None:
+    base = private_registry.add("tiny", "team/base")
+    other, digest = push_multi_platform_image(private_registry, tmp_path / "layout")
+    (source := tmp_path / "source").mkdir()
+    (source / "Dockerfile").write_text(
+        f"ARG BASE={base}\nFROM $BASE\nCOPY --from={other}@{digest} /bin/sh /copied\n"
+        "RUN echo waiting; nc -l -p 7777 -e true\n"
+        "HEALTHCHECK CMD test -x /copied && echo checked >/www/index.html\nSTOPSIGNAL SIGINT\nVOLUME /state\n"
+    )
+    command = ("flynn", "-a", APP, "deploy", str(source))
+    with sandbox.start(*command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as deploy:
+        try:
+            assert deploy.stdout
+            print(*takewhile(lambda line: line.strip() != "waiting", deploy.stdout), sep="")
+            (job,) = json.loads(sandbox.run("flynn", "-a", APP, "ps", "--json").out)
+            # Assume that the step has left its chroot, and can read everything in the job.
+            script = "cat /run/registries.json /tmp/*/home/.config/containers/auth.json /proc/*/environ; "
+            script += "curl -s --noproxy '*' --retry 5 --retry-connrefused 127.0.0.1:7777"
+            visible = sandbox.try_run("hostd", "exec", job["id"], "--", "sh", "-c", script).out
+            output = deploy.communicate(timeout=COMMAND_TIMEOUT_S)[0]
+        finally:
+            deploy.kill()
+    assert '"username":"reader"' in visible
+    assert '{"auths": {}}' in visible
+    assert PASSWORD not in visible
+    assert "volume add state:/state" in output
+    assert sandbox.curl(f"{APP}.flynn.test").out == "checked\n"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from buildpack.builder import context, image, output
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs.docker import syntax
+from buildpack.builder.packs.docker import private_images, syntax
 from buildpack.builder.packs.docker.buildah import Buildah, open_buildah
 from buildpack.builder.packs.docker.storage import BuildahStorage
 
@@ -53,10 +53,12 @@ def compile(ctx: context.BuildContext) -> None:
     text = file.read_text("utf-8-sig", "replace")
     variables = {"SOURCE_VERSION": ctx.environment.get("SOURCE_VERSION", ""), **ctx.app_environment}
     translated = syntax.translate(text, variables)
+    pulled_images = private_images.find(translated, ctx.cache.parent)
     options = _write_inputs(translated, file, context_dir, work_dir)
     if target := ctx.app_environment.get("DOCKERFILE_TARGET"):
         options.append(f"--target={target}")
     with open_buildah(ctx, work_dir) as buildah:
+        context.write(work_dir / "Dockerfile", private_images.load(translated, pulled_images, buildah))
         output.step(f"Building {file.relative_to(ctx.app.resolve())}" + (f", stage {target}" if target else ""))
         log = _build(buildah, options, translated.arguments, context_dir)
         storage = BuildahStorage(buildah.root)
@@ -92,8 +94,7 @@ def locate(app: Path, variables: Mapping[str, str]) -> tuple[Path, Path]:
 
 
 def _write_inputs(translated: syntax.TranslatedDockerfile, file: Path, context_dir: Path, work_dir: Path) -> list[str]:
-    """Write the Dockerfile, its secrets and its extra contexts to `work_dir`, and return the options for them."""
-    context.write(work_dir / "Dockerfile", translated.text)
+    """Write the Dockerfile's secrets and extra contexts to `work_dir`, and return the options for them."""
     options = [f"--file={work_dir}/Dockerfile", *(f"--build-arg={name}" for name in translated.arguments)]
     if (ignore_file := file.with_name(f"{file.name}.dockerignore")).is_file():
         context.write(context_dir / ".dockerignore", context.read_optional(ignore_file))

@@ -3,6 +3,7 @@
 It must never run a program from an app, an image or the build cache. One variable selects its task:
 
     PULL_IMAGE: publish this image as the result of a build. See `buildpack.builder.image`, and RESULT_URL.
+    PULL_BASES: copy the images in this JSON list into the build cache, for a Dockerfile.
     PULL_LOGIN: verify the login to this registry. It prints nothing but the reason for a failure, and a hint.
 """
 
@@ -12,6 +13,7 @@ import hashlib
 import io
 import json
 import os
+import subprocess
 import sys
 import tempfile
 from dataclasses import replace
@@ -24,7 +26,7 @@ from rootfs.oci.reference import Reference, parse
 from rootfs.oci.skopeo import Skopeo
 
 IMAGE_MAX_BYTES = 8 * 1024**3
-_PLATFORM = "linux/" + {"x86_64": "amd64", "aarch64": "arm64"}.get(os.uname().machine, os.uname().machine)
+_PLATFORM = f"linux/{registries.ARCHITECTURE}"
 
 
 def pin(skopeo: Skopeo, text: str) -> Reference:
@@ -66,6 +68,25 @@ def publish(skopeo: Skopeo, text: str, work_dir: Path) -> None:
     transfer.upload(os.environ["RESULT_URL"], "Failed to upload the result", io.BytesIO(body), len(body))
 
 
+def cache_images(skopeo: Skopeo, texts: list[str], cache_dir: Path) -> None:
+    """Leave exactly the current versions of these images in the build cache.
+
+    Earlier builds control the cache's contents, so this reads no file there and writes only into a new directory.
+    """
+    directory = cache_dir / registries.PULLED_IMAGES_DIR
+    if directory.is_symlink() or not directory.is_dir():
+        directory.unlink(missing_ok=True)
+        directory.mkdir()
+    references = {text: pin(skopeo, text) for text in texts}
+    targets = {directory / registries.pulled_image_name(text, ref.digest): ref for text, ref in references.items()}
+    stale_paths = [path for path in directory.iterdir() if path not in targets or path.is_symlink()]
+    subprocess.run(["rm", "-rf", *stale_paths], check=True)
+    for target, reference in targets.items():
+        if not target.exists():
+            skopeo.copy(reference, directory / "new", IMAGE_MAX_BYTES)
+            (directory / "new").rename(target)
+
+
 def main() -> int:
     """Perform the task and return the exit status."""
     work_dir = Path(tempfile.mkdtemp(prefix="pull-"))
@@ -78,6 +99,8 @@ def main() -> int:
         if host := os.environ.get("PULL_LOGIN"):
             registry = registries.read_settings()[host]
             skopeo.check_login(host, registry["username"], registry["password"])
+        elif bases := os.environ.get("PULL_BASES"):
+            cache_images(skopeo, json.loads(bases), Path(os.environ.get("CACHE_DIR", "/cache")))
         else:
             publish(skopeo, os.environ["PULL_IMAGE"], work_dir)
     except (BuildError, RootfsError) as error:

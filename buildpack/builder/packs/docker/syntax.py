@@ -57,7 +57,7 @@ class TranslatedDockerfile:
 def translate(dockerfile: str, variables: Mapping[str, str]) -> TranslatedDockerfile:
     """Translate a Dockerfile. It gets only the `variables` that it names as an ARG or a secret. Raises `BuildError`."""
     result = TranslatedDockerfile()
-    for original in _parse(dockerfile):
+    for original in parse(dockerfile):
         new = original
         if original.keyword == "ARG":
             names = [word.partition("=")[0] for word in _WORD.findall(original.arguments)]
@@ -71,7 +71,8 @@ def translate(dockerfile: str, variables: Mapping[str, str]) -> TranslatedDocker
     return result
 
 
-def _parse(dockerfile: str) -> Iterator[Instruction]:
+def parse(dockerfile: str) -> Iterator[Instruction]:
+    """Split a Dockerfile into instructions, whose `source` fields add up to its text."""
     escape = "`" if _ESCAPE_DIRECTIVE.match(dockerfile) else "\\"
     lines = (f"{line}\n" for line in dockerfile.removesuffix("\n").split("\n"))
     for first_line in lines:
