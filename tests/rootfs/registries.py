@@ -112,6 +112,16 @@ def fake_registry(files: ImageFiles) -> Iterator[FakeImageRegistry]:
             thread.join()
 
 
+def create_certificate(directory: Path) -> tuple[Path, Path]:
+    """Return a self-signed certificate for 127.0.0.1, and a file that also has its key."""
+    certificate, key, combined_pem = (directory / name for name in ("registry.pem", "registry.key", "both.pem"))
+    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-keyout", str(key), "-days", "2"]
+    command += ["-subj", "/CN=registry.test", "-addext", "subjectAltName=IP:127.0.0.1", "-out", str(certificate)]
+    subprocess.run(command, check=True, capture_output=True, timeout=60)
+    combined_pem.write_bytes(certificate.read_bytes() + key.read_bytes())
+    return certificate, combined_pem
+
+
 @contextlib.contextmanager
 def real_registry(directory: Path, *, certificate: Path | None = None) -> Iterator[str]:
     """Run Debian's `docker-registry` with Basic authentication, and yield its `HOST:PORT`."""

@@ -48,6 +48,7 @@ from tests.rootfs.registries import (
     USER,
     FakeImageRegistry,
     RegistryHandler,
+    create_certificate,
     fake_registry,
     push,
     real_registry,
@@ -123,23 +124,7 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
 
 @needs_registry
 def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    certificate = tmp_path / "registry.pem"
-    command = [
-        "openssl",
-        "req",
-        "-x509",
-        "-newkey",
-        "rsa:2048",
-        "-nodes",
-        "-keyout",
-        str(certificate) + ".key",
-        "-days",
-        "2",
-    ]
-    command += ["-subj", "/CN=registry.test", "-addext", "subjectAltName=IP:127.0.0.1", "-out", str(certificate)]
-    subprocess.run(command, check=True, capture_output=True, timeout=60)
-    combined_pem = tmp_path / "both.pem"
-    combined_pem.write_bytes(certificate.read_bytes() + Path(f"{certificate}.key").read_bytes())
+    certificate, combined_pem = create_certificate(tmp_path)
     write_layout(tmp_path / "layout", image())
     with real_registry(tmp_path / "registry", certificate=combined_pem) as name:
         push(name, tmp_path / "layout", "app:1")

@@ -1,0 +1,87 @@
+"""The pull job against Debian's docker-registry, and the translation of what images and Dockerfiles declare."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from buildpack.builder import registries
+from buildpack.builder.image import health_check
+from buildpack.builder.packs.docker.private_images import replace_images
+from buildpack.receive.images import image_notices
+from controller.types import PULL_COMMAND, ProcessType, Release
+from hostd.types import HealthCheck, ImageDefaults, VolumeMount
+from tests.rootfs.ociimages import image, write_layout
+from tests.rootfs.registries import PASSWORD, USER, create_certificate, push, real_registry
+
+
+def test_images_are_cached_from_a_mirror_with_a_login_and_a_private_ca(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    certificate, combined_pem = create_certificate(tmp_path)
+    settings_file, cache, outside = tmp_path / "settings", tmp_path / "cache", tmp_path / "outside"
+    monkeypatch.setenv("REGISTRIES_FILE", str(settings_file))
+    for directory in (cache, outside):
+        directory.mkdir()
+    (cache / registries.PULLED_IMAGES_DIR).symlink_to(outside)
+    reference = "127.0.0.1:1/app"
+    with real_registry(tmp_path / "registry", certificate=combined_pem) as host:
+
+        def pull(**changes: str) -> subprocess.CompletedProcess[str]:
+            mirror = {"host": host, "username": USER, "password": PASSWORD, "ca_pem": certificate.read_text()}
+            settings_file.write_text(json.dumps([{"host": "127.0.0.1:1", "mirror": f"{host}/hub"}, mirror | changes]))
+            env = {
+                **os.environ,
+                "PULL_BASES": json.dumps([reference]),
+                "CACHE_DIR": str(cache),
+                "TMPDIR": str(tmp_path),
+            }
+            return subprocess.run([sys.executable, *PULL_COMMAND[2:]], env=env, capture_output=True, text=True)
+
+        versions = set()
+        for author in ("first", "second"):
+            push(host, write_layout(tmp_path / author, image(author=author)), "hub/app")
+            result = pull()
+            assert result.returncode == 0, result
+            (version,) = (cache / registries.PULLED_IMAGES_DIR).iterdir()
+            assert registries.pulled_image(cache, reference) == version
+            versions.add(version)
+        assert len(versions) == 2
+        assert "--ca-file" in pull(ca_pem="").stdout
+        assert "with a valid password" in pull(password="expired").stdout
+    assert registries.has_login(reference)
+    assert not registries.has_login("example.test/app")
+    assert not list(outside.iterdir())
+
+
+def test_images_of_a_dockerfile_are_told_apart_from_its_stages() -> None:
+    template = (
+        'ARG HOST="a.test" TAG=1\nFROM --platform=linux/amd64 {} AS Build\nARG TAG=3\nFROM build\nFROM scratch\n'
+        "COPY --from=0 a b\nCOPY --from={} a b\nRUN --mount=type=bind,from={},target=/x <<EOF\nFROM text\nEOF\n"
+    )
+    dockerfile = template.format("${HOST}/${NAME:-base}:$TAG", "tool", "$HOST/mounted")
+    expected = template.format("[a.test/base:2]", "[tool]", "[a.test/mounted]")
+    assert replace_images(dockerfile, {"TAG": "2"}, "[{}]".format) == expected
+    assert replace_images(dockerfile, {}, lambda name: None) == dockerfile
+
+
+def test_health_check_has_the_defaults_of_docker() -> None:
+    assert health_check({}) is None
+    assert health_check({"Healthcheck": {"Test": ["NONE"]}}) is None
+    config = {"Shell": ["bash", "-c"], "Healthcheck": {"Test": ["CMD-SHELL", "a b"], "Interval": 5 * 10**9}}
+    check = msgspec.convert(health_check(config), HealthCheck)
+    assert check.command == ("bash", "-c", "a b")
+    assert (check.interval_s, check.timeout_s, check.failures_until_down) == (5, 30, 3)
+
+
+def test_suggested_volumes_have_unused_names() -> None:
+    web = ProcessType(volumes=(VolumeMount(name="id.data", path="/srv"),))
+    release = Release(app_id="id", number=1, artifact_ids=(), processes={"web": web})
+    lines = image_notices("shop", release, ImageDefaults(volumes=("/srv/x", "/a/data", "/b c/.data/")))
+    assert [line.partition("volume add ")[2] for line in lines[1::2]] == ["data-2:/a/data", "'data-3:/b c/.data'"]
