@@ -28,6 +28,7 @@ from controller.types import (
     Release,
     ReleaseRef,
     RouteChange,
+    RouteUrl,
     Scale,
     SshKey,
 )
@@ -163,3 +164,6 @@ class FullControllerClient(client.ControllerClient):
         """Yield the stored events after `since` (none if `None`), then a `current` marker, then new events."""
         query = {"app": app} if app else {}
         return self._stream("/events", Event, **query, **({} if since is None else {"since": str(since)}))
+
+    async def urls(self, app: str) -> list[RouteUrl]:
+        return await self._request("GET", f"/apps/{app}/urls", list[RouteUrl])
