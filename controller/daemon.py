@@ -34,6 +34,7 @@ from controller.apps.deployer import Deployer
 from controller.apps.jobs import AppJobs
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.ci.builds import BuildClient
+from controller.ci.runner import DeliveryRunner
 from controller.edge.acme.launcher import AcmeLauncher
 from controller.edge.acme.manager import manage_certificates
 from controller.edge.autoscaling.loop import Autoscaler
@@ -127,6 +128,14 @@ class ControllerDaemon:
             domain=settings.domain,
             git_address=settings.git_address,
         )
+        self._deliveries = DeliveryRunner(
+            self.store,
+            self.backend.webhooks,
+            builds=self.backend.builds,
+            review_apps=self.backend.review_apps,
+            resources=self.backend.resources,
+            routes=self.routes,
+        )
         self.application = create_application(self.backend, Authenticator(settings.keys, settings.push_keys))
         self.leadership = Leadership(
             store, settings.controller_id, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
@@ -179,6 +188,7 @@ class ControllerDaemon:
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(load.run(), name="load"),
                 group.create_task(sleep.run(), name="sleep"),
+                group.create_task(self._deliveries.run(), name="webhook deliveries"),
                 group.create_task(problems.run(), name="app problems"),
                 group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
                 group.create_task(CertificateManager(self.store.raw, self.desired).run(), name="certificates"),

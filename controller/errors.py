@@ -50,6 +50,10 @@ class AutoscaleRuleNotFound(NotFound):
     code = "autoscale_rule_not_found"
 
 
+class WebhookNotFound(NotFound):
+    code = "webhook_not_found"
+
+
 class ScheduleExists(AlreadyExists):
     code = "schedule_exists"
 

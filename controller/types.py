@@ -619,6 +619,8 @@ class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
 
     commit: str = ""
     release_number: int = 0
+    is_running: bool = False
+    """False for a release that is scaled to zero, which could not be checked."""
 
 
 class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -24,7 +24,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.ci import builds
+from controller.api.endpoints.ci import builds, webhooks
 from controller.api.endpoints.edge import access_log, autoscaling, certificates, maintenance, routes, sleep
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
@@ -60,6 +60,7 @@ _RESOURCE_ENDPOINTS = (
     *autoscaling.endpoints,
     *deployments.endpoints,
     *builds.endpoints,
+    *webhooks.endpoints,
     *jobs.endpoints,
     *schedules.endpoints,
     *logs.endpoints,

@@ -25,6 +25,7 @@ from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
 from controller.auth.permissions import Permission, Principal
 from controller.ci.builds import BuildClient
+from controller.ci.webhooks import WebhookService
 from controller.edge.certificates.service import CertificateService
 from controller.resources.service import ResourceService
 from controller.resources.volume_backups.service import VolumeBackupService
@@ -67,6 +68,7 @@ class ApiBackend:
         self.schedules = ScheduleStore(store)
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)
+        self.webhooks = WebhookService(store, routes, self.provisioner)
 
 
 @dataclass(frozen=True, kw_only=True)

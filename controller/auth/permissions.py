@@ -110,6 +110,9 @@ class Permission(StrEnum):
     VOLUME_MOVE = auto()
     VOLUME_READ = auto()
     VOLUME_WRITE = auto()
+    WEBHOOK_READ = auto()
+    WEBHOOK_WRITE = auto()
+    """Choose the repository that an app is deployed from, and read the webhook's secret."""
 
 
 _PUSH_PERMISSIONS = frozenset(
@@ -157,6 +160,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.ROUTE_READ,
         Permission.SCHEDULE_READ,
         Permission.VOLUME_READ,
+        Permission.WEBHOOK_READ,
     }
 )
 """The only permissions allowed on a system app. Its jobs are privileged, so changing it would grant root access."""

@@ -55,6 +55,7 @@ COMMANDS = {
     "registry": "controller.cli.registry:group",
     "remote": "controller.cli.remote:group",
     "repository": "controller.cli.repository:group",
+    "webhook": "controller.cli.webhook:group",
     "review": "controller.cli.review:group",
     "deployment": "controller.cli.deployment:group",
 }
@@ -68,6 +69,7 @@ COMMAND_ALIASES = {
     "routes": "route",
     "certs": "cert",
     "ports": "port",
+    "webhooks": "webhook",
     "releases": "release",
     "deployments": "deployment",
 }

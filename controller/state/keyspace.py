@@ -32,6 +32,9 @@ SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
 REGISTRIES_KEY = ROOT_PREFIX + "registries"
 EVENTS_PREFIX = ROOT_PREFIX + "events/"
 RESTORE_JOURNALS_PREFIX = ROOT_PREFIX + "restoring/"
+WEBHOOKS_PREFIX = ROOT_PREFIX + "webhooks/"
+WEBHOOK_QUEUES_PREFIX = ROOT_PREFIX + "webhook_queues/"
+WEBHOOK_OUTPUTS_PREFIX = ROOT_PREFIX + "webhook_outputs/"
 LEADER_KEY = CONTROLLER_LEADER_KEY
 CLUSTER_CA_KEY = ROOT_PREFIX + "cluster_ca"
 """The certificate and the private key of the CA for routed names. Deleting it replaces the CA."""
@@ -132,6 +135,22 @@ def volumes(app_id: str) -> str:
 
 def volume(app_id: str, name: str) -> str:
     return volumes(app_id) + name
+
+
+def webhook(app_id: str) -> str:
+    return WEBHOOKS_PREFIX + app_id
+
+
+def webhook_queue(app_id: str) -> str:
+    return WEBHOOK_QUEUES_PREFIX + app_id
+
+
+def webhook_outputs(app_id: str) -> str:
+    return f"{WEBHOOK_OUTPUTS_PREFIX}{app_id}/"
+
+
+def webhook_output(app_id: str, number: int) -> str:
+    return f"{webhook_outputs(app_id)}{number}"
 
 
 def ssh_key(fingerprint: str) -> str:

@@ -77,7 +77,8 @@ class RemoteDeploys:
     async def _build_and_deploy(self, source: BuildSource, report: ProgressCallback) -> BuildOutcome:
         release = await self._builder.deploy(source, await self._builder.build(source, report), report)
         log.info("deploy to %s by %s is release %d", source.app.name, source.pusher, release.number)
-        return BuildOutcome(commit=source.commit, release_number=release.number)
+        is_running = any(job.type and job.state == "up" for job in await self._controller.jobs(source.app.id))
+        return BuildOutcome(commit=source.commit, release_number=release.number, is_running=is_running)
 
     @asynccontextmanager
     async def _admitted(

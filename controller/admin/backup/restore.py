@@ -54,7 +54,12 @@ from router.client import SETTINGS_KEY, Routes, update_settings
 
 IN_PROGRESS_KEY = f"{BOOTSTRAP_PREFIX}restoring"
 """The store key that holds the ID of the backup being restored."""
-_JOB_PREFIXES = (keyspace.FORMATIONS_PREFIX, keyspace.DEPLOYMENTS_PREFIX, keyspace.SCHEDULES_PREFIX)
+_JOB_PREFIXES = (
+    keyspace.FORMATIONS_PREFIX,
+    keyspace.DEPLOYMENTS_PREFIX,
+    keyspace.SCHEDULES_PREFIX,
+    keyspace.WEBHOOK_QUEUES_PREFIX,
+)
 _POLL_INTERVAL_S = 0.5
 
 

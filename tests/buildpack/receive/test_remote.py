@@ -7,6 +7,7 @@ import io
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -14,7 +15,7 @@ from buildpack.errors import AppBuildFailed, DeploymentFailed
 from controller.ci import builds
 from controller.ci.builds import BUILD_SERVICE, BuildClient
 from controller.cli import archive
-from controller.types import App, BuildEvent, UploadInfo
+from controller.types import App, BuildEvent, GitBranch, NewBuild, UploadInfo
 from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, Unauthorized
@@ -22,6 +23,7 @@ from discovery.wire.http.client import HttpClient
 from tests.buildpack.conftest import TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.support.forge import TOKEN, serve_repository
 from tests.support.waiting import async_wait_until
 
 
@@ -121,3 +123,33 @@ async def test_api_requires_the_key(server: GitTestServer, app: App, site: bytes
             with pytest.raises(Unauthorized):
                 await http.request("POST", f"/apps/{app.id}/{path}?requester=x", data=site)
     assert not server.controller.jobs
+
+
+async def test_branch_is_fetched_by_a_separate_job(
+    server: GitTestServer, client: BuildClient, app: App, work_dir: Path
+) -> None:
+    with serve_repository(work_dir) as repository:
+        commit = repository.commit(STATIC_SITE_FILES)
+        git = GitBranch(url=repository.url, token=TOKEN)
+        assert "Application deployed" in await output_of(client.build(app, NewBuild(git=git), "tester"))
+        assert "is not new" in await output_of(client.build(app, NewBuild(git=git, skip_commit=commit), "tester"))
+    assert [release.meta["git.commit"] for release in server.controller.releases] == [commit]
+    assert [TOKEN in repr(job.request) for job in server.controller.jobs.values()] == [True, False, True]
+    assert server.temporary_blobs() == []
+
+
+async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect(
+    server: GitTestServer, client: BuildClient, app: App, work_dir: Path
+) -> None:
+    with serve_repository(work_dir / "a") as repository, serve_repository(work_dir / "b") as other:
+        other.commit(STATIC_SITE_FILES)
+        moved_url = repository.url.replace("/team/", f"/moved/{urlsplit(other.url).port}/team/")
+        for git, cause in (
+            (GitBranch(url=other.url, token="wrong"), "Authentication failed"),
+            (GitBranch(url=other.url, token=TOKEN, branch="missing"), "couldn't find remote ref"),
+            (GitBranch(url=moved_url, token=TOKEN), "could not read Username"),
+        ):
+            await read_until(events := client.build(app, NewBuild(git=git), "tester"), cause)
+            with pytest.raises(AppBuildFailed, match="failed to fetch"):
+                await output_of(events)
+    assert not server.controller.releases

@@ -1,0 +1,170 @@
+"""Run queued webhook deliveries in the leader, one at a time for each app.
+
+A delivery stays pending in the store until it has a result. If the leader or git-receive fails, it is run again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import aclosing, suppress
+from functools import partial
+
+from msgspec.structs import replace
+
+from controller.apps.review_apps import ReviewApps
+from controller.ci.builds import BuildClient
+from controller.ci.queue import next_delivery, start_next, with_delivery
+from controller.ci.types import Delivery, DeliveryQueue
+from controller.ci.webhooks import WebhookService
+from controller.resources.review import ensure_review_resources
+from controller.resources.service import ResourceService
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.types import REVIEW_BRANCH_META_KEY, App, BuildOutcome, NewBuild
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError, Unavailable
+from router.client import SETTINGS_KEY, Routes
+
+log = logging.getLogger(__name__)
+
+ATTEMPTS_MAX = 5
+RETRY_DELAY_S = 5.0
+OUTPUT_CHARS_MAX = 16_000
+SAVE_INTERVAL_S = 10.0
+
+
+class DeliveryRunner:
+    """The leader's part of webhooks."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        webhooks: WebhookService,
+        *,
+        builds: BuildClient,
+        review_apps: ReviewApps,
+        resources: ResourceService,
+        routes: Routes,
+    ) -> None:
+        self._store = store
+        self._webhooks = webhooks
+        self._builds = builds
+        self._review_apps = review_apps
+        self._resources = resources
+        self._routes = routes
+
+    async def run(self) -> None:
+        """Keep a worker for each queue until cancelled."""
+        workers: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        async with asyncio.TaskGroup() as group:
+            for prefix in (keyspace.WEBHOOKS_PREFIX, SETTINGS_KEY):
+                group.create_task(self._maintain_route(prefix))
+            async for event in self._store.raw.watch(keyspace.WEBHOOK_QUEUES_PREFIX):
+                if event.is_current:
+                    continue
+                app_id = event.key.removeprefix(keyspace.WEBHOOK_QUEUES_PREFIX)
+                if app_id not in workers:
+                    changed = asyncio.Event()
+                    workers[app_id] = group.create_task(self._work(app_id, changed)), changed
+                if event.value is None:
+                    workers.pop(app_id)[0].cancel()
+                else:
+                    workers[app_id][1].set()
+
+    async def _maintain_route(self, prefix: str) -> None:
+        """Add the route after a restore or a change of the domain."""
+        async for _ in self._store.raw.watch(prefix):
+            while True:
+                try:
+                    if (await self._store.raw.range(keyspace.WEBHOOKS_PREFIX)).items:
+                        await self._webhooks.ensure_route()
+                    break
+                except ServiceError as error:
+                    log.warning("failed to add the route for webhooks: %s", error.message)
+                    await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _work(self, app_id: str, changed: asyncio.Event) -> None:
+        while True:
+            changed.clear()
+            try:
+                if delivery := next_delivery(await self._webhooks.change_queue(app_id, start_next)):
+                    result = await self._attempt(app_id, delivery)
+                    await self._webhooks.change_queue(app_id, partial(with_delivery, delivery=result))
+                    if result.is_pending:
+                        await asyncio.sleep(RETRY_DELAY_S * result.attempt_count)
+                else:
+                    await changed.wait()
+            except ServiceError as error:
+                log.warning("failed to update the webhook deliveries of app %s: %s", app_id, error.message)
+                await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _attempt(self, app_id: str, delivery: Delivery) -> Delivery:
+        """Return the delivery with its result. It is queued again if a service was unavailable."""
+        if delivery.attempt_count > ATTEMPTS_MAX:
+            return replace(delivery, state="failed", message=f"interrupted {ATTEMPTS_MAX} times; redeliver it")
+        try:
+            app = await self._store.app(app_id)
+            return await (self._close(app, delivery) if delivery.action == "close" else self._deploy(app, delivery))
+        except ServiceError as error:
+            log.info("webhook delivery %d of app %s failed: %s", delivery.number, app_id, error.code)
+            if isinstance(error, Unavailable) and delivery.attempt_count < ATTEMPTS_MAX:
+                return replace(delivery, state="queued", message=f"retrying: {error.message[:1000]}")
+            return replace(delivery, state="failed", message=f"{error.message[:2000]}\n{error.hint[:500]}".strip())
+
+    async def _close(self, app: App, delivery: Delivery) -> Delivery:
+        for review in await self._review_apps.list_review_apps(app):
+            if review.meta.get(REVIEW_BRANCH_META_KEY) == delivery.branch:
+                await self._store.delete_app(review)
+                await self._routes.remove_owned(review.id)
+                await self._record_commit(app, review, "")
+                return replace(delivery, state="deleted", message=review.name)
+        return replace(delivery, state="skipped", message="the branch has no review app")
+
+    async def _deploy(self, app: App, delivery: Delivery) -> Delivery:
+        target = app
+        if delivery.action == "review":
+            target = await self._review_apps.ensure(app, delivery.branch)
+            await ensure_review_resources(self._resources, self._store, app, target)
+        git = replace((await self._webhooks.get(app.id)).git, branch=delivery.branch)
+        new = NewBuild(git=git, skip_commit=(await self._webhooks.queue(app.id)).commits.get(target.id, ""))
+        try:
+            outcome = await self._build(app, target, new, delivery.number)
+        except ServiceError:
+            # If the failed commit is running, a reset of the branch to the previous commit must not be skipped.
+            if (await self._store.app(target.id)).release_id != target.release_id:
+                await self._record_commit(app, target, "")
+            raise
+        await self._record_commit(app, target, outcome.commit)
+        if not outcome.release_number:
+            return replace(delivery, state="skipped", commit=outcome.commit, message="the branch has no new commit")
+        message = f"{target.name} v{outcome.release_number}"
+        if not outcome.is_running:
+            return replace(delivery, state="released", commit=outcome.commit, message=f"{message} runs no processes")
+        return replace(delivery, state="deployed", commit=outcome.commit, message=message)
+
+    async def _build(self, app: App, target: App, new: NewBuild, number: int) -> BuildOutcome:
+        """Run a build, and store the end of its output periodically and when it has ended."""
+        output, saved_output, next_save_s = "", "", 0.0
+        try:
+            async with aclosing(self._builds.build(target, new, f"webhook of {app.name}")) as events:
+                while (event := await anext(events)).outcome is None:
+                    output += "".join(f"{line}\n" for line in event.lines)
+                    if event.lines and len(output) > OUTPUT_CHARS_MAX:
+                        output = "[earlier output omitted]\n" + output[-OUTPUT_CHARS_MAX:].partition("\n")[2]
+                    if output != saved_output and clock.monotonic_s() > next_save_s:
+                        saved_output, next_save_s = output, clock.monotonic_s() + SAVE_INTERVAL_S
+                        with suppress(Unavailable):
+                            await self._webhooks.save_output(app.id, number, output)
+        except ServiceError:
+            await self._webhooks.save_output(app.id, number, output)
+            raise
+        await self._webhooks.save_output(app.id, number, output)
+        return event.outcome
+
+    async def _record_commit(self, app: App, target: App, commit: str) -> None:
+        def change(queue: DeliveryQueue) -> DeliveryQueue:
+            commits = queue.commits | {target.id: commit}
+            return replace(queue, commits={id: value for id, value in commits.items() if value})
+
+        await self._webhooks.change_queue(app.id, change)

@@ -1,0 +1,112 @@
+"""`flynn webhook`: deploy when GitHub, GitLab or Forgejo reports a push or a pull request."""
+
+from __future__ import annotations
+
+import getpass
+import sys
+
+import click
+
+from controller.ci.types import DeliveryLog, WebhookInfo
+from controller.cli import output
+from controller.cli.options import json_option, with_app
+from controller.cli.session import Session
+from controller.types import GitBranch
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid, NotFound
+
+group = CliGroup("webhook", help="Deploy on pushes to GitHub, GitLab or Forgejo.", default_command="show")
+
+
+@group.command("add", example="flynn webhook add https://git.example.test/team/shop.git --branch main")
+@click.argument("url", help="The repository's HTTPS clone URL.")
+@click.option("-b", "--branch", default="main", metavar="BRANCH", help="The branch to deploy. Default: main.")
+@click.option(
+    "--token-stdin", "has_token", is_flag=True, help="For a private repository: read TOKEN or USER:TOKEN from stdin."
+)
+@json_option
+@with_app
+def add(session: Session, url: str, branch: str, has_token: bool, is_json: bool) -> None:
+    """Add the app's webhook, and print the URL and the secret to enter in the repository's settings.
+
+    Every push to the branch is then deployed. After `flynn review enable`, each pull request gets a review app until
+    it is closed, unless it comes from a fork. Running this again replaces the settings and keeps the secret.
+    """
+    token = ""
+    if has_token and not (token := (getpass.getpass("Token: ") if sys.stdin.isatty() else sys.stdin.read()).strip()):
+        raise Invalid("the token is empty", hint="for a public repository, omit --token-stdin")
+    git = GitBranch(url=url, branch=branch, token=token)
+    webhook = session.request("PUT", session.app_path("webhook"), WebhookInfo, git)
+    if is_json:
+        output.print_json(webhook)
+        return
+    _print_settings(webhook)
+    print("\nAdd a webhook with this URL and secret to the repository, for push and pull (merge) request events.")
+
+
+@group.command("show", example="flynn webhook")
+@json_option
+@with_app
+def show(session: Session, is_json: bool) -> None:
+    """Show the webhook, and its recent deliveries with their results."""
+    webhook = session.request("GET", session.app_path("webhook"), WebhookInfo)
+    if is_json:
+        output.print_json(webhook)
+        return
+    _print_settings(webhook)
+    print("" if webhook.deliveries else "\nNo deliveries yet. The forge's webhook settings list refused requests.")
+    rows = [
+        (
+            str(delivery.number),
+            output.format_age(delivery.received_at),
+            delivery.event,
+            delivery.branch,
+            delivery.commit[:8],
+            delivery.state,
+            delivery.message.partition("\n")[0],
+        )
+        for delivery in reversed(webhook.deliveries)
+    ]
+    if rows:
+        output.print_table(("NUMBER", "RECEIVED", "EVENT", "BRANCH", "COMMIT", "STATE", "DETAIL"), rows)
+
+
+@group.command("log", example="flynn webhook log 12")
+@click.argument("number", type=int, required=False, help="The delivery. Default: the latest one that started a build.")
+@json_option
+@with_app
+def show_log(session: Session, number: int | None, is_json: bool) -> None:
+    """Print a delivery's build output and result."""
+    if number is None:
+        deliveries = session.request("GET", session.app_path("webhook"), WebhookInfo).deliveries
+        number = max((item.number for item in deliveries if item.attempt_count and item.action != "close"), default=0)
+        if not number:
+            raise NotFound("no delivery has started a build", hint="`flynn webhook` lists the deliveries")
+    log = session.request("GET", session.app_path("webhook", "deliveries", str(number)), DeliveryLog)
+    if is_json:
+        output.print_json(log)
+    else:
+        print(f"{log.output}Delivery {number}: {log.delivery.state}: {log.delivery.message}".removesuffix(": "))
+
+
+@group.command("remove", example="flynn webhook remove")
+@with_app
+def remove(session: Session) -> None:
+    """Remove the webhook with its secret and token, and cancel its builds. Review apps remain."""
+    session.request("DELETE", session.app_path("webhook"))
+    print("Webhook removed. Also remove it from the repository's settings.")
+
+
+def _print_settings(webhook: WebhookInfo) -> None:
+    fields = {
+        "Repository": webhook.repository_url + (" (with a token)" if webhook.has_token else " (without a token)"),
+        "Branch": webhook.branch,
+        "Review apps": "enabled" if webhook.has_review_apps else "disabled (to enable them: flynn review enable)",
+        "URL": webhook.url,
+    }
+    output.print_fields(fields | ({"Secret": webhook.secret} if webhook.secret else {}))
+    if not webhook.has_public_certificate:
+        output.print_notice(
+            "The URL has no publicly trusted certificate yet. With ACME, one is ordered now: see "
+            "`flynn -a gitreceive cert`. Otherwise the forge must trust `flynn cert ca`."
+        )

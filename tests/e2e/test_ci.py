@@ -1,0 +1,142 @@
+"""`flynn deploy` and webhooks, through the router and without an SSH key."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import tomllib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.e2e.test_walkthrough import jobs_of, kill_main_process
+from tests.support.forge import TOKEN, ForgeRequest, ServedRepository, pull_event, push_event, serve_repository
+from tests.support.waiting import wait_until
+from vagrant.lab.sandbox import Sandbox
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
+FLYNN = ("flynn", "-a", "ci")
+BUILD_TIMEOUT_S = 180
+
+
+@pytest.fixture
+def ci_environment(sandbox: Sandbox, tmp_path: Path) -> Iterator[dict[str, str]]:
+    """Create the app, and yield the variables of a CI job with an empty home directory."""
+    cluster = tomllib.loads((sandbox.home / ".flynnrc").read_text())["cluster"][0]
+    environment = {f"FLYNN_{name.upper()}": cluster[name] for name in ("key", "pin", "address")}
+    sandbox.run("flynn", "create", "ci")
+    yield environment | {"FLYNN_DOMAIN": "flynn.test", "HOME": str(tmp_path)}
+    sandbox.run(*FLYNN, "delete", "-y")
+
+
+@dataclass
+class LabForge:
+    sandbox: Sandbox
+    repository: ServedRepository
+    url: str
+    secret: str
+    ca_file: Path
+
+    def send(self, request: ForgeRequest, secret: str = "") -> Any:
+        headers = [f"-H{name}: {value}" for name, value in request.headers(secret or self.secret).items()]
+        options = ("--noproxy", "*", "--cacert", str(self.ca_file), "--connect-to", f"::{self.sandbox.host_ip}:")
+        command = ("curl", "-sS", *options, *headers, "--data-binary", "@-", self.url)
+        return json.loads(self.sandbox.run(*command, stdin=request.body.decode()).out)
+
+    def wait_for_result(self, number: int) -> Any:
+        def result() -> Any:
+            log = json.loads(self.sandbox.run(*FLYNN, "webhook", "log", str(number), "--json").out)
+            return log["delivery"]["state"] not in ("queued", "running") and log["delivery"]
+
+        return wait_until("the delivery has a result", result, BUILD_TIMEOUT_S)
+
+    def deliver(self, request: ForgeRequest) -> str:
+        return str(self.wait_for_result(self.send(request)["number"])["state"])
+
+
+@pytest.fixture
+def forge(sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path) -> Iterator[LabForge]:
+    with serve_repository(tmp_path, sandbox.gateway) as repository:
+        arguments = ("webhook", "add", repository.url, "--token-stdin", "--json")
+        webhook = json.loads(sandbox.run(*FLYNN, *arguments, stdin=TOKEN).out)
+        (tmp_path / "ca.pem").write_text(sandbox.run("flynn", "cert", "ca").out)
+        forge = LabForge(sandbox, repository, webhook["url"], webhook["secret"], tmp_path / "ca.pem")
+        refusal = wait_until("the route has a certificate", lambda: forge.send(push_event(), "forged"))
+        assert "signature or token is wrong" in refusal["message"]
+        yield forge
+
+
+def is_sleeping(sandbox: Sandbox) -> bool:
+    """Return whether the app runs a one-off job that has printed `sleeping`."""
+    jobs = [job for job in json.loads(sandbox.run(*FLYNN, "ps", "--json").out) if not job["type"]]
+    return any("sleeping" in sandbox.run(*FLYNN, "log", job["id"]).out for job in jobs)
+
+
+def test_directory_is_deployed_only_if_it_answers(
+    sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path
+) -> None:
+    files = {"index.html": "one", "private.txt": "secret", ".gitignore": "private.txt"}
+    for name, text in files.items():
+        (tmp_path / name).write_text(text)
+    assert "Application deployed" in sandbox.run(*FLYNN, "deploy", cwd=tmp_path, environment=ci_environment).out
+    assert "secret" not in sandbox.curl("ci.flynn.test", "/private.txt").out
+    assert {path.name for path in tmp_path.iterdir()} == files.keys(), "no configuration is written"
+
+    (tmp_path / "index.html").write_text("two")
+    (tmp_path / "Procfile").write_text("release: echo sleeping; exec sleep 600")
+    with sandbox.start(*FLYNN, "deploy", cwd=tmp_path, environment=ci_environment, stdout=subprocess.PIPE) as deploy:
+        assert "sleeping\n" in (deploy.stdout or ())
+        assert is_sleeping(sandbox)
+        deploy.send_signal(signal.SIGINT)
+    assert deploy.returncode == 130
+    wait_until("the release command is stopped", lambda: not is_sleeping(sandbox))
+
+    sandbox.run(*FLYNN, "healthcheck", "set", "web", "--start-timeout", "5")
+    (tmp_path / "Procfile").write_text("web: sleep 600")
+    result = sandbox.try_run("sh", "-c", "tar -cz . | flynn -a ci deploy -", cwd=tmp_path, environment=ci_environment)
+    assert result.status != 0
+    assert "failed to start" in result.err
+    assert "Application deployed" not in result.text
+    assert sandbox.curl("ci.flynn.test").out == "one"
+
+
+def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: LabForge) -> None:
+    old_push = push_event("gitlab", forge.repository.commit({"index.html": "old"}))
+    assert forge.deliver(push_event("github", forge.repository.commit({"index.html": "new"}))) == "deployed"
+    assert forge.deliver(old_push) == "skipped"
+
+    forge.repository.commit({"index.html": "fixed"}, "fix")
+    assert forge.deliver(pull_event("forgejo", "opened")) == "ignored"
+    sandbox.run(*FLYNN, "review", "enable")
+    assert forge.deliver(pull_event("forgejo", "opened", is_fork=True)) == "ignored"
+    assert forge.deliver(pull_event("forgejo", "opened")) == "deployed"
+    assert sandbox.curl("ci-review-fix.flynn.test").out == "fixed"
+    assert forge.deliver(pull_event("forgejo", "closed", 1)) == "deleted"
+    assert forge.deliver(pull_event("forgejo", "opened")) == "ignored"
+    assert "ci-review-fix" not in sandbox.run("flynn", "apps").out
+
+    sandbox.run(*FLYNN, "healthcheck", "set", "web", "--start-timeout", "5")
+    assert forge.deliver(push_event("github", forge.repository.commit({"Procfile": "web: sleep 600"}))) == "failed"
+    output = sandbox.run(*FLYNN, "webhook", "log").out
+    assert "failed to start" in output
+    assert "Application deployed" not in output
+    assert sandbox.curl("ci.flynn.test").out == "new"
+    assert TOKEN not in sandbox.run(*FLYNN, "webhook").out + sandbox.run(*FLYNN, "log").out
+
+
+@pytest.mark.scenario
+@pytest.mark.parametrize("service", ["gitreceive", "controller"])
+def test_interrupted_and_queued_deliveries_are_resumed(sandbox: Sandbox, forge: LabForge, service: str) -> None:
+    forge.repository.commit({"index.html": "one", "Procfile": "release: echo sleeping; exec sleep 600"})
+    first = forge.send(push_event())["number"]
+    wait_until("the release command runs", lambda: is_sleeping(sandbox), BUILD_TIMEOUT_S)
+    forge.repository.commit({"index.html": "two", "Procfile": "release: true"})
+    second = forge.send(push_event())["number"]
+    kill_main_process(jobs_of(sandbox, service)[0])
+    assert [forge.wait_for_result(number)["state"] for number in (first, second)] == ["deployed", "skipped"]
+    assert sandbox.curl("ci.flynn.test").out == "two"
+    assert not is_sleeping(sandbox)
