@@ -372,10 +372,13 @@ class Builder:
             raise AppBuildFailed("failed to pull the image", hint=hint)
 
     async def _stop_orphans(self, app: App) -> None:
-        """Stop build jobs left by a crashed git-receive, because two builds must not share the app's cache."""
+        """Stop the jobs of an interrupted deploy. Two builds must not share the cache, nor two migrations overlap."""
         for job in await self._controller.jobs(app.id):
-            if job.args in (BUILD_COMMAND, PULL_COMMAND) and job.state not in _TERMINAL_JOB_STATES:
-                log.warning("stopping orphaned build job %s", job.id)
+            is_build = job.args in (BUILD_COMMAND, PULL_COMMAND)
+            # An image's release command has no fixed arguments. The controller refuses to stop a user's one-off job.
+            may_be_release_command = not job.type and job.release_id not in ("", app.release_id)
+            if (is_build or may_be_release_command) and job.state not in _TERMINAL_JOB_STATES:
+                log.warning("stopping job %s if an interrupted deploy left it", job.id)
                 await self._stop_job(app, job)
 
     async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:

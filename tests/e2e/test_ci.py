@@ -73,7 +73,7 @@ def forge(sandbox: Sandbox, ci_environment: dict[str, str], tmp_path: Path) -> I
 def is_sleeping(sandbox: Sandbox) -> bool:
     """Return whether the app runs a one-off job that has printed `sleeping`."""
     jobs = [job for job in json.loads(sandbox.run(*FLYNN, "ps", "--json").out) if not job["type"]]
-    return any("sleeping" in sandbox.run(*FLYNN, "log", job["id"]).out for job in jobs)
+    return any("sleeping" in sandbox.run(*FLYNN, "log", "--job", job["id"]).out for job in jobs)
 
 
 def test_directory_is_deployed_only_if_it_answers(
@@ -89,9 +89,11 @@ def test_directory_is_deployed_only_if_it_answers(
     (tmp_path / "index.html").write_text("two")
     (tmp_path / "Procfile").write_text("release: echo sleeping; exec sleep 600")
     with sandbox.start(*FLYNN, "deploy", cwd=tmp_path, environment=ci_environment, stdout=subprocess.PIPE) as deploy:
-        assert "sleeping\n" in (deploy.stdout or ())
-        assert is_sleeping(sandbox)
-        deploy.send_signal(signal.SIGINT)
+        try:
+            assert "sleeping\n" in (deploy.stdout or ())
+            assert is_sleeping(sandbox)
+        finally:
+            deploy.send_signal(signal.SIGINT)
     assert deploy.returncode == 130
     wait_until("the release command is stopped", lambda: not is_sleeping(sandbox))
 
