@@ -56,7 +56,7 @@ def pack(files: Iterable[SourceFile], destination: IO[bytes]) -> UploadInfo:
             member.size, member.linkname = file.size_bytes, file.target
             digest.update(member.tobuf(tarfile.GNU_FORMAT))
             member.mtime = int(file.modified_at)
-            archive.addfile(member, _HashingReader(file.content, digest) if file.content else None)
+            archive.addfile(member, _DigestedFile(file.content, digest) if file.content else None)
             has_dockerfile |= PurePosixPath(file.name).name == "Dockerfile"
             if destination.tell() > UPLOAD_MAX_BYTES:
                 limit = format_bytes(UPLOAD_MAX_BYTES)
@@ -67,7 +67,7 @@ def pack(files: Iterable[SourceFile], destination: IO[bytes]) -> UploadInfo:
 
 
 @dataclass
-class _HashingReader:
+class _DigestedFile:
     file: IO[bytes]
     digest: hashlib._Hash
 

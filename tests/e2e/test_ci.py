@@ -97,7 +97,7 @@ def test_directory_is_deployed_only_if_it_answers(
     assert deploy.returncode == 130
     wait_until("the release command is stopped", lambda: not is_sleeping(sandbox))
 
-    sandbox.run(*FLYNN, "healthcheck", "set", "web", "--start-timeout", "5")
+    sandbox.run(*FLYNN, "deployment", "timeout", "5")
     (tmp_path / "Procfile").write_text("web: sleep 600")
     result = sandbox.try_run("sh", "-c", "tar -cz . | flynn -a ci deploy -", cwd=tmp_path, environment=ci_environment)
     assert result.status != 0
@@ -121,7 +121,7 @@ def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: Lab
     assert forge.deliver(pull_event("forgejo", "opened")) == "ignored"
     assert "ci-review-fix" not in sandbox.run("flynn", "apps").out
 
-    sandbox.run(*FLYNN, "healthcheck", "set", "web", "--start-timeout", "5")
+    sandbox.run(*FLYNN, "deployment", "timeout", "5")
     assert forge.deliver(push_event("github", forge.repository.commit({"Procfile": "web: sleep 600"}))) == "failed"
     output = sandbox.run(*FLYNN, "webhook", "log").out
     assert "failed to start" in output
