@@ -29,6 +29,8 @@ REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
 REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
 """Metadata keys of a review app: the ID of its parent, and its branch."""
+COMPOSE_PROJECT_META_KEY = "compose.project"
+"""Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
 APPLIANCE_META_KEY = "appliance"
 """Metadata key of a system app that runs a database service. Its value is the name of the provider."""
 REVIEW_COPY_META_KEY = "review.copy"
@@ -276,6 +278,7 @@ class ProcessType(StrictStruct, frozen=True, kw_only=True):
     stop_grace_s: float = 30.0
     user: str = "0"
     working_dir: str = ""
+    hostname: str | msgspec.UnsetType = msgspec.UNSET
     tags: dict[str, str] = {}
     is_global: bool = False
     is_singleton: bool = False

@@ -33,6 +33,7 @@ from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
     APP_ENV_MAX_BYTES,
     BUILD_COMMAND,
+    COMPOSE_PROJECT_META_KEY,
     POSTDEPLOY_PURPOSE,
     PULL_COMMAND,
     RELEASE_COMMAND,
@@ -249,8 +250,9 @@ class Builder:
         # The configuration may have changed during the build.
         current_release = await self._current_release(source.app)
         release = await self._create_release(source, current_release, build_output)
-        for line in images.image_notices(source.app.name, release, build_output.slug.config):
-            await report(line)
+        if COMPOSE_PROJECT_META_KEY not in source.app.meta:  # `flynn compose up` adds the volumes itself.
+            for line in images.image_notices(source.app.name, release, build_output.slug.config):
+                await report(line)
         if RELEASE_PROCESS in release.processes:
             await self._run_release_command(source.app, release, build_output.result, report)
         if build_output.postdeploy:

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from buildpack.errors import AppNotServing
 from controller.client import ControllerClient
-from controller.types import App
+from controller.types import COMPOSE_PROJECT_META_KEY, App
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 
@@ -44,7 +44,8 @@ async def verify(
         )
     if probe.stopped_type:
         await report("=====> The release is current, but no processes are running")
-        await report(f"       To start one: flynn scale {probe.stopped_type}=1")
+        if COMPOSE_PROJECT_META_KEY not in app.meta:  # `flynn compose up` starts its services in order.
+            await report(f"       To start one: flynn scale {probe.stopped_type}=1")
         return
     await report(f"=====> {headline}")
     if url := probe.url:

@@ -53,15 +53,24 @@ class ConfigPlan:
 
 
 def plan(
-    snapshot: AppSnapshot, wanted: AppConfig, *, prune: Collection[str] = (), source_digest: str = ""
+    snapshot: AppSnapshot,
+    wanted: AppConfig,
+    *,
+    prune: Collection[str] = (),
+    source_digest: str = "",
+    has_default_route: bool = True,
 ) -> ConfigPlan:
     """Plan the changes that `wanted` asks for. `source_digest` identifies the content of its source directory.
 
-    `prune` names the `PRUNABLE_SECTIONS` whose unlisted entries are removed. Raises `Invalid` or `AppProtected`.
+    `prune` names the `PRUNABLE_SECTIONS` whose unlisted entries are removed. With `has_default_route`, a web app that
+    lists no routes gets the default one. Raises `Invalid` or `AppProtected`.
     """
     app, current = snapshot.app, current_config(snapshot)
     validation.check_changeable(app)
+    is_private = not wanted.routes and not has_default_route
     wanted, notes = _normalize(snapshot, current, wanted)
+    if is_private:
+        wanted = replace(wanted, routes=())
     if source_digest and source_digest == snapshot.release.meta.get(SOURCE_DIGEST_META_KEY):
         current = replace(current, source=wanted.source)
     target = resolve(current, wanted, prune)

@@ -134,6 +134,7 @@ def _process_config(snapshot: AppSnapshot, type: str) -> ProcessConfig:
         ports=complete_ports(app.name, type, process.ports),
         volumes=tuple(replace(mount, name=mount.name.removeprefix(f"{app.id}.")) for mount in process.volumes),
         files=process.files or (),
+        hostname=process.hostname or "",
         autoscale=convert(rule, NewAutoscaleRule) if rule else None,
     )
 
@@ -180,4 +181,5 @@ def _process_type(snapshot: AppSnapshot, type: str, config: ProcessConfig) -> Pr
         ports=old.ports if config.ports == complete_ports(app.name, type, old.ports) else config.ports,
         volumes=qualify_volumes(app.id, config.volumes),
         files=config.files or UNSET,
+        hostname=config.hostname or UNSET,
     )

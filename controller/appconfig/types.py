@@ -34,6 +34,7 @@ class ProcessConfig(StrictStruct, frozen=True, kw_only=True):
     entrypoint: tuple[str, ...] | None = None
     user: str = "0"
     working_dir: str = ""
+    hostname: str = ""
     env: dict[str, str | None] = {}
     limits: Resources = Resources()
     ports: tuple[Port, ...] = ()

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from controller.scheduler.translate import expand_references
 from controller.types import NewJob
 from hostd.types import MIB
 
@@ -46,4 +47,8 @@ def complete_build_job(new: NewJob, memory_bytes: int, resource_env: Mapping[str
     """
     placeholders = {name: placeholder(name, value) for name, value in resource_env.items()}
     env = {"BUILD_MEMORY_BYTES": str(memory_bytes), "PLACEHOLDER_ENV": json.dumps(placeholders)}
-    return replace(new, env=new.env | env, resources=replace(new.resources, memory_bytes=memory_bytes))
+    return replace(
+        new,
+        env=expand_references(new.env, placeholders) | env,
+        resources=replace(new.resources, memory_bytes=memory_bytes),
+    )

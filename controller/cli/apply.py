@@ -153,14 +153,17 @@ def read_config(session: Session) -> AppConfig:
     return current_config(read_snapshot(session, session.request("GET", session.app_path(), App).name))
 
 
-def plan_config(session: Session, config: AppConfig, prune: Collection[str] = ()) -> ConfigPlan:
+def plan_config(
+    session: Session, config: AppConfig, prune: Collection[str] = (), *, has_default_route: bool = True
+) -> ConfigPlan:
     """Validate a configuration and compare it with the app `config.name`. Changes nothing. Raises `Invalid`."""
     digest = ""
     if config.source and config.source.directory:
         if not (directory := Path(config.source.directory)).is_dir():
             raise Invalid(f"source.directory: {directory} is not a directory", hint="use a path relative to the file")
         digest = source_digest(directory)
-    return planning.plan(read_snapshot(session, parse_app_name(config.name)), config, prune=prune, source_digest=digest)
+    snapshot = read_snapshot(session, parse_app_name(config.name))
+    return planning.plan(snapshot, config, prune=prune, source_digest=digest, has_default_route=has_default_route)
 
 
 def apply_plan(session: Session, plan: ConfigPlan) -> None:

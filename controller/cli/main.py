@@ -26,6 +26,7 @@ COMMANDS = {
     "delete": "controller.cli.app:delete",
     "export": "controller.cli.apply:export",
     "apply": "controller.cli.apply:apply",
+    "compose": "controller.cli.compose.commands:group",
     "scale": "controller.cli.scale:scale",
     "autoscale": "controller.cli.edge.autoscale:group",
     "sleep": "controller.cli.edge.sleep:group",

@@ -261,6 +261,7 @@ def job_spec(
         links=_links(app, release.env),
         volumes=process.volumes,
         secrets=process.files or (),
+        hostname=process.hostname or "",
         directories=config.unmounted_volumes([volume.path for volume in process.volumes]),
         mounts=_mounts(app, process, host),
         read_only_paths=("/",) if is_system(app) else (),

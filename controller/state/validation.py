@@ -238,6 +238,8 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     _check_overrides(name, process)
     check_env(process.env)
     check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files or ()])
+    if process.hostname and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", process.hostname):
+        raise Invalid(f"process type {name}: invalid hostname", hint="use 1 to 63 letters, digits, dots and dashes")
     if len(process.files or ()) > PROCESS_FILES_MAX:
         raise Invalid(f"process type {name} has more than {PROCESS_FILES_MAX} files", hint="put them into the image")
     check_resources(process.resources)

@@ -1,0 +1,245 @@
+"""`flynn compose` with five shapes of compose file, Debian 13's Compose and stand-in images."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import textwrap
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.support.debian import debian13_program
+from tests.support.waiting import wait_until
+from vagrant.lab.registry import LabRegistry
+from vagrant.lab.sandbox import ProcessResult, Sandbox
+
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+
+
+@dataclass
+class ComposeDirectory:
+    """The directory of the project `shop`. Its files can use $REGISTRY."""
+
+    sandbox: Sandbox
+    path: Path
+    environment: dict[str, str]
+
+    def write(self, name: str, text: str) -> None:
+        (self.path / name).parent.mkdir(parents=True, exist_ok=True)
+        (self.path / name).write_text(textwrap.dedent(text).lstrip())
+
+    def write_cgi(self, name: str, command: str) -> None:
+        self.write(name, f"#!/bin/sh\necho Content-Type: text/plain; echo\n{command}\n")
+        (self.path / name).chmod(0o755)
+
+    def try_compose(self, *args: str, **variables: str) -> ProcessResult:
+        options = {"cwd": self.path, "environment": self.environment | variables, "timeout_s": 1500}
+        return self.sandbox.try_run("flynn", "compose", *args, "-y", **options)  # type: ignore[arg-type]
+
+    def compose(self, *args: str, **variables: str) -> str:
+        result = self.try_compose(*args, **variables)
+        assert result.status == 0, result.text
+        return result.text
+
+    def fail(self, **variables: str) -> str:
+        result = self.try_compose("up", **variables)
+        assert result.status != 0
+        assert "is deployed" not in result.text
+        return result.text
+
+    def get(self, service: str, path: str = "/") -> str:
+        return self.sandbox.curl(f"shop-{service}.localhost", path).out
+
+    def releases(self) -> dict[str, str]:
+        apps = json.loads(self.sandbox.run("flynn", "apps", "--json").out)
+        return {app["name"]: app["release_id"] for app in apps if "compose.project" in app["meta"]}
+
+
+@pytest.fixture
+def project(sandbox: Sandbox, registry: LabRegistry, tmp_path: Path) -> Iterator[ComposeDirectory]:
+    (tmp_path / "docker-compose").symlink_to(debian13_program("docker-compose"))
+    sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
+    environment = {"PATH": f"{tmp_path}:{sandbox.environment['PATH']}", "REGISTRY": f"{registry.address}/library"}
+    directory = ComposeDirectory(sandbox, tmp_path / "shop", environment)
+    yield directory
+    directory.try_compose("down", "-p", "shop", "--volumes")
+    sandbox.run("flynn", "registry", "remove", registry.address)
+    assert not directory.releases()
+
+
+def test_single_service_keeps_its_data_and_domain(project: ComposeDirectory) -> None:
+    text = """
+        services:
+          notes:
+            image: $REGISTRY/tiny
+            command: sh -c 'echo "$$WORD $$(hostname)" >>/data/index.html; exec httpd -f -p 80 -h /data'
+            hostname: notes.example.test
+            env_file: app.env
+            ports: ["${BIND:-0.0.0.0}:8080:80"]
+            volumes: [./data:/data, /etc/localtime:/etc/localtime:ro]
+        """
+    project.write("compose.yaml", text)
+    project.write("app.env", "WORD='pa$word'")
+    output = project.compose("up")
+    assert ("answered 200" in output, "pa$word" in output) == (True, False)
+    project.sandbox.run("flynn", "-a", "shop-notes", "route", "add", "http", "notes.example.test")
+    assert "No changes" in project.compose("up")
+    project.compose("down")
+    assert project.sandbox.http_status("shop-notes.localhost") == 503
+    project.compose("up", BIND="127.0.0.1")
+    assert project.sandbox.curl("notes.example.test").out == "pa$word notes.example.test\n" * 2
+    assert project.sandbox.http_status("shop-notes.localhost") == 404
+
+
+def test_gateway_reaches_a_private_service_by_every_name(project: ComposeDirectory) -> None:
+    text = """
+        services:
+          gateway:
+            image: $REGISTRY/tiny:${TAG:-latest}
+            ports: ["80:8080"]
+            volumes: [./cgi:/www/cgi-bin:ro]
+            secrets: [token]
+            depends_on: {the_api: {condition: service_healthy}}
+          the_api:
+            image: $REGISTRY/tiny
+            container_name: box
+            environment: [TAG]
+            networks: {default: {aliases: [backend]}}
+            healthcheck: {test: pidof httpd}
+        secrets: {token: {file: token.txt}}
+        """
+    project.write("compose.yaml", text)
+    project.write("token.txt", "one")
+    # Only the image's EXPOSE reveals this port.
+    project.write_cgi("cgi/all", "for h in the_api box backend; do wget -qO- $h:8080; done; cat /run/secrets/token")
+    assert "tiny:missing" in project.fail(TAG="missing")
+    assert not project.releases()
+    project.compose("up")
+    assert project.get("gateway", "/cgi-bin/all") == "tiny\n" * 3 + "one"
+    assert project.sandbox.http_status("shop-the-api.localhost") == 404
+    before = project.releases()
+    project.fail(TAG="missing")
+    assert project.releases() == before
+    project.write("token.txt", "two")
+    project.compose("up")
+    assert project.get("gateway", "/cgi-bin/all").endswith("two")
+    assert project.releases()["shop-the-api"] == before["shop-the-api"]
+
+
+def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
+    project.write("compose.yaml", "services: [")
+    assert "line 1" in project.fail()
+    project.sandbox.run("flynn", "create", "shop-b", "-r", "")
+    project.write("compose.yaml", "services: {a: {image: a, privileged: true}, b: {image: b}}")
+    output = project.fail()
+    assert [part for part in ("a: privileged", "the app shop-b exists") if part not in output] == []
+    assert "has no apps" in project.try_compose("down", "--volumes").text
+    project.sandbox.run("flynn", "-a", "shop-b", "delete", "-y")
+
+
+@pytest.mark.scenario
+def test_migration_runs_before_the_services_that_share_its_volume(project: ComposeDirectory) -> None:
+    text = """
+        x-app: &app
+          image: $REGISTRY/tiny
+          volumes: [data:/data]
+          environment: [V]
+          depends_on: {schema: {condition: service_completed_successfully}}
+        services:
+          schema: {<<: *app, depends_on: [], command: sh -c 'test $$V != bad && echo schema$$V >>/data/log'}
+          web: {<<: *app, ports: ["80:80"], command: sh -c 'echo web$$V >>/data/log; exec httpd -f -h /data'}
+          worker: {<<: *app, depends_on: [web], command: sh -c 'test $$V != crash && exec sleep 9999'}
+        volumes: {data: {}}
+        """
+    project.write("compose.yaml", text)
+    assert "schema exited with status 1" in project.fail(V="bad")
+    project.compose("up", V="1")
+    assert "No changes" in project.compose("up", V="1")
+    project.compose("up", V="2")
+    assert project.get("web", "/log").split() == ["schema1", "web1", "schema2", "web2"]
+    project.fail(V="crash")
+
+
+@pytest.mark.scenario
+def test_built_service_and_tcp_profile_survive_a_killed_client(project: ComposeDirectory) -> None:
+    text = """
+        services:
+          site:
+            build: {context: site, dockerfile: ci/Dockerfile, target: live, args: [REGISTRY, "WORD=${WORD:-one}"]}
+            ports: ["80:8080"]
+            deploy: {replicas: 2}
+          mail:
+            image: $REGISTRY/tiny
+            profiles: [mail]
+            user: nobody
+            entrypoint: [httpd, -f, -h, /www, -p]
+            command: ["2525"]
+            ports: ["3925:2525"]
+        """
+    project.write("compose.yaml", text)
+    stages = "FROM $REGISTRY/tiny AS live\nARG WORD\nRUN echo $WORD >/www/index.html\nFROM live\nRUN false\n"
+    project.write("site/ci/Dockerfile", f"ARG REGISTRY\n{stages}")
+    command = ("flynn", "compose", "up", "-y")
+    with project.sandbox.start(
+        *command, cwd=project.path, environment=project.environment, stdout=subprocess.DEVNULL
+    ) as client:
+        wait_until("the first app", project.releases, timeout_s=120)
+        client.kill()
+    project.compose("up")
+    assert (project.get("site"), list(project.releases())) == ("one\n", ["shop-site"])
+    assert "No changes" in project.compose("up")
+    project.compose("up", "--profile", "mail", WORD="two")
+    assert project.get("site") == "two\n"
+    assert project.sandbox.run("curl", "-sS", f"http://{project.sandbox.host_ip}:3925/").out == "tiny\n"
+    before = project.releases()
+    project.compose("up", "--profile", "mail", "--pull", WORD="two")
+    assert dict(project.releases().items() - before.items()).keys() == {"shop-mail"}
+    assert "flynn -a shop-mail delete" in project.compose("up", WORD="two")
+
+
+@pytest.mark.scenario
+def test_databases_become_resources_and_survive_a_rotation(project: ComposeDirectory, registry: LabRegistry) -> None:
+    text = """
+        services:
+          app:
+            build: {args: [REGISTRY]}
+            ports: ["80:80"]
+            depends_on: [db, cache, maria]
+            environment: {DATABASE_URL: "postgres://shop:pw@db/shop", REDIS_URL: "redis://cache:6379/1",
+                          MY_HOST: maria, MY_USER: shop, MY_PASSWORD: pw, MY_DATABASE: shop}
+          db: {image: "postgres:16", environment: {POSTGRES_USER: shop, POSTGRES_PASSWORD: pw}}
+          cache: {image: "redis:7"}
+          maria: {image: mariadb, environment: {MYSQL_USER: shop, MYSQL_PASSWORD: pw, MYSQL_DATABASE: shop}}
+        """
+    dockerfile = """
+        ARG REGISTRY
+        FROM $REGISTRY/debian
+        RUN apt-get update && apt-get install -y --no-install-recommends python3-psycopg2 python3-redis python3-pymysql
+        COPY app.py /
+        CMD ["python3", "/app.py"]
+        """
+    program = """
+        import psycopg2, pymysql, redis
+        from os import environ as env
+        from wsgiref.simple_server import make_server
+
+        def app(_, respond):
+            psycopg2.connect(env["DATABASE_URL"]).cursor().execute("CREATE TABLE t (a int)")
+            login = {key: env[f"MY_{key.upper()}"] for key in ("host", "user", "password", "database")}
+            pymysql.connect(**login).cursor().execute("CREATE TABLE IF NOT EXISTS t (a int)")
+            respond("200 OK", [])
+            return [b"%d" % redis.from_url(env["REDIS_URL"]).incr("hits")]
+
+        make_server("", 80, app).serve_forever()
+        """
+    for name, content in {"compose.yaml": text, "Dockerfile": dockerfile, "app.py": program}.items():
+        project.write(name, content)
+    registry.add("debian")
+    project.compose("up")
+    hits = int(project.get("app"))
+    project.sandbox.run("flynn", "-a", "shop-app", "resource", "rotate", "shop-db")
+    assert int(project.get("app")) > hits
+    assert "No changes" in project.compose("up")
