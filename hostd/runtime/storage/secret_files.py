@@ -24,12 +24,12 @@ from rootfs.mounts import Bind
 _DIRECTORY_MODE = 0o755  # Set explicitly, regardless of the daemon's umask.
 _MOUNT_OPTIONS = (("size", "4m"), ("mode", "0755"))  # Allows for rounding to whole pages, and for directories.
 _SECRETS_SUBDIR, _STANDALONE_FILE = "directory", "file-{}"
-_MOUNT_ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV | syscalls.MOUNT_ATTR_NOEXEC
+_MOUNT_ATTRIBUTES = syscalls.MOUNT_ATTR_NOSUID | syscalls.MOUNT_ATTR_NODEV
 
 
 def create_tmpfs(secrets: Sequence[SecretFile], uid_base: int) -> int:
     """Return the fd of a detached tmpfs that contains the secrets, with owners shifted by `uid_base`."""
-    mount_fd = _mount_tmpfs()
+    mount_fd = _mount_tmpfs(_MOUNT_ATTRIBUTES | (0 if _has_executable(secrets) else syscalls.MOUNT_ATTR_NOEXEC))
     try:
         os.chown(".", uid_base, uid_base, dir_fd=mount_fd)
         for index, secret in enumerate(secrets):
@@ -56,7 +56,7 @@ def binds(secrets: Sequence[SecretFile], mount_point: str) -> list[Bind]:
             target=path,
             is_read_only=True,
             is_file=is_file,
-            flags=mounts.MS_NOEXEC,
+            flags=0 if _has_executable(secrets) else mounts.MS_NOEXEC,
         )
         for inner_path, path, is_file in targets
     ]
@@ -69,11 +69,15 @@ def _inner_path(index: int, secret: SecretFile) -> str:
     return _STANDALONE_FILE.format(index)
 
 
-def _mount_tmpfs() -> int:
+def _has_executable(secrets: Sequence[SecretFile]) -> bool:
+    return any(secret.mode & 0o111 for secret in secrets)
+
+
+def _mount_tmpfs(attributes: int) -> int:
     try:
-        return syscalls.fsmount("tmpfs", (*_MOUNT_OPTIONS, ("noswap", None)), _MOUNT_ATTRIBUTES)
+        return syscalls.fsmount("tmpfs", (*_MOUNT_OPTIONS, ("noswap", None)), attributes)
     except KernelError:
-        return syscalls.fsmount("tmpfs", _MOUNT_OPTIONS, _MOUNT_ATTRIBUTES)
+        return syscalls.fsmount("tmpfs", _MOUNT_OPTIONS, attributes)
 
 
 def _write_secret(mount_fd: int, path: str, secret: SecretFile, uid_base: int) -> None:
