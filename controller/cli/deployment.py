@@ -16,7 +16,17 @@ from controller.cli.app import get_release, release_label
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.errors import DeploymentInProgress
-from controller.types import App, AppChange, Deployment, DeploymentEvent, NewDeployment, NewRelease, Release, ReleaseRef
+from controller.types import (
+    COMPOSE_PROJECT_META_KEY,
+    App,
+    AppChange,
+    Deployment,
+    DeploymentEvent,
+    NewDeployment,
+    NewRelease,
+    Release,
+    ReleaseRef,
+)
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, Unavailable
@@ -46,7 +56,11 @@ def deploy(
             f"deploying v{release.number} failed: {error}",
             "the previous release and its settings remain active; see `flynn log -n 50`",
         )
-    print(f"Deployed v{release.number} in {clock.monotonic_s() - started_s:.1f} s")
+    # `flynn compose up` reports a deploy only at its end, once the services have started and answered.
+    is_compose_app = COMPOSE_PROJECT_META_KEY in session.request("GET", session.app_path(), App).meta
+    print(
+        f"{'Rolled out' if is_compose_app else 'Deployed'} v{release.number} in {clock.monotonic_s() - started_s:.1f} s"
+    )
 
 
 def next_release(current: Release | None, **changes: Any) -> NewRelease:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
 
 from controller.appconfig.planning import ConfigPlan
 from controller.appconfig.types import AppConfig
@@ -22,9 +25,27 @@ def format_plan(
         steps = [step for step in translation.steps if step.main_service == main]
         if not plan.snapshot.app.id:
             yield from format_new_app(translation.apps[main], steps)
-        elif lines := [*map(str, plan.changes), *(f"run {step.service} once" for step in steps if step in tasks)]:
+            continue
+        lines = [
+            str(replace(item, detail="") if item.path.endswith(("command", "entrypoint")) else item)
+            for item in plan.changes
+        ]
+        for index, step in enumerate(steps):
+            if step.runs_once and replaces_jobs(plan):
+                later = ", ".join(other.service for other in steps[index + 1 :])
+                lines.append(f"run {step.service} once" + (f", with {later} stopped" if later else ""))
+            elif step in tasks:
+                lines.append(f"run {step.service} once")
+        if lines:
             yield f"~ {plan.target.name}"
             yield from (f"    {line}" for line in (*lines, *plan.notes))
+
+
+def replaces_jobs(plan: ConfigPlan) -> bool:
+    """Return whether a plan needs a new release."""
+    return any(
+        not re.fullmatch(r"processes\.[^.]+\.count|routes.*|deploy_timeout_s", item.path) for item in plan.changes
+    )
 
 
 def format_new_app(config: AppConfig, steps: Sequence[ServiceStep]) -> Iterator[str]:

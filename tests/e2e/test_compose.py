@@ -141,6 +141,26 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
 
 
 @pytest.mark.scenario
+def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: ComposeDirectory) -> None:
+    text = """
+        services:
+          server: {image: $REGISTRY/tiny}
+          client:
+            image: $REGISTRY/tiny
+            restart: always
+            depends_on: [server]
+            entrypoint: /data/start.sh
+            volumes: [/data, ./start.sh:/data/start.sh]
+            ports: ["80:80"]
+            healthcheck: {test: "true"}
+        """
+    project.write("compose.yaml", text)
+    project.write_cgi("start.sh", "mkdir /data/first-attempt && exit 1; exec nc -ll -p 80 -e echo hello")
+    output = project.fail()
+    assert ("Retrying client" in output, "does not answer HTTP" in output) == (True, True)
+
+
+@pytest.mark.scenario
 def test_migration_runs_before_the_services_that_share_its_volume(project: ComposeDirectory) -> None:
     text = """
         x-app: &app
@@ -155,7 +175,8 @@ def test_migration_runs_before_the_services_that_share_its_volume(project: Compo
         volumes: {data: {}}
         """
     project.write("compose.yaml", text)
-    assert "schema exited with status 1" in project.fail(V="bad")
+    output = project.fail(V="bad")
+    assert ("schema exited with status 1" in output, "deployed" in output.lower()) == (True, False)
     project.compose("up", V="1")
     assert "No changes" in project.compose("up", V="1")
     project.compose("up", V="2")

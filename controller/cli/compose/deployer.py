@@ -25,7 +25,8 @@ from controller.cli.edge.urls import port_url
 from controller.cli.job import attach_to_job
 from controller.cli.scale import scale_and_wait
 from controller.cli.session import Session
-from controller.compose.report import format_remarks
+from controller.compose.network import HTTP_PORT_LABEL
+from controller.compose.report import format_remarks, replaces_jobs
 from controller.compose.translate import translate_project
 from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation, ServiceStep
 from controller.resources.types import ResourceInfo
@@ -206,10 +207,7 @@ class ProjectDeployer:
         session, config = self._app_session(main), self.translation.apps[main]
         plan = self._plan_app(main, config)
         if later_types:
-            changes_jobs = any(
-                not item.path.endswith(".count") and not item.path.startswith("routes") for item in plan.changes
-            )
-            if changes_jobs and any(other.runs_once for other in remaining):
+            if replaces_jobs(plan) and any(other.runs_once for other in remaining):
                 stop_types(session, later_types)  # They must not run the new code before its migration.
             counts = {type: process.count for type, process in read_config(session).processes.items()}
             held = {type: replace(config.processes[type], count=0) for type in later_types if not counts.get(type)}
@@ -225,13 +223,12 @@ class ProjectDeployer:
     def verify(self) -> None:
         """Check that the jobs stay up and that each public app answers, and print the addresses."""
         sessions = {main: self._app_session(main) for main in self.translation.apps}
-        first_jobs = {main: _up_job_ids(session) for main, session in sessions.items()}
+        first_jobs = {main: _up_jobs(session) for main, session in sessions.items()}
         time.sleep(_STABLE_S)  # A job without a port is up as soon as it starts.
         rows = []
         for main, session in sessions.items():
             name, probe = self._apps[main].name, _probe(session)
-            has_exited = not probe.is_asleep and first_jobs[main] - _up_job_ids(session)
-            if problem := probe.problem or ("a job has exited" if has_exited else ""):
+            if problem := _problem(self.translation.apps[main], probe, first_jobs[main] & _up_jobs(session)):
                 raise CommandFailed(f"{name} is not serving: {problem}", f"see the cause with: flynn -a {name} log")
             routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
             urls = [probe.url.url] if probe.url else []
@@ -265,9 +262,24 @@ def _run_task(session: Session, step: ServiceStep) -> None:
     session.request("POST", session.app_path(), App, change)
 
 
-def _up_job_ids(session: Session) -> set[str]:
+def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str]]) -> str:
+    """Return why an app does not count as deployed, or an empty string."""
+    if probe.problem or probe.is_asleep:
+        return probe.problem
+    scaled = {type: process for type, process in config.processes.items() if process.count}
+    if unstable := scaled.keys() - {type for type, _ in stable_jobs}:
+        return f"no {min(unstable)} job stays up"
+    routed = {
+        route.service for route in config.routes if route.kind == "http" and not (route.domain or route.redirect_host)
+    }
+    if not probe.url and any(port.service in routed for process in scaled.values() for port in process.ports):
+        return f"it does not answer HTTP; for another protocol, set the label {HTTP_PORT_LABEL}=none"
+    return ""
+
+
+def _up_jobs(session: Session) -> set[tuple[str, str]]:
     jobs = session.request("GET", session.app_path("jobs"), list[AppJob])
-    return {job.id for job in jobs if job.type and job.state == "up"}
+    return {(job.type, job.id) for job in jobs if job.type and job.state == "up"}
 
 
 def _probe(session: Session) -> AppProbe:
