@@ -10,7 +10,7 @@ import msgspec
 
 from controller.cli import completion, output
 from controller.cli.env import parse_assignments
-from controller.cli.options import job_args, user_option, with_app
+from controller.cli.options import job_args, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
 from controller.errors import AppJobNotFound
 from controller.types import AppJob
@@ -87,6 +87,7 @@ def exec_in_job(
     """
     from discovery.wire import terminal
 
+    refuse_misplaced_app(session, command)
     env = parse_assignments(assignments)
     has_tty = sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty() and not no_tty
     rows, columns = terminal.window_size() if has_tty else (24, 80)

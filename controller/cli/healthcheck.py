@@ -112,6 +112,8 @@ def set_check(
     if ports[0].protocol == "udp" and changes.get("kind") == "http":
         hint = "use --command instead"
         raise Invalid(f"the first port of {process_type!r} is a UDP port, which cannot have an HTTP check", hint=hint)
+    if "kind" in changes:  # A command also passes for a server that listens only on localhost.
+        changes["requires_connection"] = True if command and ports[0].protocol == "tcp" else UNSET
     check = replace(ports[0].check, **changes)
     if check.kind == _DEFAULT_CHECK.kind and ports[0].protocol == "udp":
         check = replace(check, kind="udp")

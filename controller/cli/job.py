@@ -16,7 +16,7 @@ from controller.cli import completion, cron, output
 from controller.cli.app import get_release, release_label
 from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
-from controller.cli.options import job_args, json_option, user_option, with_app
+from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
 from controller.types import AppJob, ClusterInfo, NewJob, Release, is_web
 from discovery.wire.cli import CliCommand
@@ -133,6 +133,7 @@ def run(
     """
     from discovery.wire import terminal
 
+    refuse_misplaced_app(session, command)
     env = parse_assignments(assignments)
     has_tty = sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty() and not no_tty and not is_detached
     rows, columns = terminal.window_size() if has_tty else (24, 80)

@@ -9,7 +9,7 @@ import click
 
 from controller.cli import output
 from controller.cli.equivalents import find_equivalent
-from controller.cli.options import app_option, cluster_option, json_option
+from controller.cli.options import HAS_SEPARATOR, app_option, cluster_option, json_option
 from discovery.wire.cli import CliGroup, completion_command, run_cli
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
@@ -87,6 +87,7 @@ class FlynnGroup(CliGroup):
         parts = args[0].split("-")
         if isinstance(self.get_command(ctx, parts[0]), click.Group):
             args = [*parts, *args[1:]]
+        ctx.meta[HAS_SEPARATOR] = "--" in args
         names, selection, rest = self._split(ctx, args)
         if not ctx.resilient_parsing:
             self._refuse_foreign_command(ctx, names, rest)

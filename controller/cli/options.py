@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 import click
@@ -14,6 +15,8 @@ from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
 from discovery.wire.errors import Invalid
 
 CommandCallback = Callable[..., int | None]
+HAS_SEPARATOR = "flynn.has_separator"
+"""The key of `click.Context.meta` that is true if the command line contains `--`."""
 
 
 def _store_selection(ctx: click.Context, parameter: click.Parameter, value: str | None) -> None:
@@ -90,3 +93,19 @@ def with_app(callback: CommandCallback) -> CommandCallback:
 def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
     """Return a job's argument vector. A single argument that contains a space is run by the shell."""
     return ("/bin/sh", "-c", *command) if len(command) == 1 and " " in command[0] else command
+
+
+def refuse_misplaced_app(session: Session, command: tuple[str, ...]) -> None:
+    """Raise `Invalid` for `flynn run COMMAND -a APP`, which is valid on Heroku but would run in the default app."""
+    from controller.types import App
+
+    ctx = click.get_current_context()
+    names = {value for option, value in pairwise(command) if option in ("-a", "--app")}
+    names |= {arg.removeprefix("--app=") for arg in command if arg.startswith("--app=")}
+    if names and not ctx.meta.get(HAS_SEPARATOR) and APP_OPTION not in ctx.meta:
+        for app in session.request("GET", "/apps", list[App]):
+            if app.name in names:
+                raise Invalid(
+                    f"-a {app.name} could select the app or belong to the command",
+                    hint=f"write `{ctx.command_path} -a {app.name} ...`, or put -- before the command",
+                )

@@ -18,7 +18,7 @@ from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
 from discovery.wire import clock
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Conflict, Invalid
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -215,3 +215,15 @@ async def test_runs_resume_after_a_wrong_clock_is_corrected(
     assert len(host.jobs) == expected_states.count("done")
     advance_hours(1)
     await async_wait_until("the next run starts on time", lambda: len(host.jobs) == expected_states.count("done") + 1)
+
+
+async def test_manual_run_overlaps_no_other_run_and_keeps_the_due_time(
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app, schedules = await running_app(client, host, 0), ScheduleStore(controller.store)
+    schedule = await schedules.add(app, replace(HOURLY_SCHEDULE, args=("serve",)))
+    await schedules.run_now(app, schedule.name, controller.jobs)
+    with pytest.raises(Conflict, match="has not ended"):
+        await schedules.run_now(app, schedule.name, controller.jobs)
+    advance_hours(1)
+    assert (await wait_for_runs(controller, "running", wait_reason="has not ended")).due_at == schedule.due_at

@@ -13,9 +13,9 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.errors import ReleaseOutdated
-from controller.types import NewApp, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
+from controller.types import NewApp, NewArtifact, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
 from discovery.wire.tls.certificates import create_self_signed
-from hostd.types import Resources, VolumeMount
+from hostd.types import LayerRef, Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app, running_controller
@@ -276,3 +276,14 @@ async def test_registry_settings_are_validated_listed_and_removed(flynn: AsyncFl
     await flynn("registry", "mirror", "off")
     await flynn("registry", "remove", "mirror.example.test:5000")
     assert (await flynn("registry", "list", "--json")).out.strip() == "[]"
+
+
+async def test_exec_is_refused_in_a_job_with_other_code_than_the_release(
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, host: FakeHost
+) -> None:
+    async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
+        app = await running_app(client, host, 0)
+        layers = (LayerRef(digest="sha256:" + "12" * 32, size_bytes=1),)
+        builder = await client.create_artifact(NewArtifact(kind="image", layers=layers))
+        job = await client.run_job(app.id, NewJob(args=("serve",), artifact_ids=(builder.id,), is_detached=True))
+    assert "does not run the code of example" in (await flynn("exec", job.id, "env", code=77)).err

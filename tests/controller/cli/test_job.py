@@ -154,3 +154,14 @@ def test_run_rejects_invalid_arguments(
 ) -> None:
     assert flynn("run", *args).code == 64
     assert controller.new_jobs == []
+
+
+@pytest.mark.parametrize("command", ["run", "exec web"])
+def test_app_after_the_command_is_refused_instead_of_using_the_default_app(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str, command: str
+) -> None:
+    controller.add_app("staging")
+    result = flynn(*command.split(), "rake", "db:drop", "-a", "staging")
+    assert (result.code, "put -- before the command" in result.err) == (64, True)
+    flynn.ok("run", "-d", "--", "ls", "-a", "staging")
+    flynn.ok("run", "-d", "ls", "-a", "static")

@@ -66,6 +66,18 @@ def test_health_check_is_set_and_reset(
     assert latest_release(controller).processes["web"].ports == WEB_PROCESS.ports
 
 
+def test_health_check_can_be_a_command(
+    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release
+) -> None:
+    flynn.ok("healthcheck", "set", "web", "--status", "401")
+    flynn.ok("healthcheck", "set", "web", "--command", "test -f ready", "--interval", "30")
+    assert latest_release(controller).processes["web"].ports[0].check == HealthCheck(
+        kind="command", command=("/bin/sh", "-c", "test -f ready"), interval_s=30, requires_connection=True
+    )
+    flynn.ok("healthcheck", "set", "web", "--command", "")
+    assert latest_release(controller).processes["web"].ports == WEB_PROCESS.ports
+
+
 def test_start_timeout_of_30_seconds_differs_from_the_default(flynn: FlynnRunner, initial_release: Release) -> None:
     assert flynn.ok("healthcheck").split()[-1] == "default"
     assert "Created release" in flynn.ok("healthcheck", "set", "web", "--start-timeout", "30")

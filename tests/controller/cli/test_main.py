@@ -62,6 +62,8 @@ def test_dash_a_selects_the_app_at_every_position(
             monkeypatch.setattr(command, "callback", lambda **_: print(click.get_current_context().meta[APP_OPTION]))
             for param in command.params:
                 monkeypatch.setattr(param, "required", False)
+                if isinstance(param, click.Argument):  # A default may name a file that must exist.
+                    monkeypatch.setattr(param, "type", click.STRING)
             words = name.split()
             for index in range(len(words) + 1):
                 assert unconfigured_flynn.ok(*words[:index], "-a", "shop", *words[index:]) == "shop\n", name
