@@ -37,7 +37,17 @@ from router.types import AppPolicy
 
 REVIEW_APPS_MAX = 10
 """The limit per parent app. It is needed because every pusher can create review apps."""
-_INHERITED_VARIABLES = ("APP_BASE", "APP_JSON_PATH", "BUILDPACK_URL", "PORT")
+_INHERITED_VARIABLES = (
+    "APP_BASE",
+    "APP_JSON_PATH",
+    "BUILDPACK_URL",
+    "DISABLE_ASSET_BUILD",
+    "DISABLE_COLLECTSTATIC",
+    "DOCKERFILE_CONTEXT",
+    "DOCKERFILE_PATH",
+    "DOCKERFILE_TARGET",
+    "PORT",
+)
 
 
 def candidate_names(parent: App, branch: str) -> tuple[str, str]:

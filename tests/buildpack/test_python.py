@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.buildpack.conftest import GitTestServer
-from tests.buildpack.image_chroot import ImageChroot, push, run_in_slug, unpack_slug
+from tests.buildpack.image_chroot import ImageChroot, push, request_paths, run_in_slug, unpack_slug
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
@@ -38,3 +38,20 @@ async def test_assets_are_built_after_requirements(image_server: GitTestServer, 
     app = unpack_slug(image_server, tmp_path / "slug") / "app"
     assert (app / "built").read_text() == "1.2.3\n"
     assert not (app / "node_modules/semver").exists()
+
+
+async def test_django_project_without_server_or_static_root_serves(
+    image_server: GitTestServer, image_chroot: ImageChroot, tmp_path: Path
+) -> None:
+    header = "import os; os.environ['DJANGO_SETTINGS_MODULE'] = 'shop.settings'\n"
+    files = {
+        "requirements.txt": "django==5.2",
+        "manage.py": header + "from django.core import management; management.execute_from_command_line()",
+        "shop/wsgi.py": header + "from django.core import wsgi; application = wsgi.get_wsgi_application()",
+        "shop/settings.py": "DEBUG = True; SECRET_KEY = 'x'; ROOT_URLCONF = __name__; urlpatterns = []\n"
+        "INSTALLED_APPS = ['django.contrib.staticfiles']; STATIC_URL = 'static/'; STATICFILES_DIRS = ['shop']",
+    }
+    status, text = await push(image_server, files)
+    assert status == 0, text
+    assert "Static files were not collected" in text
+    assert (await request_paths(image_chroot, unpack_slug(image_server, tmp_path / "slug"), ["/"]))["/"][0] == 200

@@ -39,6 +39,7 @@ _VERSION_FIELDS = (
 """The settings that can specify a project's Python version, as (file, tables..., key)."""
 _FIRST_VERSION_WITHOUT_SETUPTOOLS = Version("3.12")
 _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
+_STATIC_FILES_UNCONFIGURED = re.compile("without having set the STATIC_ROOT|Unknown command: 'collectstatic'")
 _PROFILE_SCRIPT = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
 export PATH="$VIRTUAL_ENV/bin:$PATH"
@@ -62,6 +63,7 @@ def compile(ctx: context.BuildContext) -> None:
     install_requirements(ctx, ensure_python(ctx))
     ctx = _with_python_env(ctx)
     pythondeps.install_procfile_tools(ctx)
+    install_default_server(ctx)
     with assets.built(ctx) as assets_ctx:
         collect_static(assets_ctx)
     output.step("Building runtime environment")
@@ -231,16 +233,35 @@ def create_virtualenv(ctx: context.BuildContext, interpreter: str) -> None:
         ctx.run(["uv", "pip", "install", "--quiet", requirement], "Failed to install setuptools")
 
 
+def _is_installed(app: Path, package: str) -> bool:
+    return any((app / VENV_DIR / "lib").glob(f"python*/site-packages/{package}"))
+
+
+def install_default_server(ctx: context.BuildContext) -> None:
+    """Install a production server if the app has a web framework, but neither a server nor a Procfile."""
+    if (ctx.app / "Procfile").is_file() or release(ctx.app):
+        return
+    for framework, server in (("django", "gunicorn"), ("starlette", "uvicorn"), ("flask", "gunicorn")):
+        if _is_installed(ctx.app, framework):
+            output.step(f"Installing {server} to serve the app")
+            ctx.run(["uv", "pip", "install", "--quiet", server], f"Failed to install {server}")
+            return
+
+
 def collect_static(ctx: context.BuildContext) -> None:
     """Collect a Django project's static files, as Heroku's buildpack does."""
     manage = ctx.app / "manage.py"
-    packages = (ctx.app / VENV_DIR / "lib").glob("python*/site-packages/django")
     is_disabled = ctx.app_environment.get("DISABLE_COLLECTSTATIC", "0") not in ("", "0")
-    if not manage.is_file() or not any(packages) or is_disabled:
+    if not manage.is_file() or not _is_installed(ctx.app, "django") or is_disabled:
         return
     output.step("$ python manage.py collectstatic --noinput")
-    ctx.run(
-        [str(ctx.app / VENV_DIR / "bin/python"), "manage.py", "collectstatic", "--noinput"],
-        "collectstatic failed",
-        "To skip this step: flynn env set DISABLE_COLLECTSTATIC=1",
-    )
+    try:
+        ctx.run(
+            [str(ctx.app / VENV_DIR / "bin/python"), "manage.py", "collectstatic", "--noinput"],
+            "collectstatic failed",
+            "See Django's error above. To skip this step: flynn env set DISABLE_COLLECTSTATIC=1",
+        )
+    except BuildError:
+        if not _STATIC_FILES_UNCONFIGURED.search("".join(output.failure_lines)):
+            raise
+        output.warn("Static files were not collected. That needs STATIC_ROOT and django.contrib.staticfiles.")

@@ -130,7 +130,7 @@ class NodeDependencies:
     def _programs_of(self, name: str) -> set[str]:
         """Return the words by which a command can refer to a package: its name and its executables."""
         files = [directory / "node_modules" / name / "package.json" for directory in (self.ctx.app, self.root)]
-        manifest = next((json.loads(file.read_bytes()) for file in files if file.is_file()), {})
+        manifest: dict[str, Any] = next((json.loads(file.read_bytes()) for file in files if file.is_file()), {})
         return {name, *context.section(manifest, "bin")}
 
     def prune(self) -> None:
