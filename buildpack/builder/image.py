@@ -46,18 +46,15 @@ class PackedLayer:
 class LayerUploader:
     """Collects the layers of one image, lowest first, and uploads those that the app does not have yet."""
 
-    def __init__(self, layer_count: int) -> None:
-        """Raise `BuildError` if an image cannot have this many layers."""
-        if not layer_count:
-            raise BuildError("The image has no files", "Add a COPY instruction, or use another base image.")
-        if layer_count > LAYERS_MAX:
-            raise BuildError(f"The image has {layer_count} layers; the limit is {LAYERS_MAX}", "Combine some steps.")
+    def __init__(self) -> None:
         self.stored_digests = set(os.environ.get("KNOWN_LAYERS", "").split())
         self._layers: list[PackedLayer] = []
         self._uploaded_sizes_bytes: list[int] = []
 
     def add(self, layer: PackedLayer, file: Path) -> None:
         """Add the next layer. `file` is read only if the layer is not in `stored_digests`. Raises `BuildError`."""
+        if len(self._layers) == LAYERS_MAX:
+            raise BuildError(f"The image has more than {LAYERS_MAX} layers", "Combine some of its steps.")
         if layer.digest not in self.stored_digests:
             url = os.environ["LAYERS_URL"].replace("?", f"--{len(self._layers)}?", 1)
             with file.open("rb") as content:
@@ -67,7 +64,9 @@ class LayerUploader:
         self._layers.append(layer)
 
     def finish(self) -> list[dict[str, Any]]:
-        """Print a summary, and return the `layers` field of the `BuildResult`."""
+        """Print a summary, and return the `layers` field of the `BuildResult`. Raises `BuildError`."""
+        if not self._layers:
+            raise BuildError("The image has no files", "Add a COPY instruction, or use another base image.")
         total_bytes = sum(layer.size_bytes for layer in set(self._layers))
         output.step(
             f"Image size is {slug.format_size(total_bytes)}; uploaded {len(self._uploaded_sizes_bytes)} of "
@@ -91,10 +90,10 @@ def publish_directory(directory: Path, work_dir: Path) -> dict[str, Any]:
         return directory / str(descriptor["digest"]).removeprefix("sha256:")
 
     manifest = json.loads((directory / "manifest.json").read_bytes())
-    uploader = LayerUploader(len(manifest.get("layers") or ()))
+    uploader = LayerUploader()
     accounts = work_dir / "accounts"
     (accounts / "etc").mkdir(parents=True)
-    for descriptor in manifest["layers"]:
+    for descriptor in manifest.get("layers") or ():
         file = blob(descriptor)
         limit_bytes = _scan_layer(file, accounts)
         uploader.add(PackedLayer(descriptor["digest"], file.stat().st_size, descriptor["mediaType"], limit_bytes), file)

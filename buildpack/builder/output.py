@@ -8,7 +8,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from buildpack.builder.errors import BuildError
@@ -56,11 +56,12 @@ def run(
     prefix: str = DETAIL_PREFIX,
     silent: bool = False,
     captured_lines: list[str] | None = None,
+    on_line: Callable[[str], None] | None = None,
 ) -> int:
     """Run a program, print its stdout and stderr with `prefix` on each line, and return its exit status.
 
-    With `silent`, the output is printed only if the program fails. Every line is also appended to `captured_lines`, if
-    given. Raises `BuildError` if the program cannot be started.
+    With `silent`, the output is printed only if the program fails. Every line is also appended to `captured_lines` and
+    passed to `on_line`, if given. Raises `BuildError` if the program cannot be started.
     """
     buffered_lines: list[str] = []
     failure_lines.clear()
@@ -82,6 +83,8 @@ def run(
         assert process.stdout is not None
         for line in process.stdout:
             failure_lines.append(line)
+            if on_line is not None:
+                on_line(line)
             if captured_lines is not None:
                 captured_lines.append(line)
             if silent:

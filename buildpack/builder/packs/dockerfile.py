@@ -13,13 +13,14 @@ import re
 import shutil
 import subprocess
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 
 from buildpack.builder import context, image, output
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs.docker import private_images, syntax
 from buildpack.builder.packs.docker.buildah import Buildah, open_buildah
-from buildpack.builder.packs.docker.storage import BuildahStorage
+from buildpack.builder.packs.docker.storage import BuildahStorage, LayerPublisher
 
 BUILD_OPTIONS = (
     "--isolation=chroot",
@@ -57,15 +58,15 @@ def compile(ctx: context.BuildContext) -> None:
     options = _write_inputs(translated, file, context_dir, work_dir)
     if target := ctx.app_environment.get("DOCKERFILE_TARGET"):
         options.append(f"--target={target}")
-    with open_buildah(ctx, work_dir) as buildah:
+    with open_buildah(ctx, work_dir) as buildah, closing(LayerPublisher(buildah.root, work_dir)) as publisher:
         context.write(work_dir / "Dockerfile", private_images.load(translated, pulled_images, buildah))
         output.step(f"Building {file.relative_to(ctx.app.resolve())}" + (f", stage {target}" if target else ""))
-        log = _build(buildah, options, translated.arguments, context_dir)
+        log = _build(buildah, options, translated.arguments, context_dir, publisher)
         storage = BuildahStorage(buildah.root)
         image_id = storage.find_image(_TAG)  # --iidfile would remove the IDs from the log, and pruning needs them
         layer_ids = storage.layer_ids(image_id)
         defaults = image.image_defaults(storage.config(image_id), [*map(storage.layer_dir, layer_ids)], text)
-        layers = storage.publish(layer_ids, work_dir)
+        layers = publisher.finish(_TAG)
         if unused_images := storage.unused_images(log):
             buildah.try_run("rmi", "--force", *unused_images)
     context.write(ctx.app / context.IMAGE_RESULT_FILE, json.dumps({"layers": layers, "image": defaults}))
@@ -108,12 +109,17 @@ def _write_inputs(translated: syntax.TranslatedDockerfile, file: Path, context_d
     return options
 
 
-def _build(buildah: Buildah, options: list[str], arguments: Mapping[str, str], context_dir: Path) -> str:
+def _build(
+    buildah: Buildah, options: list[str], arguments: Mapping[str, str], context_dir: Path, publisher: LayerPublisher
+) -> str:
     """Run the steps and return their output. `arguments` are passed in the environment, where `ps` omits them."""
     lines: list[str] = []
     command = [*buildah.command, "build", *BUILD_OPTIONS, *options, f"--tag={_TAG}", "."]
     environment = {**buildah.environment, **arguments, "TMPDIR": buildah.environment["TMPDIR"]}
-    if output.run(command, cwd=context_dir, environment=environment, captured_lines=lines) != 0:
+    if (
+        output.run(command, cwd=context_dir, environment=environment, captured_lines=lines, on_line=publisher.observe)
+        != 0
+    ):
         raise BuildError("Failed to build the Dockerfile", failure_hint("".join(lines[-_FAILURE_LINE_COUNT:])))
     return "".join(lines)
 

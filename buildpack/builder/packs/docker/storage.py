@@ -14,8 +14,10 @@ import gzip
 import hashlib
 import json
 import os
+import re
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
 from pathlib import Path
@@ -26,6 +28,8 @@ from buildpack.builder.errors import BuildError
 
 _CHUNK_BYTES = 1024**2
 _FILE_ENTRY = 1
+_LAST_STAGE_START = re.compile(r"(?:\[(\d+)/\1\] )?STEP 1/\d+: FROM ")
+_STEP_RESULT = re.compile(r"--> ([0-9a-f]{12})$")
 
 
 class LayerCacheDamaged(BuildError):
@@ -48,8 +52,8 @@ class BuildahStorage:
         return {record["id"]: record for record in json.loads(file.read_bytes())} if file.exists() else {}
 
     def find_image(self, name: str) -> str:
-        """Return the ID of the image with this full name, which must exist."""
-        return next(id for id, record in self._images.items() if name in record.get("names", ()))
+        """Return the ID of the image with this full name or short ID, or an empty string."""
+        return next((id for id, record in self._images.items() if name in (id[:12], *record.get("names", ()))), "")
 
     def layer_ids(self, image_id: str) -> list[str]:
         """Return the IDs of an image's layers, lowest first."""
@@ -82,24 +86,8 @@ class BuildahStorage:
         }
         return [id for id in reversed(self._images) if id not in used]
 
-    def publish(self, layer_ids: Sequence[str], work_dir: Path) -> list[dict[str, Any]]:
-        """Export and upload the layers that the app does not have yet. Return the `BuildResult`'s `layers`.
-
-        Equal layers compress to equal blobs, so apps with the same base image share them. Raises `BuildError`.
-        """
-        uploader, file = image.LayerUploader(len(layer_ids)), work_dir / "layer.tar.zst"
-        for layer_id in layer_ids:
-            record = self.layer_dir(layer_id).with_name("exported.json")  # buildah deletes it with the layer
-            layer = None
-            with suppress(FileNotFoundError, ValueError):
-                layer = image.PackedLayer(**json.loads(record.read_bytes()))
-            if layer is None or layer.digest not in uploader.stored_digests:
-                layer = self._export(layer_id, file)
-                record.write_text(json.dumps(asdict(layer)))
-            uploader.add(layer, file)
-        return uploader.finish()
-
-    def _export(self, layer_id: str, target: Path) -> image.PackedLayer:
+    def export(self, layer_id: str, target: Path) -> image.PackedLayer:
+        """Compress a layer to `target`. Equal layers give equal blobs, which apps then share. Raises `BuildError`."""
         hasher, entry_count = hashlib.sha256(), 0
         command = ["zstd", "-qf", "-T0", "-1", "-o", str(target)]
         zstd = subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=_CHUNK_BYTES)
@@ -123,6 +111,59 @@ class BuildahStorage:
         blob = slug.from_file(target)
         limit_bytes = image.unpack_limit_bytes(self._layers[layer_id].get("diff-size", 0), entry_count)
         return image.PackedLayer(blob.digest, blob.size_bytes, slug.MEDIA_TYPE, limit_bytes)
+
+
+class LayerPublisher:
+    """Exports and uploads an image's new layers while its later steps are still running.
+
+    The layers of each finished step of the last stage are the lowest layers of the final image.
+    """
+
+    def __init__(self, root: Path, work_dir: Path) -> None:
+        self._root = root
+        self._file = work_dir / "layer.tar.zst"
+        self._uploader = image.LayerUploader()
+        self._published_ids: list[str] = []
+        self._is_in_last_stage = False
+        self._thread = ThreadPoolExecutor(1)
+        self._tasks: list[Future[None]] = []
+
+    def observe(self, line: str) -> None:
+        """Read a line of buildah's output, and start to publish the step that it reports as finished."""
+        if _LAST_STAGE_START.match(line):
+            self._is_in_last_stage = True
+        elif self._is_in_last_stage and (step := _STEP_RESULT.match(line)):
+            self._tasks.append(self._thread.submit(self._publish, step[1]))
+
+    def finish(self, name: str) -> list[dict[str, Any]]:
+        """Publish the rest of the named image, and return the `BuildResult`'s `layers`. Raises `BuildError`."""
+        for task in self._tasks:
+            task.result()
+        self._publish(name)
+        return self._uploader.finish()
+
+    def close(self) -> None:
+        """Stop after the step that is being published."""
+        self._thread.shutdown(cancel_futures=True)
+
+    def _publish(self, name: str) -> None:
+        storage = BuildahStorage(self._root)
+        if not (image_id := storage.find_image(name)):
+            return
+        layer_ids = storage.layer_ids(image_id)
+        if layer_ids[: len(self._published_ids)] != self._published_ids:
+            raise BuildError("The image does not contain the layers of its earlier steps")
+        for layer_id in layer_ids[len(self._published_ids) :]:
+            record = storage.layer_dir(layer_id).with_name("exported.json")  # buildah deletes it with the layer
+            layer = None
+            with suppress(FileNotFoundError, ValueError):
+                layer = image.PackedLayer(**json.loads(record.read_bytes()))
+            if layer is None or layer.digest not in self._uploader.stored_digests:
+                layer = storage.export(layer_id, self._file)
+                record.write_text(json.dumps(asdict(layer)))
+            self._uploader.add(layer, self._file)
+            self._file.unlink(missing_ok=True)
+            self._published_ids.append(layer_id)
 
 
 def _entry_chunks(entry: dict[str, Any], directory: bytes) -> Iterator[bytes]:
