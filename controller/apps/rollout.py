@@ -36,6 +36,8 @@ MIN_UPTIME_S = 3.0
 """How long the first new job of a type must stay up before an old job is stopped."""
 DRAIN_TIMEOUT_S = 2.0
 """How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
+LAUNCH_TIMEOUT_S = 600.0
+"""How long a node may download and unpack a job's layers before that time counts against the start timeout."""
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_LINES = 50
@@ -236,8 +238,11 @@ class Rollout:
             are_up = sum(map(_is_up, self._jobs(release_id, type))) >= required_count
             return are_up and self._first_failure(release_id, type) is None
 
-        deadline_s = clock.monotonic_s() + self._start_timeouts_s.get(type, self._deployment.timeout_s)
+        timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
+        deadline_s, launch_deadline_s = clock.monotonic_s() + timeout_s, clock.monotonic_s() + LAUNCH_TIMEOUT_S
         while not is_healthy():
+            if self._launching_job(release_id, type):
+                deadline_s = min(clock.monotonic_s(), launch_deadline_s) + timeout_s
             if (failed_job := self._first_failure(release_id, type)) is not None:
                 raise RolloutFailed(await self._describe_failure(failed_job))
             if clock.monotonic_s() >= deadline_s:
@@ -251,6 +256,10 @@ class Rollout:
             if await self._hosts.notifier.wait_until(lambda: not is_healthy(), MIN_UPTIME_S):
                 await self._wait_up(release_id, type, count)
             self._stable_types.add(type)
+
+    def _launching_job(self, release_id: str, type: str) -> Job | None:
+        """Return a job that its node is still preparing, so that its process does not exist yet."""
+        return next((job for job in self._jobs(release_id, type) if job.status == "starting"), None)
 
     def _first_failure(self, release_id: str, type: str) -> Job | None:
         """Return the first job that has ended unexpectedly during the rollout and so fails the deployment.
@@ -386,6 +395,11 @@ class Rollout:
         group = JobGroup(self._deployment.app_id, release_id, type)
         if reason := self._scheduler.waiting_reasons.get(group.app_id, {}).get(group):
             return f"no {type} job could start within {timeout_s:g} s: {reason}"
+        if job := self._launching_job(release_id, type):
+            return (
+                f"node {job.host_id} did not finish preparing {type} job {job.spec.id}, so the app never ran; "
+                "check the node's disk and network with `hostd doctor`"
+            )
         starting_jobs = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
         expectation = "answer on $PORT" if is_web(type) else "come up"
         if starting_jobs and any(port.check.kind == "command" for port in starting_jobs[0].spec.ports):

@@ -8,6 +8,7 @@ A job's arguments select its behaviour:
     killed-after 0.1    comes up immediately and is killed 0.1 s later
     exit                exits with status 0
     crash 7             exits with status 7
+    launch-after 2      takes 2 s to launch, then comes up
     launch-error        fails to launch
     invalid-spec        is rejected as invalid
 
@@ -155,6 +156,8 @@ class FakeHost:
         job = msgspec.structs.replace(self.jobs[spec.id], status="starting")
         self.emit("created", job)
         behaviour = spec.args[0] if spec.args else "serve"
+        if behaviour == "launch-after":
+            await asyncio.sleep(float(spec.args[1]))
         if behaviour == "launch-error" or any(volume.name not in self.volumes for volume in spec.volumes):
             error = ErrorBody(code="launch_failed", message="no layer", detail={"step": "storage"})
             self.emit("ended", msgspec.structs.replace(job, status="failed", error=error, ended_at=clock.now_s()))

@@ -168,6 +168,22 @@ async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
     await async_wait_until("the new job has stopped", lambda: len(host.running_jobs()) == 1)
 
 
+@pytest.mark.parametrize("is_stalled", [False, True])
+async def test_slow_launch_has_its_own_timeout(
+    client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
+) -> None:
+    app = await running_app(client, host, count=1)
+    if is_stalled:
+        monkeypatch.setattr("controller.apps.rollout.LAUNCH_TIMEOUT_S", 0.0)
+    process = ProcessType(args=("launch-after", "600" if is_stalled else "4"))
+    release = await new_release(client, app, processes={"web": process})
+    deployment, _ = await wait_finished(
+        client, await client.create_deployment("example", NewDeployment(release_id=release.id, timeout_s=3))
+    )
+    assert deployment.status == ("failed" if is_stalled else "complete")
+    assert ("the app never ran" in deployment.error) == is_stalled
+
+
 @pytest.mark.parametrize("start_timeout_s", [30, 300])
 async def test_start_timeout_of_a_type_can_exceed_the_deployment_timeout(
     client: FullControllerClient, host: FakeHost, start_timeout_s: float
