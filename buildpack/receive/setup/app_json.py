@@ -7,6 +7,7 @@ unrelated tools, such as Expo, use the same file name.
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from typing import Any
 
@@ -32,6 +33,8 @@ _ADDONS = {
 """The provider that replaces each add-on, and the variable that the add-on sets."""
 _INJECTED_VARIABLES = ("HEROKU_APP_NAME", "HEROKU_PARENT_APP_NAME", "HEROKU_BRANCH", "HEROKU_PR_NUMBER", "PORT")
 """Variables that apps declare as required although Heroku sets them."""
+_HEROKU_BUILDPACK_URL = re.compile(r".*[/:]heroku/heroku-buildpack-(go|java|nodejs|php|python|ruby)(?:\.git)?/?")
+"""Heroku's own language buildpacks. They are made for Heroku's stack, so the built-in ones replace them."""
 FIX_HINT = "fix the file, or ignore it with: flynn env set APP_JSON_PATH="
 
 
@@ -131,4 +134,6 @@ def _variable_setup(document: _AppJsonDocument, app: App) -> AppSetup:
             variable.value is None if variable.required is None else variable.required
         ):
             required[name] = variable.description or ""
+    if buildpack := _HEROKU_BUILDPACK_URL.fullmatch(defaults.get("BUILDPACK_URL", "")):
+        defaults["BUILDPACK_URL"] = buildpack[1]
     return AppSetup(defaults=defaults, generated=tuple(generated), required=required)

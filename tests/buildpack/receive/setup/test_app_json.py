@@ -107,3 +107,18 @@ async def test_huge_header_exhausts_only_the_reader() -> None:
 
     with pytest.raises(PushRefused, match="damaged"):
         await upload_and_read(chunks(), upload, "app.json")
+
+
+@pytest.mark.parametrize(
+    ("path", "built_in"),
+    [
+        ("heroku/heroku-buildpack-nodejs", "nodejs"),
+        ("heroku/heroku-buildpack-python.git", "python"),
+        ("heroku/heroku-buildpack-python#v200", None),
+        ("fork/heroku-buildpack-nodejs", None),
+    ],
+)
+def test_built_in_buildpacks_replace_herokus_own(path: str, built_in: str | None) -> None:
+    url = f"https://example.test/{path}"
+    setup = parse_app_json(json.dumps({"env": {"BUILDPACK_URL": url}}).encode(), APP).setup
+    assert setup.defaults == {"BUILDPACK_URL": built_in or url}
