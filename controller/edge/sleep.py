@@ -27,6 +27,7 @@ from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
+from controller.state.ownership import linked_app_ids
 from controller.state.store import ControllerStore, encode, event_put
 from controller.types import is_web
 from discovery.client import Services, compare_exists, compare_missing, compare_revision, compare_value
@@ -156,7 +157,7 @@ class SleepManager:
         desired = self._desired
         if self._wakeable_app_ids is None:
             self._wakeable_app_ids = wakeable_app_ids(self._routes.values())
-        can_sleep = self._policies.keys() & self._wakeable_app_ids
+        can_sleep = (self._policies.keys() & self._wakeable_app_ids) - linked_app_ids(desired.apps.values())
         awake_app_ids = (can_sleep - desired.asleep_app_ids) & desired.apps.keys()
         self._idle_since_s = {id: idle for id, idle in self._idle_since_s.items() if id in awake_app_ids}
         loads = loads_by_app(self._load.reports)

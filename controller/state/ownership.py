@@ -105,6 +105,17 @@ def is_own_service(app: App, name: str) -> bool:
     return name == service_name(app.name, "web") or name.startswith(f"{app.name}--")
 
 
+def linked_app_ids(apps: Collection[App]) -> set[str]:
+    """Return the IDs of the apps that have a service to which another app links."""
+    names = {
+        link.service.partition("--")[0] if "--" in link.service else link.service.removesuffix("-web")
+        for app in apps
+        for link in app.links or ()
+        if not is_own_service(app, link.service)
+    }
+    return {app.id for app in apps if app.name in names}
+
+
 def check_services(names: Iterable[str], app: App, bare_names: Collection[str]) -> None:
     """Raise `Invalid` for a service name that neither belongs to the app nor is in `bare_names`."""
     for name in sorted(names):

@@ -51,13 +51,13 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
     "GET /cluster/ca",
     "GET /apps/{app}",
-    "GET /apps/{app}/probe",
     "GET /apps/{app}/urls",
     "GET /artifacts",
     "GET /keys/{fingerprint}",
 }
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
+    "GET /apps/{app}/probe",
     "GET /apps/{app}/release",
     "GET /apps/{app}/review-apps",
     "PUT /apps/{app}/review-apps",

@@ -16,6 +16,8 @@ from controller.types import (
     DEFAULT_SLEEP_AFTER_S,
     REVIEW_TEMPLATE_META_KEY,
     App,
+    AppChange,
+    Link,
     NewApp,
     NewDeployment,
     ProcessType,
@@ -141,7 +143,7 @@ async def test_deployment_of_a_sleeping_app_checks_the_new_release_without_start
     assert [spec.labels["release"] for spec in host.starts].count(app.release_id) == 1
 
 
-@pytest.mark.parametrize("action", ["scale", "disable", "add TCP route", "remove the last route"])
+@pytest.mark.parametrize("action", ["scale", "disable", "add TCP route", "link", "remove the last route"])
 async def test_changes_that_need_running_jobs_wake_an_app(
     client: FullControllerClient, host: FakeHost, raw_store: Store, action: str
 ) -> None:
@@ -151,6 +153,11 @@ async def test_changes_that_need_running_jobs_wake_an_app(
         await client.scale(app.id, Scale(processes={"web": 2}))
     elif action == "disable":
         await set_sleep(client, app, 0)
+    elif action == "link":
+        other = await client.create_app(NewApp(name="other"))
+        await client.change_app(other.id, AppChange(links=(Link(hostname="api", port=80, service="example-web"),)))
+        with pytest.raises(Conflict, match="cannot sleep: another app links to it"):
+            await set_sleep(client, app, 60)
     elif action == "remove the last route":
         (route,) = await Routes(raw_store).list(app.id)
         await Routes(raw_store).remove(route.id)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.state import keyspace
+from controller.state.ownership import linked_app_ids
 from controller.state.store import event_put
 from controller.types import SLEEP_AFTER_MAX_S, App, SleepSettings, SleepStatus, is_web
 from discovery.wire.errors import Conflict, Invalid
@@ -32,7 +33,7 @@ async def set_sleep(request: ApiRequest[SleepSettings]) -> SleepStatus:
     if after_s and not 1 <= after_s <= SLEEP_AFTER_MAX_S:
         raise Invalid("the idle time is out of range", hint="use 1 second to 30 days")
     if after_s and (obstacle := await _obstacle(backend, app)):
-        raise Conflict(f"{app.name} cannot sleep: {obstacle}", hint="see its routes with `flynn route`")
+        raise Conflict(f"{app.name} cannot sleep: {obstacle}", hint="see `flynn route` and `flynn link`")
     if not after_s and (await read_policy(backend.store.raw, app.id)).sleep_after_s:
         await _wake(backend, app)  # Routers hold the app's requests only while sleep is enabled.
     await update_policy(backend.store.raw, app.id, lambda policy: replace(policy, sleep_after_s=after_s))
@@ -60,8 +61,10 @@ async def _status(backend: ApiBackend, app: App) -> SleepStatus:
 
 
 async def _obstacle(backend: ApiBackend, app: App) -> str:
-    """Return why an app's routes keep it from sleeping, or an empty string."""
+    """Return why an app cannot sleep, or an empty string."""
     routes = await backend.routes.list(app.id)
     if route := next((route for route in routes if route.kind != "http"), None):
         return f"it has a route on {route_name(route)}, and only HTTP requests wake an app"
+    if app.id in linked_app_ids(await backend.store.apps()):
+        return "another app links to it, and only requests through a route wake an app"
     return "" if routes else "it has no HTTP route that could wake it"
