@@ -50,3 +50,9 @@ async def test_variables_too_large_for_a_build_are_refused_when_set(client: Full
 
 def test_oversized_variables_can_be_removed_one_at_a_time() -> None:
     validation.check_env_size({"A": "a" * 110_000}, dict.fromkeys("AB", "a" * 110_000))
+
+
+def test_references_to_resources_expand_to_placeholders() -> None:
+    new = NewJob(args=BUILD_COMMAND, env={"APP_ENV": '{"A": "${{DATABASE_URL.password}}:${{DATABASE_URL.port}}"}'})
+    job = builds.complete_build_job(new, MIB, {"DATABASE_URL": "postgres://user:secret@host:5432/name"})
+    assert json.loads(job.env["APP_ENV"]) == {"A": "build:1"}
