@@ -5,12 +5,8 @@ from __future__ import annotations
 import click
 
 from controller.cli import output
-from controller.cli.apply import read_config
-from controller.cli.compose.deployer import ProjectDeployer, project_apps, stop_types
 from controller.cli.options import CommandCallback, with_cluster, yes_option
 from controller.cli.session import Session
-from controller.compose.reader import read_project
-from controller.compose.report import format_plan, format_remarks
 from controller.types import AppVolume
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
@@ -63,6 +59,11 @@ def up(
     Repeating the command changes only what differs, and completes an interrupted run. This computer needs Docker
     Compose 2 or later to read the file, but no Docker daemon.
     """
+    # Imported here to keep `flynn --help` and shell completion fast.
+    from controller.cli.compose.deployer import ProjectDeployer
+    from controller.compose.reader import read_project
+    from controller.compose.report import format_plan, format_remarks
+
     project = read_project(files, name=_checked_name(name), profiles=profiles, env_files=env_files)
     for warning in project.warnings:
         output.print_notice(f"Compose: {warning}")
@@ -102,6 +103,10 @@ def down(
 
     The apps keep their data and domains, and `flynn compose up` starts them again. With -p, no file is read.
     """
+    from controller.cli.apply import read_config
+    from controller.cli.compose.deployer import project_apps, stop_types
+    from controller.compose.reader import read_project
+
     name = _checked_name(name) or read_project(files, env_files=env_files).name
     apps = sorted(project_apps(session, name).values(), key=lambda app: -app.created_at)  # clients first
     if not apps:
