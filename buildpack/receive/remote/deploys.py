@@ -1,6 +1,6 @@
 """Deploy an uploaded archive, an image or a branch of a remote repository, with the lock and the queue of a push.
 
-The app's stored git repository is not changed. Only jobs without keys parse archives and contact remote servers.
+The app's stored git repository is not changed. Only jobs without keys unpack archives and contact remote servers.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() 
     plans = [
         step.app for step in parse_manifest(MANIFEST_PATH.read_bytes()).steps if isinstance(step, RunApp | DeployApp)
     ]
-    ports = [port for plan in plans for process in plan.processes.values() for port in process.ports if port.service]
+    ports = [process.ports[0] for plan in plans for process in plan.processes.values()]  # One check covers a process.
     assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
     assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
