@@ -49,9 +49,10 @@ import asyncssh
 from buildpack.errors import PushRefused, RepositoryMissing
 from buildpack.receive import activator, lfs
 from buildpack.receive.activator import CLEANUP_INTERVAL_S
-from buildpack.receive.build import Builder, BuildSettings
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.push import PUSH_TIMEOUT_S, HookServer, Push
 from buildpack.receive.remote.api import BuildApi
 from buildpack.receive.remote.deploys import RemoteDeploys

@@ -19,13 +19,14 @@ import msgspec
 
 from buildpack.errors import PushInProgress, PushRefused
 from buildpack.receive import hook
-from buildpack.receive.build import Builder, BuildSource, ProgressCallback
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.types import BuildSource, ProgressCallback
+from buildpack.receive.pipeline.verification import verify
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
-from buildpack.receive.verification import verify
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
 from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App
@@ -362,14 +363,14 @@ class HookServer:
             )
             build_output = await self._builder.build(source, report)
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
-            release = await self._builder.deploy(source, build_output, report)
+            release = await self._builder.releaser.deploy(source, build_output, report)
         log.info("push to %s by %s: %s is release %d", app.name, push.pusher, target.commit[:12], release.number)
         lfs_digests = {*build_output.result.lfs_digests, *(chain.lfs_digests if target.is_review else ())}
         return msgspec.structs.replace(chain, lfs_digests=tuple(sorted(lfs_digests)))
 
     async def _is_built(self, push: Push, app: App, commit: str, quarantine: Mapping[str, str]) -> bool:
         """Return whether the current release was built from equivalent source, with the same Git LFS objects."""
-        built_commit, paths = await self._builder.deployed_commit_and_paths(app)
+        built_commit, paths = await self._builder.releaser.deployed_commit_and_paths(app)
         return (
             bool(built_commit)
             and await self._repositories.have_same_files(push.repository, built_commit, commit, paths, quarantine)

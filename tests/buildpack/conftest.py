@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from buildpack.receive import activator, daemon
-from buildpack.receive.build import BuildSettings
+from buildpack.receive.pipeline.types import BuildSettings
 from controller.blobstore import client as blobstore_client
 from controller.blobstore import daemon as blobstore
 from controller.types import SshKey

@@ -20,7 +20,7 @@ import msgspec
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from buildpack.receive.build import ProgressCallback
+from buildpack.receive.pipeline.types import ProgressCallback
 from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.errors import InsufficientStorage

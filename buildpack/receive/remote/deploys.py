@@ -14,9 +14,10 @@ from dataclasses import replace
 from typing import IO
 
 from buildpack.errors import AppBuildFailed, PushInProgress
-from buildpack.receive.build import Builder, BuildSource, ProgressCallback
 from buildpack.receive.bundles import BundleStore
 from buildpack.receive.fair_queue import FairSemaphore
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.types import BuildSource, ProgressCallback
 from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import CHUNK_BYTES
@@ -75,7 +76,7 @@ class RemoteDeploys:
                 return await self._build_and_deploy(replace(source, meta={SOURCE_META_KEY: "git"}), report)
 
     async def _build_and_deploy(self, source: BuildSource, report: ProgressCallback) -> BuildOutcome:
-        release = await self._builder.deploy(source, await self._builder.build(source, report), report)
+        release = await self._builder.releaser.deploy(source, await self._builder.build(source, report), report)
         log.info("deploy to %s by %s is release %d", source.app.name, source.pusher, release.number)
         is_running = any(job.type and job.state == "up" for job in await self._controller.jobs(source.app.id))
         return BuildOutcome(commit=source.commit, release_number=release.number, is_running=is_running)

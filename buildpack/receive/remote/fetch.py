@@ -12,14 +12,9 @@ from typing import Annotated
 import msgspec
 
 from buildpack.errors import AppBuildFailed
-from buildpack.receive.build import (
-    CLEANUP_TIMEOUT_S,
-    RESULT_MAX_BYTES,
-    Builder,
-    BuildSettings,
-    BuildSource,
-    ProgressCallback,
-)
+from buildpack.receive.pipeline.build import RESULT_MAX_BYTES, Builder
+from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S
+from buildpack.receive.pipeline.types import BuildSettings, BuildSource, ProgressCallback
 from controller.blobstore.client import BlobClient
 from controller.types import BUILD_COMMAND, UPLOAD_MAX_BYTES, GitBranch, NewJob
 from discovery.wire.errors import ServiceError
@@ -48,7 +43,7 @@ class BranchFetcher:
         archive_name, result_name = f"{prefix}-source", f"{prefix}-result"
         try:
             request = await self._job_request(git, instance, archive_name, result_name)
-            job = await self._builder.run_job(base.app, request, report)
+            job = await self._builder.jobs.run(base.app, request, report)
             if job.exit_status != 0:
                 raise AppBuildFailed(
                     f"failed to fetch branch {git.branch} of {git.url}", hint=job.error or "see the output above"

@@ -14,7 +14,7 @@ import pytest
 from buildpack.builder import registries
 from buildpack.builder.image import health_check
 from buildpack.builder.packs.docker.private_images import replace_images
-from buildpack.receive.images import image_notices
+from buildpack.receive.pipeline.images import image_notices
 from controller.types import PULL_COMMAND, ProcessType, Release
 from hostd.types import HealthCheck, ImageDefaults, VolumeMount
 from tests.rootfs.ociimages import image, write_layout

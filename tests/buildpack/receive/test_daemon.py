@@ -16,7 +16,8 @@ import msgspec
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.receive import build, daemon, ssh_server
+from buildpack.receive import daemon, ssh_server
+from buildpack.receive.pipeline import jobs
 from controller.errors import InvalidName
 from controller.types import NewJob, ProcessType, Release
 from discovery.wire.errors import Invalid
@@ -98,7 +99,7 @@ async def test_slug_above_unpacked_limit_is_refused(server: GitTestServer) -> No
 
 
 async def test_slow_job_start_is_reported(server: GitTestServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(build, "SLOW_START_NOTICE_S", 0.05)
+    monkeypatch.setattr(jobs, "SLOW_START_NOTICE_S", 0.05)
     server.controller.add_app("example")
     server.controller.command = lambda new: ["sh", "-c", 'sleep 1; exec "$0" "$@"', sys.executable, *new.args[1:]]
     git = server.git()

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from buildpack.errors import AppBuildFailed
-from buildpack.receive.layers import commit_layers
+from buildpack.receive.pipeline.layers import commit_layers
 from buildpack.types import BuiltLayer
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient

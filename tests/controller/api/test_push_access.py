@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from buildpack.receive import build
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource
 from buildpack.types import BuildResult
 from controller.apps.pulls import registry_files
 from controller.blobstore.client import BlobClient
@@ -51,9 +52,7 @@ async def test_push_key_deploys_code_and_keeps_the_settings(
     await client.create_deployment(app.id, NewDeployment(release_id=first_release.id))
     slug = await push_client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
     result = BuildResult(buildpack="", processes={"web": "a", "worker": "b"}, digest="", size_bytes=1, media_type="")
-    settings = build.BuildSettings(
-        build_artifact=first_release.artifact_ids[0], stack_artifact=first_release.artifact_ids[0]
-    )
+    settings = BuildSettings(build_artifact=first_release.artifact_ids[0], stack_artifact=first_release.artifact_ids[0])
 
     async def empty_archive() -> AsyncIterator[bytes]:
         yield b""
@@ -61,9 +60,9 @@ async def test_push_key_deploys_code_and_keeps_the_settings(
     async def discard_output(_: str) -> None:
         pass
 
-    source = build.BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
-    release = await build.Builder(push_client, BlobClient("", ""), settings).deploy(
-        source, build.BuildOutput(result, slug, {}), discard_output
+    source = BuildSource(app=app, commit="a" * 40, branch="main", pusher="", content=empty_archive())
+    release = await Builder(push_client, BlobClient("", ""), settings).releaser.deploy(
+        source, BuildOutput(result, slug, {}), discard_output
     )
     assert (await client.current_release(app.id)).id == release.id
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 
 from buildpack.errors import AppNotServing
+from buildpack.receive.pipeline.jobs import RECONNECT_TIMEOUT_S
+from buildpack.receive.pipeline.types import ProgressCallback
 from controller.client import ControllerClient
 from controller.types import COMPOSE_PROJECT_META_KEY, App
 from discovery.wire import clock
@@ -13,13 +14,10 @@ from discovery.wire.errors import Unavailable
 
 WARM_UP_S = 15.0
 """How long an app may answer with a server error. A proxy in the job often starts before its application server."""
-RECONNECT_TIMEOUT_S = 60.0
 RETRY_DELAY_S = 1.0
 
 
-async def verify(
-    controller: ControllerClient, app: App, report: Callable[[str], Awaitable[None]], headline: str
-) -> None:
+async def verify(controller: ControllerClient, app: App, report: ProgressCallback, headline: str) -> None:
     """Report `headline` if the current release serves, or else report that it is scaled to zero.
 
     Raises:

@@ -1,0 +1,271 @@
+"""Build a source, or pull an image, in a job, and register the result as an artifact.
+
+This module keeps no state. If a build is interrupted, its job and blobs are removed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import secrets
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+import msgspec
+
+from buildpack.errors import AppBuildFailed
+from buildpack.receive.pipeline import images
+from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, JobRunner
+from buildpack.receive.pipeline.layers import commit_layers, reusable_layers
+from buildpack.receive.pipeline.release import Releaser, keeps_buildpack
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.receive.setup.first_deploy import app_json_path, set_up_app, upload_and_read
+from buildpack.types import LAYERS_MAX, BuildResult
+from controller.blobstore.client import BlobClient
+from controller.blobstore.errors import BlobNotFound
+from controller.blobstore.types import part_name
+from controller.client import ControllerClient
+from controller.types import (
+    APP_ENV_MAX_BYTES,
+    BUILD_COMMAND,
+    App,
+    AppJob,
+    Artifact,
+    NewArtifact,
+    NewJob,
+    Release,
+)
+from discovery.wire.errors import ServiceError
+from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
+
+SLUG_MAX_BYTES = 1024**3
+IMAGE_MAX_BYTES = 8 * 1024**3
+RESULT_MAX_BYTES = 1024**2
+ENVIRONMENT_MAX_BYTES = 100 * 1024  # Linux limits one environment variable to 128 KiB
+
+
+@dataclass(frozen=True)
+class _TemporaryBlobs:
+    """The temporary blobs of one build, on one blob store instance.
+
+    `lfs` names the build's ticket for Git LFS objects, which is registered at each of `lfs_instances`. The
+    layers of an image are the parts of `slug`, except for the `known_layers`, which need no upload.
+    """
+
+    instance: str
+    source: str
+    slug: str
+    result: str
+    lfs: str
+    lfs_instances: Sequence[str]
+    known_layers: Mapping[str, LayerRef]
+
+
+class Builder:
+    """Builds sources, which `releaser` then deploys. One instance can serve concurrent pushes."""
+
+    def __init__(self, controller: ControllerClient, blobstore: BlobClient, settings: BuildSettings) -> None:
+        self._controller = controller
+        self._blobstore = blobstore
+        self._settings = settings
+        self.jobs = JobRunner(controller, settings.timeout_s)
+        self.releaser = Releaser(controller, self.jobs, settings)
+
+    async def build(self, source: BuildSource, report: ProgressCallback) -> BuildOutput:
+        """Build a slug from the source. Raises `AppBuildFailed`."""
+        await report(f"-----> {'Deploying' if source.image_reference else 'Building'} {source.app.name}...")
+        current_release = await self.releaser.current_release(source.app)
+        env, postdeploy = await self.releaser.app_env(source), ""
+        if env.get("DOCKERFILE_PATH") and not source.image_reference:  # the file can have any name
+            source = replace(source, has_dockerfile=True)
+        prefix = secrets.token_hex(16)
+        instance, lfs_instances = (
+            await self._blobstore.pick_instance(),
+            await self._blobstore.instance_urls() if source.lfs_objects else [],
+        )
+        known_layers = await reusable_layers(
+            self._controller, self._blobstore, current_release if source.may_be_image else None
+        )
+        blobs = _TemporaryBlobs(
+            instance,
+            f"{prefix}-source",
+            f"{prefix}-slug",
+            f"{prefix}-result",
+            f"{prefix}-lfs",
+            lfs_instances,
+            known_layers,
+        )
+        try:
+            await self.jobs.stop_orphans(source.app)
+            if source.image_reference:
+                request = images.image_pull_job(await self._job_request(source, {}, blobs), source.image_reference)
+                await self._pull(source.app, request, report)
+            else:
+                postdeploy = await self._upload_and_set_up(source, current_release, blobs, report)
+                env = await self.releaser.app_env(source)
+                await self._compile(source, env, blobs, report)
+            return BuildOutput(*await self._collect_result(source, blobs), env, postdeploy)
+        finally:
+            await self._clean_up(blobs)
+
+    async def _upload_and_set_up(
+        self, source: BuildSource, release: Release | None, blobs: _TemporaryBlobs, report: ProgressCallback
+    ) -> str:
+        """Upload the source. At the first deploy, apply its app.json and return `BuildOutput.postdeploy`."""
+        is_configured = source.staged_release_id or (release and release.artifact_ids)
+        path = "" if is_configured else app_json_path(release.env if release else {})
+        upload = partial(self._blobstore.put_temp, blobs.instance, blobs.source)
+        content = await upload_and_read(source.content, upload, path)
+        return await set_up_app(self._controller, source.app, content, report)
+
+    async def _clean_up(self, blobs: _TemporaryBlobs) -> None:
+        """Delete the temporary blobs and revoke the tickets. They expire anyway, so errors are ignored."""
+        with contextlib.suppress(ServiceError, TimeoutError):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                await asyncio.gather(
+                    *(
+                        self._blobstore.delete_temp(blobs.instance, name)
+                        for name in (blobs.source, blobs.slug, blobs.result)
+                    ),
+                    *(self._blobstore.delete_temp(instance, blobs.lfs) for instance in blobs.lfs_instances),
+                    return_exceptions=True,
+                )
+
+    async def _compile(
+        self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs, report: ProgressCallback
+    ) -> None:
+        """Run the build job. If it asks for images that need a registry login, pull them and run it again."""
+        request = await self._job_request(source, env, blobs)
+        _check_build_job(await self.jobs.run(source.app, request, report))
+        references: tuple[str, ...] = ()
+        if source.has_dockerfile:
+            with contextlib.suppress(BlobNotFound, msgspec.MsgspecError):  # `_collect_result` reports these
+                result = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
+                references = result.required_images
+        if references:
+            await self._pull(source.app, images.base_pull_job(request, references), report)
+            await self._blobstore.delete_temp(blobs.instance, blobs.result)
+            request = await self._job_request(source, env, blobs)
+            request = msgspec.structs.replace(request, env={**request.env, "HAS_PULLED_IMAGES": "1"})
+            _check_build_job(await self.jobs.run(source.app, request, report))
+
+    async def _pull(self, app: App, request: NewJob, report: ProgressCallback) -> None:
+        job = await self.jobs.run(app, request, report)
+        if job.exit_status != 0:
+            hint = job.error or "see the output above; nothing was released"
+            raise AppBuildFailed("failed to pull the image", hint=hint)
+
+    async def _job_request(self, source: BuildSource, env: Mapping[str, str], blobs: _TemporaryBlobs) -> NewJob:
+        settings, blobstore = self._settings, self._blobstore
+        app_environment = json.dumps(env)
+        if len(app_environment.encode()) > APP_ENV_MAX_BYTES:
+            raise AppBuildFailed(
+                f"the app's environment is too large for a build (over {APP_ENV_MAX_BYTES} bytes)",
+                hint="remove unused variables: flynn env unset NAME",
+            )
+        if len(source.submodules) > ENVIRONMENT_MAX_BYTES:
+            raise AppBuildFailed("the commit has too many submodules")
+        ttl_s = settings.timeout_s + CLEANUP_TIMEOUT_S
+        cache_bytes = settings.layer_cache_bytes if source.has_dockerfile else settings.cache_bytes
+        create_ticket = blobstore.create_ticket
+        return NewJob(
+            args=BUILD_COMMAND,
+            artifact_ids=(settings.build_artifact,),
+            inherits_env=False,
+            is_detached=True,
+            env={
+                "APP_NAME": source.app.name,
+                "APP_ENV": app_environment,
+                "KEEPS_BUILDPACK": json.dumps(keeps_buildpack(await self.releaser.current_release(source.app))),
+                "SOURCE_VERSION": source.commit,
+                "SUBMODULES": source.submodules,
+                "BLOBSTORE_CA": blobstore.ca_pem(),
+                "BLOBSTORES": " ".join(blobs.lfs_instances),
+                "LFS_TICKET": await blobstore.create_read_ticket(
+                    blobs.lfs_instances, blobs.lfs, source.lfs_objects, ttl_s=ttl_s
+                ),
+                "SLUG_UNPACKED_MAX_BYTES": str(settings.slug_unpacked_max_bytes),
+                "SOURCE_URL": await create_ticket(
+                    blobs.instance, "GET", blobs.source, ttl_s=ttl_s, keeps_blob=source.has_dockerfile
+                ),
+                "SLUG_URL": await create_ticket(
+                    blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=SLUG_MAX_BYTES
+                ),
+                **(await self._image_variables(blobs, ttl_s) if source.may_be_image else {}),
+                "RESULT_URL": await create_ticket(
+                    blobs.instance, "PUT", blobs.result, ttl_s=ttl_s, max_bytes=RESULT_MAX_BYTES
+                ),
+            },
+            volumes=(VolumeMount(name="build-cache", path="/cache", size_bytes=cache_bytes),),
+            resources=Resources(
+                memory_bytes=settings.memory_bytes,
+                cpu_weight=settings.cpu_weight,
+                is_batch=True,
+                pids_max=settings.pids_max,
+                temp_disk_bytes=settings.temp_disk_bytes,
+            ),
+            can_bind_mount=source.has_dockerfile,
+            inherits_proxy=True,
+            labels={"purpose": "build"},
+        )
+
+    async def _image_variables(self, blobs: _TemporaryBlobs, ttl_s: float) -> dict[str, str]:
+        url = await self._blobstore.create_ticket(
+            blobs.instance, "PUT", blobs.slug, ttl_s=ttl_s, max_bytes=IMAGE_MAX_BYTES, part_count=LAYERS_MAX
+        )
+        return {"LAYERS_URL": url, "KNOWN_LAYERS": " ".join(blobs.known_layers)}
+
+    async def _collect_result(self, source: BuildSource, blobs: _TemporaryBlobs) -> tuple[BuildResult, Artifact]:
+        try:
+            result: BuildResult = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
+            layers = await self._store_layers(result, blobs, source.repository_id or source.app.id)
+        except BlobNotFound as error:
+            raise AppBuildFailed("the build ended without a slug", hint="push again") from error
+        except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
+            raise AppBuildFailed(f"failed to parse the build result: {error}") from error
+        artifact = await self._controller.create_artifact(
+            NewArtifact(
+                kind="slug",
+                layers=layers,
+                config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
+                meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
+            )
+        )
+        lfs_digests = tuple(sorted(source.lfs_objects.intersection(result.lfs_digests)))  # never another app's objects
+        return msgspec.structs.replace(result, lfs_digests=lfs_digests), artifact
+
+    async def _store_layers(self, result: BuildResult, blobs: _TemporaryBlobs, app_id: str) -> tuple[LayerRef, ...]:
+        """Make the image's layers or the slug permanent, and charge them to the app's quota."""
+        if result.layers:
+            return await commit_layers(
+                result.layers,
+                blobs.known_layers,
+                lambda index: self._blobstore.commit_temp(blobs.instance, part_name(blobs.slug, index), app_id=app_id),
+                self._blobstore.layer_url,
+                self._settings.image_unpacked_max_bytes,
+            )
+        blob = await self._blobstore.commit_temp(blobs.instance, blobs.slug, app_id=app_id)
+        if blob.digest != result.digest:
+            raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="push again")
+        layer = LayerRef(
+            digest=blob.digest,
+            size_bytes=blob.size_bytes,
+            media_type=result.media_type,
+            url=self._blobstore.layer_url(blob.digest),
+            unpacked_max_bytes=self._settings.slug_unpacked_max_bytes,  # enforced by hosts; the job is untrusted
+        )
+        return (layer,)
+
+
+def _check_build_job(job: AppJob) -> None:
+    if job.state == "failed":
+        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="push again")
+    if job.exit_status == 137:
+        raise AppBuildFailed(
+            "the build was killed",
+            hint="if the output above says that it ran out of memory: flynn limit set build memory=SIZE",
+        )
+    if job.exit_status != 0:
+        raise AppBuildFailed("the build failed", hint="see the output above; nothing was released")

@@ -1,0 +1,129 @@
+"""Run the jobs of a deploy through the controller, and relay their output."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from typing import TypeVar
+
+from buildpack.errors import AppBuildFailed
+from buildpack.receive.pipeline.types import ProgressCallback
+from controller.client import ControllerClient
+from controller.types import (
+    BUILD_COMMAND,
+    PULL_COMMAND,
+    App,
+    AppJob,
+    NewJob,
+)
+from discovery.wire import clock
+from discovery.wire.errors import NotFound, ServiceError, Unavailable
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+RECONNECT_TIMEOUT_S = 60.0
+RETRY_DELAY_S = 0.5
+SLOW_START_NOTICE_S = 2.0
+CLEANUP_TIMEOUT_S = 10.0
+_TERMINAL_JOB_STATES = frozenset({"down", "crashed", "failed"})
+
+
+class JobRunner:
+    """Runs one-off jobs, and stops each one that takes longer than `timeout_s` or whose caller is cancelled."""
+
+    def __init__(self, controller: ControllerClient, timeout_s: float) -> None:
+        self._controller = controller
+        self._timeout_s = timeout_s
+
+    async def run(self, app: App, request: NewJob, report: ProgressCallback) -> AppJob:
+        """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
+        job = await self._controller.run_job(app.id, request)
+        finished_job: AppJob | None = None
+        try:
+            async with asyncio.timeout(self._timeout_s):
+                finished_job = await self._follow_job(app, job, report)
+        except TimeoutError as error:
+            raise AppBuildFailed(f"the job timed out after {self._timeout_s:g} s and was stopped") from error
+        finally:
+            if finished_job is None:
+                await self._stop_job(app, job)
+        return finished_job
+
+    async def stop_orphans(self, app: App) -> None:
+        """Stop the jobs of an interrupted deploy. Two builds must not share the cache, nor two migrations overlap."""
+        for job in await self._controller.jobs(app.id):
+            is_build = job.args in (BUILD_COMMAND, PULL_COMMAND)
+            # An image's release command has no fixed arguments. The controller refuses to stop a user's one-off job.
+            may_be_release_command = not job.type and job.release_id not in ("", app.release_id)
+            if (is_build or may_be_release_command) and job.state not in _TERMINAL_JOB_STATES:
+                log.warning("stopping job %s if an interrupted deploy left it", job.id)
+                await self._stop_job(app, job)
+
+    async def _follow_job(self, app: App, job: AppJob, report: ProgressCallback) -> AppJob:
+        """Relay each line of the job's log exactly once, and return the job when it has ended."""
+        last_sequence = -1
+
+        async def relay(*, is_following: bool) -> None:
+            nonlocal last_sequence
+            async for line in self._controller.job_log(app.id, job.id, is_following=is_following):
+                if line.sequence > last_sequence:
+                    last_sequence = line.sequence
+                    await report(line.text)
+
+        async def relay_live() -> None:
+            while True:
+                with contextlib.suppress(Unavailable, NotFound):  # the controller may be restarting
+                    await relay(is_following=True)
+                await asyncio.sleep(RETRY_DELAY_S)
+
+        async def report_slow_start() -> None:
+            await asyncio.sleep(SLOW_START_NOTICE_S)
+            if last_sequence < 0:
+                await report("-----> Waiting for the job to start (the first one on a host takes longer)...")
+
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                relay_tasks = [tasks.create_task(relay_live()), tasks.create_task(report_slow_start())]
+                finished_job = await self._wait_for_job(app, job)
+                for task in relay_tasks:
+                    task.cancel()
+        except ExceptionGroup as group:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
+            raise group.exceptions[0] from None
+        await relay(is_following=False)
+        return finished_job
+
+    async def _wait_for_job(self, app: App, job: AppJob) -> AppJob:
+        """Return the job once it has ended. Tolerates a brief controller outage."""
+        try:
+            changes = reconnecting(lambda: self._controller.wait_job(app.id, job.id))
+            return await anext(update async for update in changes if update.state in _TERMINAL_JOB_STATES)
+        except NotFound as error:
+            raise AppBuildFailed(
+                "the build job no longer exists", hint="its host may have stopped; push again"
+            ) from error
+
+    async def _stop_job(self, app: App, job: AppJob) -> None:
+        try:
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                await self._controller.stop_job(app.id, job.id)
+        except (ServiceError, TimeoutError) as error:
+            log.warning("failed to stop build job %s: %s", job.id, error)
+
+
+async def reconnecting(follow: Callable[[], AsyncIterator[T]]) -> AsyncIterator[T]:
+    """Yield from a controller stream, and reconnect whenever it ends.
+
+    Raises `Unavailable` if a reconnect fails and nothing was received for `RECONNECT_TIMEOUT_S`.
+    """
+    last_item_s = clock.monotonic_s()
+    while True:
+        try:
+            async for item in follow():
+                last_item_s = clock.monotonic_s()
+                yield item
+        except Unavailable:
+            if clock.monotonic_s() - last_item_s > RECONNECT_TIMEOUT_S:
+                raise
+        await asyncio.sleep(RETRY_DELAY_S)

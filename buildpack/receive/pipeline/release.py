@@ -1,0 +1,253 @@
+"""Turn the output of a build into a running release.
+
+After the deployment starts, the controller completes it without the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+from collections.abc import Mapping
+
+import msgspec
+
+from buildpack.errors import AppBuildFailed, DeploymentFailed
+from buildpack.receive.pipeline import images
+from buildpack.receive.pipeline.jobs import RETRY_DELAY_S, JobRunner, reconnecting
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
+from buildpack.receive.pipeline.verification import verify
+from buildpack.types import BuildResult
+from controller.client import ControllerClient
+from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
+from controller.types import (
+    COMPOSE_PROJECT_META_KEY,
+    POSTDEPLOY_PURPOSE,
+    RELEASE_COMMAND,
+    RELEASE_PROCESS,
+    SOURCE_META_KEY,
+    App,
+    AppSetup,
+    Deployment,
+    NewDeployment,
+    NewJob,
+    NewRelease,
+    ProcessType,
+    Release,
+    common_volumes,
+    initial_counts,
+    is_web,
+    service_name,
+)
+from hostd.types import Port
+
+SHELL_COMMAND = ("/bin/sh", "-c")
+LAUNCHER_COMMAND = ("/bin/sh", "/app/.hostd/start")
+PATHS_CHARS_MAX = 4096  # the controller's limit for a meta value
+_ENV_META_KEY, _PATHS_META_KEY = "build.env", "build.paths"
+"""Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
+_KEEPS_BUILDPACK_META_KEY = "build.keeps_buildpack"
+
+
+class Releaser:
+    """Reads an app's releases, and creates and deploys new ones."""
+
+    def __init__(self, controller: ControllerClient, jobs: JobRunner, settings: BuildSettings) -> None:
+        self._controller = controller
+        self._jobs = jobs
+        self._settings = settings
+
+    async def current_release(self, app: App) -> Release | None:
+        """Return the app's current release, if it has one."""
+        try:
+            return await self._controller.current_release(app.id)
+        except NoRelease:
+            return None
+
+    async def app_env(self, source: BuildSource) -> dict[str, str]:
+        """Return the variables that the new release will have."""
+        release = await self._staged_release(source) or await self.current_release(source.app)
+        return release.env if release else {}
+
+    async def _staged_release(self, source: BuildSource) -> Release | None:
+        """Return the settings that replace those of the current release, if any. Raises `ReleaseOutdated`."""
+        id = source.staged_release_id
+        return await self._controller.staged_release(source.app.id, id) if id else None
+
+    async def deployed_commit_and_paths(self, app: App) -> tuple[str, list[str]]:
+        """Return the commit of the app's current release, and its `BuildResult.paths` (empty means all files).
+
+        The commit is empty if the app's environment or the platform's images have changed since that build.
+        """
+        current_release = await self.current_release(app)
+        if current_release is None or current_release.meta.get(_ENV_META_KEY) != self._inputs_digest(
+            current_release.env
+        ):
+            return "", []
+        if SOURCE_META_KEY in current_release.meta:  # It was not pushed, so its files may differ from its commit.
+            return "", []
+        return current_release.meta["git.commit"], current_release.meta[_PATHS_META_KEY].splitlines()
+
+    def _inputs_digest(self, env: Mapping[str, str]) -> str:
+        inputs = [env, self._settings.build_artifact, self._settings.stack_artifact]
+        return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
+
+    async def deploy(self, source: BuildSource, build_output: BuildOutput, report: ProgressCallback) -> Release:
+        """Create a release from the slug, deploy it, and return it once it is serving.
+
+        The `web` type is scaled to one process when it first appears. Raises `DeploymentFailed` or `AppNotServing`.
+        """
+        await report("-----> Creating release...")
+        # The configuration may have changed during the build.
+        current_release = await self.current_release(source.app)
+        release = await self._create_release(source, current_release, build_output)
+        if COMPOSE_PROJECT_META_KEY not in source.app.meta:  # `flynn compose up` adds the volumes itself.
+            for line in images.image_notices(source.app.name, release, build_output.slug.config):
+                await report(line)
+        if RELEASE_PROCESS in release.processes:
+            await self._run_release_command(source.app, release, build_output.result, report)
+        if build_output.postdeploy:
+            await self._run_postdeploy(source.app, release, build_output, report)
+        # If another deployment interferes, rebase the release on its result and retry.
+        while (deployment := await self._start_deployment(release, current_release)) is None:
+            await asyncio.sleep(RETRY_DELAY_S)
+            if (latest_release := await self.current_release(source.app)) != current_release:
+                current_release, release = (
+                    latest_release,
+                    await self._create_release(source, latest_release, build_output),
+                )
+        await self._follow_deployment(
+            deployment, report, has_old_release=bool(current_release and current_release.artifact_ids)
+        )
+        await verify(self._controller, source.app, report, "Application deployed")
+        return release
+
+    async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
+        """Start a deployment. Return `None` if another one is in progress or has replaced the base release."""
+        initial_scale = initial_counts(release, base)
+        request = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=initial_scale)
+        try:
+            return await self._controller.create_deployment(release.app_id, request)
+        except (DeploymentInProgress, ReleaseOutdated):
+            return None
+
+    async def _run_release_command(
+        self, app: App, release: Release, result: BuildResult, report: ProgressCallback
+    ) -> None:
+        """Run the Procfile's `release` command, such as a database migration. Raises `DeploymentFailed`."""
+        await report("-----> Running release command...")
+        process = release.processes[RELEASE_PROCESS]
+        request = NewJob(
+            args=(*SHELL_COMMAND, result.processes[RELEASE_PROCESS]) if result.image else RELEASE_COMMAND,
+            release_id=release.id,
+            is_detached=True,
+            env=process.env,
+            resources=process.resources,
+            labels={"purpose": RELEASE_PROCESS},
+        )
+        await self._run_script("the release command", app, request, report)
+
+    async def _run_postdeploy(self, app: App, release: Release, output: BuildOutput, report: ProgressCallback) -> None:
+        """Run the script before the processes start, because it typically creates the tables that they need."""
+        await report("-----> Running the postdeploy script of app.json...")
+        request = NewJob(
+            args=("/bin/sh" if output.result.image else "/bin/bash", "-c", output.postdeploy),
+            release_id=release.id,
+            is_detached=True,
+            labels={"purpose": POSTDEPLOY_PURPOSE},
+        )
+        await self._run_script("the postdeploy script", app, request, report)
+        await self._controller.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
+
+    async def _run_script(self, name: str, app: App, request: NewJob, report: ProgressCallback) -> None:
+        job = await self._jobs.run(app, request, report)
+        if job.exit_status != 0:
+            outcome = f"exited with status {job.exit_status}" if job.exit_status else f"could not start: {job.error}"
+            raise DeploymentFailed(f"{name} {outcome}", hint="see its output above; the new release was not deployed")
+
+    async def _create_release(
+        self, source: BuildSource, current_release: Release | None, build_output: BuildOutput
+    ) -> Release:
+        paths = "\n".join(build_output.result.paths)
+        current_release = await self._staged_release(source) or current_release
+        previous_processes = current_release.processes if current_release else {}
+        result = build_output.result
+        processes = _process_types(source.app, previous_processes, result)
+        if not processes.keys() - {RELEASE_PROCESS}:
+            raise AppBuildFailed(
+                f"{source.app.name} has nothing to run, so nothing was released",
+                hint="give the image a CMD, or add a Procfile"
+                if result.image
+                else "add a Procfile with a line such as `web: COMMAND`",
+            )
+        return await self._controller.create_release(
+            source.app.id,
+            NewRelease(
+                artifact_ids=(build_output.slug.id,)
+                if result.image
+                else (self._settings.stack_artifact, build_output.slug.id),
+                env=current_release.env if current_release else {},
+                processes=processes,
+                meta={
+                    **source.meta,
+                    "git": "true",
+                    "git.commit": source.commit,
+                    "git.branch": source.branch,
+                    "git.pusher": source.pusher,
+                    **images.release_meta(source.image_reference, result.image_digest),
+                    _ENV_META_KEY: self._inputs_digest(build_output.env),
+                    _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
+                    _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
+                },
+            ),
+        )
+
+    async def _follow_deployment(
+        self, deployment: Deployment, report: ProgressCallback, *, has_old_release: bool
+    ) -> None:
+        reported_states: set[tuple[str, str]] = set()
+        async for event in reconnecting(lambda: self._controller.deployment_events(deployment.id)):
+            if event.job_id and (event.job_id, event.job_state) not in reported_states:
+                reported_states.add((event.job_id, event.job_state))
+                await report(f"       {event.job_type} {event.job_id} is {event.job_state}")
+            if event.status == "complete":
+                return
+            if event.status == "failed":
+                raise DeploymentFailed(
+                    f"the new release failed to start: {event.error}",
+                    hint="the old release keeps serving" if has_old_release else "fix the error and push again",
+                )
+
+
+def keeps_buildpack(release: Release | None) -> bool:
+    """Return `BuildResult.keeps_buildpack` of a release. It is true for a slug that predates the field."""
+    if release is None or len(release.artifact_ids) < 2:  # a buildpack's release has the stack and a slug
+        return False
+    return release.meta.get(_KEEPS_BUILDPACK_META_KEY) != "false"
+
+
+def _process_types(app: App, previous: Mapping[str, ProcessType], result: BuildResult) -> dict[str, ProcessType]:
+    """Return the types that the build defines, and those for which the operator chose a command.
+
+    An image's default command is assumed to be `web` only if the operator has not given it other types instead.
+    """
+    own_commands = {type: "" for type, process in previous.items() if process.has_override}
+    commands = own_commands | result.processes
+    if own_commands and "web" not in previous and commands.get("web") == "":
+        del commands["web"]
+    result = msgspec.structs.replace(result, processes=commands)
+    default = ProcessType(volumes=common_volumes(previous.values()))
+    return {type: _build_process_type(app, type, previous.get(type, default), result) for type in sorted(commands)}
+
+
+def _build_process_type(app: App, type: str, previous: ProcessType, result: BuildResult) -> ProcessType:
+    """Return a process type with its previous settings, and arguments that start it through the slug's launcher.
+
+    For an image, run its default command, or pass the Procfile's command to its entrypoint as `docker run` does.
+    """
+    args: tuple[str, ...] = (*LAUNCHER_COMMAND, type)
+    if result.image:
+        command = result.processes[type]
+        args = (*result.image.entrypoint, *SHELL_COMMAND, command) if command else ()
+    ports = previous.ports or ((Port(service=service_name(app.name, type)),) if is_web(type) else ())
+    return msgspec.structs.replace(previous, args=args, ports=ports)

@@ -1,0 +1,76 @@
+"""The settings, input and output of a build."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+
+from buildpack.types import BuildResult
+from controller.types import (
+    App,
+    Artifact,
+)
+from hostd.types import MIB
+
+ProgressCallback = Callable[[str], Awaitable[None]]
+
+
+@dataclass(frozen=True, kw_only=True)
+class BuildSettings:
+    """The resource limits of a build job, and the artifact IDs of the `build` and `stack` images."""
+
+    build_artifact: str
+    stack_artifact: str
+    memory_bytes: int = 2048 * MIB  # replaced by `controller.apps.builds`, except by an older controller
+    cpu_weight: int = 500
+    pids_max: int = 2048
+    temp_disk_bytes: int = 16384 * MIB
+    cache_bytes: int = 4096 * MIB
+    layer_cache_bytes: int = 30720 * MIB
+    slug_unpacked_max_bytes: int = 4096 * MIB
+    image_unpacked_max_bytes: int = 20480 * MIB
+    timeout_s: float = 1800.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class BuildSource:
+    """The input of a build.
+
+    `content` is a tar of the commit's files, and `pusher` names the SSH key that pushed it. `submodules` is the output
+    of `Repositories.submodules`. The build may create mounts only if `has_dockerfile` is set. `repository_id` is the
+    app whose repository has the commit, which for a review app is its parent. `lfs_objects` are the digests of that
+    repository's Git LFS objects, the only stored blobs that the build may read.
+
+    With `image_reference`, the job copies that image from its registry instead, and `content` is not read.
+    """
+
+    app: App
+    commit: str
+    branch: str
+    pusher: str
+    content: AsyncIterator[bytes]
+    submodules: str = ""
+    has_dockerfile: bool = False
+    repository_id: str = ""
+    lfs_objects: frozenset[str] = frozenset()
+    staged_release_id: str = ""
+    """A release whose settings are deployed with the code. See `controller.types.STAGED_ON_META_KEY`."""
+    meta: Mapping[str, str] = field(default_factory=dict)
+    """Additional metadata for the release."""
+    image_reference: str = ""
+
+    @property
+    def may_be_image(self) -> bool:
+        """Whether the build can produce a complete image instead of a slug."""
+        return self.has_dockerfile or bool(self.image_reference)
+
+
+@dataclass(frozen=True)
+class BuildOutput:
+    """A build's result, its slug artifact, and the app environment that it was built with."""
+
+    result: BuildResult
+    slug: Artifact
+    env: Mapping[str, str]
+    postdeploy: str = ""
+    """The shell command of app.json's `postdeploy` script, if it has yet to succeed."""
