@@ -1,34 +1,28 @@
-"""`flynn export` and `flynn apply`: an app's whole configuration as one file."""
+"""Read an app's configuration from the controller, and apply the changes of a plan."""
 
 from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection
 from pathlib import Path
-from typing import BinaryIO
 
-import click
 from msgspec.structs import replace
 
 from controller.appconfig import planning
-from controller.appconfig.diff import for_app, route_label, without_secrets
-from controller.appconfig.document import format_config, parse_config, to_document
+from controller.appconfig.diff import route_label
 from controller.appconfig.planning import RESTART_META_KEY, ConfigPlan
 from controller.appconfig.snapshot import (
     AppSnapshot,
     convert,
     current_config,
-    exported_config,
     route_config,
     route_request,
     target_release,
 )
-from controller.appconfig.types import NO_RELEASE, PRUNABLE_SECTIONS, AppConfig
-from controller.cli import output
+from controller.appconfig.types import NO_RELEASE, AppConfig
 from controller.cli.app import current_release, get_release
 from controller.cli.deploy import deploy_directory, deploy_image, source_digest
 from controller.cli.deployment import apply_release, create_release
-from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.resources import operations
 from controller.cli.resources.manage import resize_resource
 from controller.cli.resources.selection import find_resource
@@ -37,7 +31,6 @@ from controller.cli.session import Session
 from controller.errors import ReleaseOutdated
 from controller.resources.types import NewAttachment, NewResource, ResourceInfo
 from controller.resources.volume_backups.types import VolumeBackupReport
-from controller.state.validation import check_changeable
 from controller.types import (
     BUILD_MEMORY_META_KEY,
     REVIEW_COPY_META_KEY,
@@ -56,64 +49,9 @@ from controller.types import (
     SleepStatus,
     parse_app_name,
 )
-from discovery.wire.cli import CliCommand, CommandFailed
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.cli import CommandFailed
+from discovery.wire.errors import Invalid
 from router.types import Route, RouteStatus
-
-
-@click.command("export", cls=CliCommand, example="flynn export > flynn.yaml")
-@click.option("--secrets", "has_secrets", is_flag=True, help="Include the values of variables and mounted files.")
-@json_option
-@with_app
-def export(session: Session, has_secrets: bool, is_json: bool) -> None:
-    """Print the app's whole configuration, for `flynn apply`.
-
-    Variables are listed as null, which keeps their values when the file is applied. The output has no data,
-    certificates or route passwords.
-    """
-    app = session.request("GET", session.app_path(), App)
-    check_changeable(app)
-    config = exported_config(read_snapshot(session, app.name))
-    config = config if has_secrets else without_secrets(config)
-    if is_json:
-        output.print_json(to_document(config))
-    else:
-        print(format_config(config), end="")
-
-
-@click.command("apply", cls=CliCommand, example="flynn apply flynn.yaml")
-@click.argument("file", type=click.File("rb"), default="flynn.yaml", help="Default: flynn.yaml. Use - for stdin.")
-@click.option("--dry-run", "is_dry_run", is_flag=True, help="Only validate the file and show the changes.")
-@click.option("--prune", "prunes", is_flag=True, help="Also remove the settings that the file does not list.")
-@yes_option
-@with_app
-def apply(session: Session, file: BinaryIO, is_dry_run: bool, prunes: bool, is_confirmed: bool) -> None:
-    """Show how a file differs from the app's configuration, and apply it.
-
-    The app is the one that -a or FLYNN_APP selects, then the file's `name`, then that of the git remote. It is created
-    if necessary. No database or volume is ever deleted. Repeating the command completes an interrupted one.
-    """
-    config = parse_config(file.read(), file.name)
-    if session.has_explicit_app or not config.name:
-        names = {app.id: app.name for app in session.request("GET", "/apps", list[App])}
-        config = for_app(config, names.get(session.app, session.app))
-    if config.source and config.source.directory:
-        directory = Path(file.name).parent / config.source.directory
-        config = replace(config, source=replace(config.source, directory=str(directory)))
-    plan = plan_config(session, config, prune=PRUNABLE_SECTIONS if prunes else ())
-    print(f"Changes to {config.name}:" if plan.changes else f"No changes to {config.name}")
-    for line in (*(f"  {change}" for change in plan.changes), *plan.notes):
-        print(line, flush=True)
-    if is_dry_run or not plan.changes:
-        return
-    if not is_confirmed and not output.confirm(f"Apply these changes to {config.name}?"):
-        raise CommandFailed("cancelled; nothing was changed")
-    try:
-        apply_plan(session, plan)
-    except (ServiceError, CommandFailed, KeyboardInterrupt):
-        output.print_notice("The file was not applied completely. `flynn apply` shows and applies what remains.")
-        raise
-    print(f"Applied the configuration of {config.name}")
 
 
 def read_snapshot(session: Session, name: str) -> AppSnapshot:

@@ -11,7 +11,7 @@ from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
 APP_JSON = {
     "addons": ["papertrail"],
     "env": {"KEY": {"generator": "secret"}, "TOKEN": {"description": "From the vendor"}},
