@@ -61,6 +61,7 @@ from router.types import BasicAuthUser, Route
 _APP_SERVICE_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9-]*(-web|--[a-z0-9-]*[a-z0-9])")
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 BUILD_MEMORY_MIN_BYTES = 128 * MIB
+IMAGE_VOLUME_CHARS_MAX = 4096  # for all paths; a node starts no other job while its spawner plans their directories
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
 SYSTEM_META_KEY = "system"
@@ -183,6 +184,10 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
     new.config.stop_signal_number()
     if (check := new.config.health_check) and check.effective_start_timeout_s > DEPLOY_TIMEOUT_MAX_S:
         raise Invalid(f"the start period of the image's health check exceeds {DEPLOY_TIMEOUT_MAX_S:g} s")
+    if check and check.kind != "command":
+        raise Invalid("the image's health check must be a command", hint="set other kinds with `flynn healthcheck`")
+    if len(" ".join(new.config.volumes)) > IMAGE_VOLUME_CHARS_MAX:
+        raise Invalid(f"the image's VOLUME paths exceed {IMAGE_VOLUME_CHARS_MAX} characters", hint="declare fewer")
     if not new.layers:
         raise Invalid("an artifact needs at least one layer")
     for layer in new.layers:

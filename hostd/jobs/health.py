@@ -67,6 +67,8 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
         return _REASON_REFUSED
     except OSError as error:
         return str(error) or type(error).__name__
+    except ValueError:  # The status line or its number is too long.
+        return "the response is not HTTP"
 
 
 @cache

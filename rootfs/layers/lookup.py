@@ -23,6 +23,8 @@ from rootfs.errors import NameInvalid
 _FILE_MAX_BYTES = 1024 * 1024
 _SYMLINKS_MAX = 40
 _PATH_COMPONENTS_MAX = 256
+_DESCRIPTORS_MAX = 2048
+"""For one lookup. Each path component takes a descriptor for every layer that has it."""
 _LOOKUP_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 _NOT_FOUND_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
@@ -101,6 +103,8 @@ class _PathResolver:
 
     def _lookup(self, directory: list[int], name: str) -> list[int] | tuple[int, int]:
         """Return a subdirectory's descriptors, or else the entry's parent descriptor and mode (0 if it is missing)."""
+        if len(self._layer_by_fd) > _DESCRIPTORS_MAX:
+            raise NameInvalid("a path in the image leads through too many directories")
         parts: list[int] = []
         for parent in directory:
             try:

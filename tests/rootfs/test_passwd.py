@@ -1,6 +1,7 @@
 """Tests for resolving users and paths in an image's layers, as overlayfs would and without reading the host."""
 
 import os
+import resource
 import stat
 import tarfile
 from pathlib import Path
@@ -112,3 +113,15 @@ def test_find_resolves_symlinks(tmp_path: Path) -> None:
     assert find(paths, "lib/") == ResolvedPath("usr/lib", stat.S_IFDIR)
     assert (find(paths, "lib/x/y"), find(paths, "dangling")) == (ResolvedPath("usr/lib/x/y"), ResolvedPath("usr/such"))
     assert (find(paths, "lib/f/x"), find(paths, "/..")) == (ResolvedPath("usr/lib/f/x"), ResolvedPath("", stat.S_IFDIR))
+
+
+def test_lookup_in_many_layers_cannot_exhaust_descriptors(tmp_path: Path) -> None:
+    (tmp_path / "a").mkdir()
+    (tmp_path / "etc").symlink_to("a/../" * 100)
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (4096, limits[1]))
+    try:
+        with pytest.raises(NameInvalid, match="too many directories"):
+            read([tmp_path] * 127, "etc/passwd")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)

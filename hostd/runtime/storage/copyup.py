@@ -18,7 +18,6 @@ from pathlib import Path
 from hostd.runtime.storage.volumes import run_write_command
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
-from rootfs.passwd import find_user
 
 _COPY_SCRIPT = """
 cd "$1" && export LIBMOUNT_FORCE_MOUNT2=always
@@ -36,14 +35,14 @@ def volume_initializer(layers: Sequence[Path], path: str, user: str = "0") -> Ca
     with suppress(NameInvalid):
         if (resolved := find(layers, path)).kind == stat.S_IFDIR:
             directory = resolved.path
-    is_root = user.partition(":")[0] == "0"
+    uid, _, gid = user.partition(",")[0].partition(":")  # Numeric, and checked at admission, unlike the image's IDs.
+    is_root = uid == "0"
 
     def fill(target: Path) -> None:
         if directory is not None:
             _copy(layers, directory, target)
         if not is_root and target.stat().st_uid == 0 and not any(target.iterdir()):
-            owner = find_user(layers, user.partition(",")[0])
-            os.chown(target, owner.uid, owner.gid)
+            os.chown(target, int(uid), int(gid or uid))
 
     return None if directory is None and is_root else fill
 

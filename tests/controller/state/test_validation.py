@@ -19,7 +19,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import LayerRef, Resources, VolumeMount
+from hostd.types import HealthCheck, ImageDefaults, LayerRef, Resources, VolumeMount
 from tests.hostd.test_admission import VALID_SPEC
 
 KEY = "k" * 32
@@ -127,3 +127,17 @@ def test_release_cannot_store_data_in_the_build_cache() -> None:
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
     with pytest.raises(AppProtected, match="cannot be deleted or changed through the API"):
         validation.check_changeable(App(id="1", name="controller", meta={"system": "true"}))
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        ImageDefaults(volumes=tuple(f"/{index}" + "/a" * 500 for index in range(10))),
+        ImageDefaults(health_check=HealthCheck(kind="none")),
+        ImageDefaults(health_check=HealthCheck(kind="http")),
+    ],
+)
+def test_build_cannot_choose_arbitrary_image_settings(config: ImageDefaults) -> None:
+    new = NewArtifact(kind="slug", layers=VALID_SPEC.layers, config=config)
+    with pytest.raises(Invalid, match="the image's"):
+        validation.validate_artifact(new, 0)

@@ -249,3 +249,15 @@ async def test_http_check_sends_the_configured_host_header() -> None:
     async with serving(handle, 0) as port:
         assert await probe("127.0.0.1", port, HealthCheck(kind="http")) == "GET / returned 400"
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", host="shop.example")) == ""
+
+
+@pytest.mark.parametrize("digit_count", [5_000, 100_000])
+async def test_oversized_status_line_fails_the_probe(digit_count: int) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 " + b"2" * digit_count + b"\r\n")
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        assert await probe("127.0.0.1", port, HealthCheck(kind="http", timeout_s=30)) == "the response is not HTTP"
