@@ -85,6 +85,7 @@ class SpawnerServer:
         self._netns: dict[str, int] = {}
         self._seccomp_filters: dict[str, bytes] = {"": b""}
         self._userns: dict[int, int] = {}
+        self._tainted_uid_bases: set[int] = set()
         self._host_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         self._bounding_set = syscalls.capability_bounding_set()
         self._known_capabilities = syscalls.supported_capabilities()
@@ -311,6 +312,8 @@ class SpawnerServer:
     ) -> SyscallProgram:
         if job is None:
             userns = self._ensure_userns(request["uid_base"])
+            if userns >= 0 and (request["capabilities"] is None or "SYS_ADMIN" in request["capabilities"]):
+                self._tainted_uid_bases.add(request["uid_base"])
         else:
             userns = job.pidfd if job.uid_base else -1
         fds = child.ChildFds(
@@ -335,7 +338,12 @@ class SpawnerServer:
         """Return the fd of the user namespace whose ID 0 is the host ID `uid_base`, or -1 if `uid_base` is 0.
 
         The namespace is cached. That is safe because hostd reuses a range only after its job's processes have exited.
+        It is replaced after a job that could mount. Since Linux 6.7, such a job can register binfmt_misc interpreters,
+        which apply to every process in the namespace for as long as anything refers to that file system.
         """
+        if uid_base in self._tainted_uid_bases:
+            self._tainted_uid_bases.remove(uid_base)
+            os.close(self._userns.pop(uid_base))
         if uid_base and uid_base not in self._userns:
             self._userns[uid_base] = create_userns(uid_base)
         return self._userns[uid_base] if uid_base else -1

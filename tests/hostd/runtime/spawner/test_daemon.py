@@ -641,3 +641,15 @@ class TestZygote:
             await remove_cgroup(group)
         assert self.zygote_pid(spawner) == zygote_pid
         assert await run(spawner, isolation.request("unlimited", "echo", "ready")) == (0, "ready\n", "")
+
+
+async def test_user_namespace_is_not_reused_after_a_job_that_could_mount(
+    spawner: Spawner, isolation: IsolatedRequestFactory
+) -> None:
+    await spawner.spawn(isolation.request("holder", "sleep", "600"))  # The kernel reuses the number of a freed one.
+    outputs = []
+    for job_id, capabilities in (("build", ("SYS_ADMIN",)), ("second", ()), ("third", ())):
+        request = isolation.request(job_id, "readlink", "/proc/self/ns/user", capabilities=capabilities)
+        outputs.append(await run(spawner, request))
+    assert [status for status, _, _ in outputs] == [0, 0, 0]
+    assert outputs[0] != outputs[1] == outputs[2]
