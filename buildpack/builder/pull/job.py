@@ -13,6 +13,7 @@ import hashlib
 import io
 import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -71,7 +72,8 @@ def publish(skopeo: Skopeo, text: str, work_dir: Path) -> None:
 def cache_images(skopeo: Skopeo, texts: list[str], cache_dir: Path) -> None:
     """Leave exactly the current versions of these images in the build cache.
 
-    Earlier builds control the cache's contents, so this reads no file there and writes only into a new directory.
+    Builds control the cache, and one may be running. This therefore reads no file there and only creates new ones.
+    skopeo would follow a planted link, and could overwrite one of this job's programs.
     """
     directory = cache_dir / registries.PULLED_IMAGES_DIR
     if directory.is_symlink() or not directory.is_dir():
@@ -83,7 +85,12 @@ def cache_images(skopeo: Skopeo, texts: list[str], cache_dir: Path) -> None:
     subprocess.run(["rm", "-rf", *stale_paths], check=True)
     for target, reference in targets.items():
         if not target.exists():
-            skopeo.copy(reference, directory / "new", IMAGE_MAX_BYTES)
+            with tempfile.TemporaryDirectory() as download_dir:
+                skopeo.copy(reference, Path(download_dir, "image"), IMAGE_MAX_BYTES)
+                (directory / "new").mkdir()
+                for path in Path(download_dir, "image").iterdir():
+                    with path.open("rb") as source, (directory / "new" / path.name).open("xb") as copy:
+                        shutil.copyfileobj(source, copy)
             (directory / "new").rename(target)
 
 

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,9 +15,11 @@ import pytest
 from buildpack.builder import registries
 from buildpack.builder.image import health_check
 from buildpack.builder.packs.docker.private_images import replace_images
+from buildpack.builder.pull.job import cache_images
 from buildpack.receive.pipeline.images import image_notices
 from controller.types import PULL_COMMAND, ProcessType, Release
 from hostd.types import HealthCheck, ImageDefaults, VolumeMount
+from rootfs.oci.skopeo import Skopeo
 from tests.rootfs.ociimages import image, write_layout
 from tests.rootfs.registries import PASSWORD, USER, create_certificate, push, real_registry
 
@@ -85,3 +88,25 @@ def test_suggested_volumes_have_unused_names() -> None:
     release = Release(app_id="id", number=1, artifact_ids=(), processes={"web": web})
     lines = image_notices("shop", release, ImageDefaults(volumes=("/srv/x", "/a/data", "/b c/.data/")))
     assert [line.partition("volume add ")[2] for line in lines[1::2]] == ["data-2:/a/data", "'data-3:/b c/.data'"]
+
+
+def test_concurrent_build_cannot_redirect_a_pull(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache, program, mkdir = tmp_path / "cache", tmp_path / "program", Path.mkdir
+    cache.mkdir()
+    program.write_text("marker")
+
+    def mkdir_and_plant_link(path: Path, *args: Any, **options: Any) -> None:
+        mkdir(path, *args, **options)
+        if path.parent == cache / registries.PULLED_IMAGES_DIR:
+            (path / "manifest.json").symlink_to(program)
+
+    monkeypatch.setattr(Path, "mkdir", mkdir_and_plant_link)
+    with real_registry(tmp_path / "registry") as host:
+        push(host, write_layout(tmp_path / "layout", image()), "app")
+        (tmp_path / "settings").write_text(json.dumps([{"host": host, "username": USER, "password": PASSWORD}]))
+        monkeypatch.setenv("REGISTRIES_FILE", str(tmp_path / "settings"))
+        environment = {**os.environ, **registries.configure(tmp_path)}
+        skopeo = Skopeo(environment=environment, login_command="", tls_hint="", is_insecure=True)
+        with pytest.raises(FileExistsError):
+            cache_images(skopeo, [f"{host}/app"], cache)
+    assert program.read_text() == "marker"
