@@ -59,6 +59,7 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
     _check_limits(setup, len(await service.list_resources(app)) + len(new_resources) if new_resources else 0)
     _check_required(app, setup, provided)
     release = validation.validate_release(_release_with_setup(base, current, setup, provided), app, clock.now_s())
+    validation.check_env_size(release.env, current.env)
     if (release.env, release.processes) != (current.env, current.processes):
         await store.create_release(replace(release, reason=_REASON, meta={_BASE_META_KEY: current.id}))
 
@@ -113,7 +114,7 @@ def _check_limits(setup: AppSetup, resource_count: int) -> None:
     for subject, count, count_max, command in (
         ("variables", len(names), VARIABLES_MAX, "env set"),
         ("databases", resource_count, RESOURCES_MAX, "resource add"),
-        ("jobs", sum(setup.counts.values()), JOBS_MAX, "scale"),
+        ("jobs", sum(max(count, 0) for count in setup.counts.values()), JOBS_MAX, "scale"),
         ("jobs of one type", max(setup.counts.values(), default=0), SETUP_COUNT_MAX, "scale"),
     ):
         if count > count_max:

@@ -71,6 +71,7 @@ def initial_release(app: App, template: Release, *, copy_env: bool) -> NewReleas
             ports=tuple(ports),
             initial_count=UNSET,
             env=env,
+            files=process.files if copy_env else UNSET,  # They hold secrets, as variables do.
         )
     env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
     return NewRelease(artifact_ids=(), env=env, processes=processes)

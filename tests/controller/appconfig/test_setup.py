@@ -12,7 +12,16 @@ from controller.daemon import ControllerDaemon
 from controller.errors import ReleaseOutdated
 from controller.resources import service
 from controller.state.store import ControllerStore
-from controller.types import POSTDEPLOY_PURPOSE, STAGED_ON_META_KEY, AppSetup, NewApp, NewDeployment, NewJob, NewRelease
+from controller.types import (
+    POSTDEPLOY_PURPOSE,
+    STAGED_ON_META_KEY,
+    AppSetup,
+    NewApp,
+    NewDeployment,
+    NewJob,
+    NewRelease,
+    ProcessType,
+)
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, running_app
@@ -102,3 +111,21 @@ async def test_push_key_changes_a_deployed_app_only_as_the_operator_staged_it(
         await pusher.create_deployment(app.id, deployment)
     await client.create_release(app.id, staged_settings)
     await pusher.create_deployment(app.id, deployment)
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        AppSetup(counts={"web": -1000} | {f"w{index}": 4 for index in range(60)}),
+        AppSetup(defaults=dict.fromkeys("AB", "x" * 100_000)),
+    ],
+)
+async def test_setup_cannot_evade_the_limits(
+    client: FullControllerClient, pusher: FullControllerClient, store: ControllerStore, setup: AppSetup
+) -> None:
+    app = await client.create_app(NewApp(name="shop"))
+    settings = NewRelease(artifact_ids=(), processes={"web": ProcessType(initial_count=1)})
+    release = await client.create_release(app.id, settings)
+    await store.change_app(app.id, lambda app: replace(app, release_id=release.id))
+    with pytest.raises(Invalid, match="the limit is"):
+        await pusher.set_up_app(app.id, setup)

@@ -5,12 +5,23 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from controller.apps.review_apps import REVIEW_APPS_MAX, candidate_names
+from controller.apps.review_apps import REVIEW_APPS_MAX, candidate_names, initial_release
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
-from controller.types import REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment, NewRoute, RouteChange, parse_app_name
+from controller.types import (
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    NewApp,
+    NewDeployment,
+    NewRoute,
+    ProcessType,
+    Release,
+    RouteChange,
+    parse_app_name,
+)
 from discovery.client import Store
 from discovery.wire.errors import Conflict
+from hostd.types import SecretFile
 from router.client import Routes, basic_auth_digest
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -76,3 +87,11 @@ async def test_review_app_inherits_users_and_allowed_networks(
     assert [login.digest for login in route.basic_auth] == [
         basic_auth_digest(route.login_salt, name, password) for name in ("ann", "bob")
     ]
+
+
+@pytest.mark.parametrize("is_template", [True, False])
+def test_mounted_files_are_copied_only_from_a_template(is_template: bool) -> None:
+    web = ProcessType(files=(SecretFile(path="/run/secrets/password", content="marker"),))
+    parent = Release(app_id="1", number=1, artifact_ids=(), processes={"web": web})
+    release = initial_release(App(id="2", name="review"), parent, copy_env=is_template)
+    assert bool(release.processes["web"].files) == is_template
