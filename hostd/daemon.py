@@ -208,6 +208,7 @@ async def open_context(config: HostdConfig) -> AsyncIterator[HostContext]:
             cgroups=cgroups,
             launcher=_create_launcher(config, cgroups, network, storage, spawner, grants),
             launch_slots=asyncio.Semaphore(config.concurrent_job_starts_max),
+            download_slots=asyncio.Semaphore(config.concurrent_job_starts_max),
             registry=clients.registry,
             discovery=DiscoveryProcess(config, spawner) if config.has_discovery else None,
             cluster=clients.cluster,

@@ -48,6 +48,8 @@ class HostContext:
     cgroups: CgroupStep
     launcher: Launcher
     launch_slots: asyncio.Semaphore
+    download_slots: asyncio.Semaphore
+    """Used instead by launches that lack a layer. They can take minutes, and must not delay the others."""
     registry: Registry
     discovery: DiscoveryProcess | None
     cluster: ClusterView | None

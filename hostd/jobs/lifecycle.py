@@ -161,7 +161,8 @@ class JobRun:
         self._needs_relaunch.clear()
 
     async def _launch(self) -> bool:
-        async with self._context.launch_slots:
+        has_layers = all(self._context.storage.layers.has(layer.digest) for layer in self.spec.layers)
+        async with self._context.launch_slots if has_layers else self._context.download_slots:
             outcome = await self._launch_unless_stopped()
             if outcome is None:
                 await self._end("done", None, "stopped")
@@ -210,6 +211,9 @@ class JobRun:
             return error
         except OSError as error:
             return LaunchFailed(str(error))
+        except Exception:  # A launch reads files from an untrusted image, and must not take the node down.
+            log.exception("unexpected error in the launch of job %s", self.spec.id)
+            return LaunchFailed("internal error", hint="see the log of hostd on this node")
 
     def _record_fields(self) -> dict[str, Any]:
         return {} if self._network is None else {"network": self._network, "uid_base": self._uid_base}

@@ -116,7 +116,7 @@ def test_port_conflict_fails_the_second_job(node: LabNode) -> None:
     assert (job.status, job.error and job.error.code) == ("failed", "port_taken")
 
 
-def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> None:
+def test_stalled_layer_downloads_can_be_stopped_and_do_not_block_other_jobs(node: LabNode) -> None:
     listener = subprocess.Popen(
         node.netns_command(
             sys.executable, "-c", "import socket, time; s = socket.create_server(('', 8099)); time.sleep(600)"
@@ -124,9 +124,15 @@ def test_job_can_be_stopped_during_a_stalled_layer_download(node: LabNode) -> No
     )
     try:
         layer = LayerRef(digest="sha256:" + "1" * 64, size_bytes=1000, url=f"http://{node.host_ip}:8099/never")
-        node.start(msgspec.structs.replace(node.spec("stalled", "/bin/true"), layers=(layer,)))
-        wait_until("the job is starting", lambda: node.job("stalled").status == "starting")
-        assert node.stop("stalled").status == "done"
+        ids = [f"stalled-{number}" for number in range(4)]  # the default of concurrent_job_starts_max
+        for id in ids:
+            node.start(msgspec.structs.replace(node.spec(id, "/bin/true"), layers=(layer,)))
+        wait_until("the jobs are starting", lambda: all(node.job(id).status == "starting" for id in ids))
+        node.start(node.spec("not-stalled", "/bin/true"))
+        assert node.wait_ended("not-stalled").status == "done"
+        for id in ids:
+            node.client().request("POST", f"/jobs/{id}/stop")
+        assert {node.wait_ended(id).status for id in ids} == {"done"}
     finally:
         listener.kill()
         listener.wait()
