@@ -154,7 +154,7 @@ def health_check(config: Mapping[str, Any]) -> dict[str, Any] | None:
         return None
 
     def duration_s(name: str, default_s: float) -> float:
-        return min(max((settings.get(name) or 0) / 1e9 or default_s, 0.1), _CHECK_DURATION_MAX_S)
+        return min(max((settings.get(name) or 0) / 1e9 or default_s, 1.0), _CHECK_DURATION_MAX_S)
 
     interval_s, retries = duration_s("Interval", 30), min(max(settings.get("Retries") or 3, 1), 1000)
     start_timeout_s = round(duration_s("StartPeriod", 0) + retries * min(interval_s, 30))

@@ -186,6 +186,8 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
         raise Invalid(f"the start period of the image's health check exceeds {DEPLOY_TIMEOUT_MAX_S:g} s")
     if check and check.kind != "command":
         raise Invalid("the image's health check must be a command", hint="set other kinds with `flynn healthcheck`")
+    if check and check.interval_s < 1:
+        raise Invalid("the image's health check runs more than once a second", hint="raise its interval")
     if len(" ".join(new.config.volumes)) > IMAGE_VOLUME_CHARS_MAX:
         raise Invalid(f"the image's VOLUME paths exceed {IMAGE_VOLUME_CHARS_MAX} characters", hint="declare fewer")
     if not new.layers:
