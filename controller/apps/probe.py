@@ -6,9 +6,10 @@ The request goes directly to a job. A router could answer it without the app, wi
 from __future__ import annotations
 
 import asyncio
+import string
 from collections.abc import Iterable, Sequence
 from contextlib import closing
-from urllib.parse import urlsplit
+from urllib.parse import quote, urljoin, urlsplit
 
 import h11
 
@@ -18,6 +19,7 @@ from hostd.types import Job
 from router.types import Route
 
 TIMEOUT_S = 20.0
+REDIRECTS_MAX = 5
 _READ_BYTES = 65536
 
 
@@ -66,7 +68,7 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
             return AppProbe(url=url)
         path = check.path if check.kind == "http" else urlsplit(url.url).path or "/"
         try:
-            return AppProbe(url=url, path=path, status=await _request_status(host, port, url.url, path))
+            return await _follow_redirects(host, port, url, path)
         except (OSError, h11.ProtocolError) as error:
             # A TCP route or a custom TCP check declares that the port may use another protocol.
             is_http = check.kind in ("http", "http-any") or isinstance(error, ConnectionRefusedError)
@@ -80,16 +82,40 @@ def _describe(error: Exception) -> str:
     return "the connection was refused" if isinstance(error, ConnectionRefusedError) else "no valid HTTP/1.1 response"
 
 
-async def _request_status(host: str, port: int, url: str, path: str) -> int:
-    """Send the request that a router would forward for `url`, and return the status of the final response."""
-    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT)
-    headers = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Accept": "*/*", "User-Agent": "hostd"}
+async def _follow_redirects(host: str, port: int, url: RouteUrl, path: str) -> AppProbe:
+    """Request a path and follow its redirects within `url`, because a home page often only leads to a login page."""
+    target = path
     async with asyncio.timeout(TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(host, port)
-        with closing(writer):
-            writer.write(connection.send(h11.Request(method="GET", target=path, headers=list(headers.items()))))
-            while not isinstance(event := connection.next_event(), h11.Response):
-                if event is h11.NEED_DATA:
-                    await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
-                    connection.receive_data(await reader.read(_READ_BYTES))
-            return event.status_code
+        response = await _request(host, port, url.url, target)
+        for _ in range(REDIRECTS_MAX):
+            if not (next_target := _redirect_target(response, url.url, target)):
+                break
+            target = next_target
+            response = await _request(host, port, url.url, target)
+    return AppProbe(url=url, path=target.partition("?")[0], status=response.status_code)  # A query can hold a token.
+
+
+def _redirect_target(response: h11.Response, url: str, target: str) -> str:
+    """Return the path and query that a response redirects to, or an empty string unless that is below `url`."""
+    location, origin = dict(response.headers).get(b"location"), urljoin(url, "/").removesuffix("/")
+    if not location or not 300 <= response.status_code < 400:
+        return ""
+    try:
+        destination = urljoin(origin + target, quote(location, safe=string.punctuation)).partition("#")[0]
+    except ValueError:
+        return ""
+    return destination.removeprefix(origin) if destination.startswith(url.rstrip("/") + "/") else ""
+
+
+async def _request(host: str, port: int, url: str, target: str) -> h11.Response:
+    """Send the request that a router would forward for `url`, and return the head of the response."""
+    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT, max_incomplete_event_size=_READ_BYTES)
+    headers = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Accept": "*/*", "User-Agent": "hostd"}
+    reader, writer = await asyncio.open_connection(host, port)
+    with closing(writer):
+        writer.write(connection.send(h11.Request(method="GET", target=target, headers=list(headers.items()))))
+        while not isinstance(event := connection.next_event(), h11.Response):
+            await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
+            if event is h11.NEED_DATA:
+                connection.receive_data(await reader.read(_READ_BYTES))
+        return event

@@ -252,7 +252,8 @@ class _ProjectTranslator:
     def _named_ports(self, name: str) -> tuple[Port, ...]:
         if self._runs_once(name):
             return ()
-        app, ports = self._app(self._main[name]), []
+        app = self._app(self._main[name])
+        ports: list[Port] = []
         for port in network.service_ports(self._project, name, app.image.exposed_ports, self._remarks):
             is_web_port = not ports and self._web_port(name)
             label = names.to_label(f"{name}-{port.target}-{port.protocol}".removesuffix("-tcp"), 21)

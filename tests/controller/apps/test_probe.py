@@ -16,6 +16,7 @@ RELEASE = Release(
     id="r", app_id="a", number=1, artifact_ids=(), processes={"web": ProcessType(), "worker": ProcessType()}
 )
 OK = b"HTTP/1.1 200 OK\r\n\r\n"
+REDIRECT = b"HTTP/1.1 302 Found\r\nLocation: %b\r\n\r\n"
 DEFAULT_CHECK = HealthCheck(kind="http-any")
 
 
@@ -26,7 +27,7 @@ async def probe(response: bytes, check: HealthCheck = DEFAULT_CHECK, **counts: i
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
             request.extend(await reader.readuntil(b"\r\n\r\n"))
-            writer.write(response)
+            writer.write(b"HTTP/1.1 500 x\r\n\r\n" if b"GET /broken" in request else response)
 
     labels = {"app": "a", "release": "r", "type": "web"}
     spec = JobSpec(id="j", layers=(), args=(), ports=(Port(service="shop-web", check=check),), labels=labels)
@@ -52,6 +53,10 @@ async def probe(response: bytes, check: HealthCheck = DEFAULT_CHECK, **counts: i
             b"HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 502 x\r\n\r\n",
             "GET / answered 502 Bad Gateway at https://shop.test",
         ),
+        (REDIRECT % b"broken?token=1", "GET /broken answered 500 Internal Server Error at https://shop.test"),
+        (REDIRECT % b"https://shop.test.example.test/broken", ""),
+        (REDIRECT % b"/needs a cookie", ""),
+        (REDIRECT % b"https://[", ""),
         (b"", "no valid HTTP/1.1 response at https://shop.test"),
         (b"-ERR unknown command\r\n", "no valid HTTP/1.1 response at https://shop.test"),
     ],
