@@ -40,6 +40,7 @@ _VERSION_FIELDS = (
 _FIRST_VERSION_WITHOUT_SETUPTOOLS = Version("3.12")
 _APP_OBJECT = re.compile(r"^app\s*(:[^=\n]+)?=(?!=)", re.MULTILINE)
 _STATIC_FILES_UNCONFIGURED = re.compile("without having set the STATIC_ROOT|Unknown command: 'collectstatic'")
+_STREAMLIT_IMPORT = re.compile(r"^(import|from) streamlit\b", re.MULTILINE)
 _PROFILE_SCRIPT = """\
 export VIRTUAL_ENV="$HOME/.hostd/python"
 export PATH="$VIRTUAL_ENV/bin:$PATH"
@@ -71,13 +72,16 @@ def compile(ctx: context.BuildContext) -> None:
 
 
 def release(app: Path) -> Mapping[str, str]:
-    """Return a default `web` process type for Django or a conventional `app` object, if a server is installed."""
+    """Return a default `web` process type for Django, Streamlit or an `app` object, if a server is installed."""
     if (app / "Procfile").is_file():
         return {}
-    has_server = {name: (app / VENV_DIR / "bin" / name).is_file() for name in ("gunicorn", "uvicorn")}
+    has_server = {name: (app / VENV_DIR / "bin" / name).is_file() for name in ("gunicorn", "uvicorn", "streamlit")}
     projects = [file.parent.name for file in app.glob("*/wsgi.py")] if (app / "manage.py").is_file() else []
     if len(projects) == 1 and has_server["gunicorn"]:
         return {"web": f"gunicorn {projects[0]}.wsgi"}
+    for script in ("streamlit_app.py", "app.py", "main.py"):
+        if has_server["streamlit"] and _STREAMLIT_IMPORT.search(context.read_optional(app / script)):
+            return {"web": f"streamlit run {script} --server.port $PORT --server.headless true"}
     for module in ("app", "main", "app.main"):
         if _APP_OBJECT.search(context.read_optional(app / f"{module.replace('.', '/')}.py")):
             if has_server["uvicorn"]:

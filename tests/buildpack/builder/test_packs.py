@@ -122,6 +122,12 @@ def test_python_prefers_lock_files_and_ignores_tool_settings(
         ({"app/main.py": "app = FastAPI()"}, "uvicorn", "uvicorn app.main:app --host 0.0.0.0 --port $PORT"),
         ({"main.py": "if x:\n    app = 1\napp.x = 2\napp == 3"}, "gunicorn", None),
         ({"app.py": "app = Flask(__name__)"}, "", None),
+        ({"app.py": "app = Flask(__name__)"}, "gunicorn streamlit", "gunicorn app:app"),
+        (
+            {"app.py": "import streamlit as st\napp = graph.compile()"},
+            "streamlit uvicorn",
+            "streamlit run app.py --server.port $PORT --server.headless true",
+        ),
         ({"app.py": "app = Flask(__name__)", "Procfile": "worker: python bot.py"}, "gunicorn", None),
     ],
 )
