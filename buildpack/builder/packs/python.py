@@ -6,11 +6,13 @@ matches. Other versions come from conda-forge.
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
@@ -65,7 +67,7 @@ def compile(ctx: context.BuildContext) -> None:
     ctx = _with_python_env(ctx)
     pythondeps.install_procfile_tools(ctx)
     install_default_server(ctx)
-    with assets.built(ctx) as assets_ctx:
+    with assets.built(ctx) as assets_ctx, keep_static_manifests(ctx.app):
         collect_static(assets_ctx)
     output.step("Building runtime environment")
     ctx.write_profile("python", _PROFILE_SCRIPT)
@@ -250,6 +252,22 @@ def install_default_server(ctx: context.BuildContext) -> None:
             output.step(f"Installing {server} to serve the app")
             ctx.run(["uv", "pip", "install", "--quiet", server], f"Failed to install {server}")
             return
+
+
+@contextmanager
+def keep_static_manifests(app: Path) -> Iterator[None]:
+    """Restore the entries that `collectstatic` drops from a committed `staticfiles.json`.
+
+    Some apps commit their collected files, but not the build output that those were collected from. Django fails to
+    render a page that uses a file without an entry.
+    """
+    files = [*app.glob("*/staticfiles.json"), *app.glob("*/*/staticfiles.json")]
+    committed = {file: context.read_optional(file) for file in files}
+    yield
+    for file, text in committed.items():
+        with suppress(FileNotFoundError, ValueError, KeyError, TypeError):  # not one of Django's manifests
+            manifest = json.loads(file.read_bytes())
+            file.write_text(json.dumps(manifest | {"paths": json.loads(text)["paths"] | manifest["paths"]}))
 
 
 def collect_static(ctx: context.BuildContext) -> None:

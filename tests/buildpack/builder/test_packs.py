@@ -492,3 +492,12 @@ def test_rust_slug_omits_programs_of_earlier_builds(tmp_path: Path, monkeypatch:
         (app / "Cargo.toml").write_text(f'[package]\nname = "{name}"\nversion = "0.1.0"\n')
         rust.compile(context.BuildContext(app, tmp_path / "cache", {}, {**os.environ, "TMPDIR": str(tmp_path)}))
         assert [path.name for path in (app / "bin").iterdir()] == [name]
+
+
+def test_committed_static_manifest_keeps_entries_that_were_not_collected_again(tmp_path: Path) -> None:
+    manifest = tmp_path / "static/staticfiles.json"
+    manifest.parent.mkdir()
+    manifest.write_text('{"paths": {"app.css": "app.1.css", "admin.css": "admin.1.css"}}')
+    with python.keep_static_manifests(tmp_path):
+        manifest.write_text('{"paths": {"admin.css": "admin.2.css"}, "version": "1.1"}')
+    assert manifest.read_text() == '{"paths": {"app.css": "app.1.css", "admin.css": "admin.2.css"}, "version": "1.1"}'
