@@ -56,6 +56,9 @@ def deploy(
             f"deploying v{release.number} failed: {error}",
             "the previous release and its settings remain active; see `flynn log -n 50`",
         )
+    if not deployment.processes:
+        print(f"v{release.number} is current, but no processes are running")
+        return
     # `flynn compose up` reports a deploy only at its end, once the services have started and answered.
     is_compose_app = COMPOSE_PROJECT_META_KEY in session.request("GET", session.app_path(), App).meta
     print(

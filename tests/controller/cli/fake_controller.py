@@ -46,6 +46,7 @@ class FakeControllerApi:
         self.apps: dict[str, types.App] = {}
         self.releases: dict[str, list[types.Release]] = {}
         self.process_counts: dict[str, dict[str, int]] = {}
+        self.deploys_jobs = True
         self.jobs: dict[str, types.AppJob] = {}
         self.deployments: list[types.Deployment] = []
         self.routes: list[Route] = []
@@ -332,6 +333,7 @@ class FakeControllerApi:
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now_s = clock.now_s()
         deployment = types.Deployment(
+            processes={"web": 1} if self.deploys_jobs else {},
             id=self.new_id("deployment"),
             app_id=app.id,
             old_release_id=app.release_id,

@@ -63,3 +63,10 @@ def test_deployment_timeout_can_be_read_and_set(flynn: FlynnRunner, app: str) ->
     assert json.loads(flynn.ok("deployment", "timeout", "--json")) == {"timeout_s": 180}
     assert flynn("deployment", "timeout", "0").code == 64
     assert flynn("deployment", "timeout", "3601").code == 64
+
+
+def test_release_without_jobs_is_not_called_deployed(
+    flynn: FlynnRunner, controller: FakeControllerApi, app: str
+) -> None:
+    controller.deploys_jobs = False
+    assert flynn.ok("release", "rollback", "-y").splitlines()[-1] == "v2 is current, but no processes are running"
