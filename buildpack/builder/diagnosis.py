@@ -37,6 +37,9 @@ _HINTS_BY_PATTERN = {
     r"invalid (?:target|source) release|release version \d+ not supported|Unsupported class file major version"
     r"|UnsupportedClassVersionError": "The app needs another Java version. "
     "For the Java buildpack, set java.runtime.version in system.properties.",
+    r"unable to detect version for /": "The build reads the app's version from .git, which builds do not receive.\n"
+    "To supply it: flynn env set SETUPTOOLS_SCM_PRETEND_VERSION=VERSION\n"
+    "A Dockerfile must also declare that variable with ARG.",
     r"ERR_OSSL_EVP_UNSUPPORTED": "The app's build tools predate OpenSSL 3. "
     "To run them: flynn env set NODE_OPTIONS=--openssl-legacy-provider",
 }

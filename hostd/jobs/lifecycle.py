@@ -391,11 +391,14 @@ class JobRun:
         if self.spec.has_host_network:
             return ""
         addresses = drain.listen_addresses(self._job.pid, self.spec.ports[index].protocol)
-        return (
-            f"; the job listens on {', '.join(addresses[:5])}"
-            if addresses
-            else "; the job is not listening on any port"
-        )
+        if not addresses:
+            return "; the job is not listening on any port"
+        hint = f"; the job listens on {', '.join(addresses[:5])}"
+        port, number = self.spec.ports[index], int(addresses[0].rpartition(":")[2])
+        is_set_by_variable = "app" in self.spec.labels and index == 0 and not (port.number or port.target)
+        if is_set_by_variable and len(addresses) == 1 and number != self._target_port(index):
+            hint += f"; to send requests there: flynn env set PORT={number}"
+        return hint
 
     # Stopping and cleanup
 

@@ -18,6 +18,7 @@ from controller.apps import builds
         ("npm error code EAI_AGAIN", "network"),
         ("Could not reach host example.test. Check your network connection and try again.", "network"),
         (f"getaddrinfo ENOTFOUND {builds.PLACEHOLDER_HOST}", "`release: COMMAND`"),
+        ("LookupError: setuptools-scm was unable to detect version for /app.", "from .git"),
         ("KeyError: 'DATABASE_URL'", "flynn resource add postgres"),
         ("error: release version 25 not supported", "java.runtime.version"),
     ],
