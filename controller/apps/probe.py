@@ -71,8 +71,11 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
             return await _follow_redirects(host, port, url, path)
         except (OSError, h11.ProtocolError) as error:
             # A TCP route or a custom TCP check declares that the port may use another protocol.
-            is_http = check.kind in ("http", "http-any") or isinstance(error, ConnectionRefusedError)
-            return AppProbe(url=url, path=path, error=_describe(error)) if is_http else AppProbe()
+            # A command, such as an image's HEALTHCHECK, says nothing about the protocol.
+            has_tcp_route = any(other.kind == "tcp" and other.service == route.service for other in routes)
+            is_http = check.kind in ("http", "http-any") or (check.kind == "command" and not has_tcp_route)
+            has_failed = is_http or isinstance(error, ConnectionRefusedError)
+            return AppProbe(url=url, path=path, error=_describe(error)) if has_failed else AppProbe()
     return AppProbe()
 
 

@@ -53,6 +53,7 @@ _TASK_META_PREFIX = "compose.ran."
 _PLACEHOLDER_TYPE = "not_started"
 """The only process type of an app whose code is fetched. No service's type has an underscore."""
 _PRUNED_SECTIONS = ("env", "processes", "routes", "links")
+_PROTOCOL_HINT = f"for another protocol, set the label {HTTP_PORT_LABEL}=none"
 _RETRY_WINDOW_S, _RETRY_DELAY_S = 60.0, 5.0
 _STABLE_S, _WARM_UP_S, _STOP_TIMEOUT_S = 2.0, 15.0, 120.0
 
@@ -264,6 +265,8 @@ def _run_task(session: Session, step: ServiceStep) -> None:
 
 def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str]]) -> str:
     """Return why an app does not count as deployed, or an empty string."""
+    if probe.url and probe.error:
+        return f"{probe.problem}; {_PROTOCOL_HINT}"
     if probe.problem or probe.is_asleep:
         return probe.problem
     scaled = {type: process for type, process in config.processes.items() if process.count}
@@ -273,7 +276,7 @@ def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str
         route.service for route in config.routes if route.kind == "http" and not (route.domain or route.redirect_host)
     }
     if not probe.url and any(port.service in routed for process in scaled.values() for port in process.ports):
-        return f"it does not answer HTTP; for another protocol, set the label {HTTP_PORT_LABEL}=none"
+        return f"it does not answer HTTP; {_PROTOCOL_HINT}"
     return ""
 
 

@@ -75,3 +75,8 @@ async def test_health_check_selects_the_path_and_the_protocol() -> None:
 async def test_missing_and_stopped_processes_are_reported() -> None:
     assert (await probe(OK, worker=1))[0].problem == "no worker job is up"
     assert (await probe(OK, web=0))[0] == AppProbe(stopped_type="web")
+
+
+async def test_passing_command_check_does_not_replace_an_answer() -> None:
+    result, _ = await probe(b"", HealthCheck(kind="command"))
+    assert result.problem == "no valid HTTP/1.1 response at https://shop.test"
