@@ -51,6 +51,14 @@ class ConfigPlan:
     changes: list[ConfigChange]
     notes: list[str]
 
+    @property
+    def has_early_changes(self) -> bool:
+        """Whether anything changes before the deployment, and would therefore remain if that fails."""
+        sections = ("app", "routes", "links", "resources", "deploy_timeout_s", "build_memory_bytes")
+        return any(change.path.startswith(sections) for change in self.changes) or any(
+            process.count == 0 and self.snapshot.counts.get(type) for type, process in self.target.processes.items()
+        )
+
 
 def plan(
     snapshot: AppSnapshot,

@@ -63,6 +63,7 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
     from controller.appconfig.document import parse_config
     from controller.appconfig.types import PRUNABLE_SECTIONS
     from controller.cli.apply import apply_plan, plan_config
+    from controller.cli.deploy_checks import check_image, not_serving, probe_app
 
     config = parse_config(_read_file(file), "<stdin>" if file == "-" else file)
     if session.has_explicit_app or not config.name:
@@ -75,16 +76,22 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
     print(f"Changes to {config.name}:" if plan.changes else f"No changes to {config.name}")
     for line in (*(f"  {change}" for change in plan.changes), *plan.notes):
         print(line, flush=True)
-    if is_dry_run or not plan.changes:
+    if is_dry_run:
         return
-    if not is_confirmed and not output.confirm(f"Apply these changes to {config.name}?"):
+    if plan.changes and not is_confirmed and not output.confirm(f"Apply these changes to {config.name}?"):
         raise CommandFailed("cancelled; nothing was changed")
+    if plan.deploys_source and plan.has_early_changes:
+        check_image(session, plan.target)
     try:
         apply_plan(session, plan)
     except (ServiceError, CommandFailed, KeyboardInterrupt):
         output.print_notice("The file was not applied completely. `flynn apply` shows and applies what remains.")
         raise
-    print(f"Applied the configuration of {config.name}")
+    # A release that failed its first deploy stays current, so a repeated command may have nothing to change.
+    if config.source and (problem := probe_app(session.for_app(config.name)).problem):
+        raise not_serving(config.name, problem)
+    if plan.changes:
+        print(f"Applied the configuration of {config.name}")
 
 
 def _read_file(path: str) -> bytes:

@@ -18,6 +18,10 @@ APP_JSON = {
     "formation": {"web": {"quantity": 2}, "worker": {"quantity": 1}},
     "scripts": {"postdeploy": "[[ $TOKEN = right ]] && echo $KEY >> /data/seeded"},
 }
+ANSWERS_500 = (
+    r"mkdir /tmp/cgi-bin; printf '#!/bin/sh\necho Status: 500 Error\necho\n' > /tmp/cgi-bin/index.cgi; "
+    "chmod +x /tmp/cgi-bin/index.cgi; exec httpd -f -p $PORT -h /tmp"
+)
 CONFIG = """
 name: queue
 source: {image: "IMAGE"}
@@ -72,11 +76,34 @@ def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox,
         assert flynn("apply", str(file), "--prune") == "No changes to queue\n"
 
         exported = flynn("export")
-        file.write_text(CONFIG.replace("IMAGE", image + "-missing") + "env: {A: b}")
+        file.write_text(CONFIG.replace("IMAGE", image + "-missing") + "env: {A: b}\ndeploy_timeout_s: 99")
         assert sandbox.try_run("flynn", "apply", str(file), "-y").status != 0
         flynn("deploy", "--image", image)
         assert flynn("export") == exported
         assert flynn("scale").split() == ["server=2"]
     finally:
         sandbox.try_run("flynn", "-a", "queue", "delete", "-y", "--with-volumes")
+        sandbox.try_run("flynn", "registry", "remove", registry.address)
+
+
+@pytest.mark.scenario
+def test_failed_apply_creates_no_app_or_fails_again(sandbox: Sandbox, registry: LabRegistry) -> None:
+    def failed_apply(image: str) -> str:
+        file, web = sandbox.directory / "broken.yaml", {"command": ANSWERS_500}
+        file.write_text(json.dumps({"name": "broken", "source": {"image": image}, "processes": {"web": web}}))
+        result = sandbox.try_run("flynn", "apply", str(file), "-y")
+        assert result.status != 0, result.text
+        return result.text
+
+    image = registry.add("tiny")
+    sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
+    try:
+        assert "failed to pull" in failed_apply(image + "-missing")
+        apps = sandbox.run("flynn", "apps").out
+        assert "broken" not in apps
+        assert "image-check" not in apps
+        for _ in range(2):
+            assert "answered 500" in failed_apply(image)
+    finally:
+        sandbox.try_run("flynn", "-a", "broken", "delete", "-y")
         sandbox.try_run("flynn", "registry", "remove", registry.address)

@@ -11,7 +11,21 @@ from controller.types import AppVolume
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
 
-group = CliGroup("compose", help="Deploy the services of a compose file.")
+_LEADING_OPTIONS = ("-f", "--file", "-p", "--project-name", "--env-file", "--profile", "--cluster")
+
+
+class ComposeGroup(CliGroup):
+    """Accepts options before the subcommand, where `docker compose` requires them."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse `-f FILE up` as `up -f FILE`."""
+        count = 0
+        while count < len(args) and args[count].partition("=")[0] in _LEADING_OPTIONS:
+            count += 1 if "=" in args[count] else 2
+        return super().parse_args(ctx, [*args[count : count + 1], *args[:count], *args[count + 1 :]])
+
+
+group = ComposeGroup("compose", help="Deploy the services of a compose file.")
 
 
 def _project_options(callback: CommandCallback) -> CommandCallback:

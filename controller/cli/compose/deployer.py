@@ -17,10 +17,11 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from controller.appconfig.planning import ConfigPlan
-from controller.appconfig.types import AppConfig, ConfigChange, ProcessConfig
+from controller.appconfig.types import AppConfig, ConfigChange
 from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.apply import apply_plan, plan_config, read_config
+from controller.cli.deploy_checks import fetch_only, not_serving, probe_app
 from controller.cli.edge.urls import port_url
 from controller.cli.job import attach_to_job
 from controller.cli.scale import scale_and_wait
@@ -50,12 +51,10 @@ from router.types import RouteStatus
 _SERVICE_META_KEY = "compose.service"
 _TASK_META_PREFIX = "compose.ran."
 """Prefix, followed by a process type, of the key for the release in which that task last succeeded."""
-_PLACEHOLDER_TYPE = "not_started"
-"""The only process type of an app whose code is fetched. No service's type has an underscore."""
 _PRUNED_SECTIONS = ("env", "processes", "routes", "links")
 _PROTOCOL_HINT = f"for another protocol, set the label {HTTP_PORT_LABEL}=none"
 _RETRY_WINDOW_S, _RETRY_DELAY_S = 60.0, 5.0
-_STABLE_S, _WARM_UP_S, _STOP_TIMEOUT_S = 2.0, 15.0, 120.0
+_STABLE_S, _STOP_TIMEOUT_S = 2.0, 120.0
 
 
 def project_apps(session: Session, project_name: str) -> dict[str, App]:
@@ -157,11 +156,12 @@ class ProjectDeployer:
                 if main not in self._apps:
                     self._apps[main] = self._create_app(config.name, main, undo)
                 # A single deployment fails harmlessly by itself. A trial build would have no cache.
-                is_one_of_several_images = config.source and config.source.image and not is_one_change
+                is_harmless = is_one_change and not plan.has_early_changes
+                checks_image = config.source and config.source.image and not is_harmless
                 stops_for_task = main in with_tasks and len(config.processes) > 1
                 if not plan.snapshot.deployed_types:
                     self._fetch(main, config)
-                elif plan.deploys_source and (is_one_of_several_images or stops_for_task):
+                elif plan.deploys_source and (checks_image or stops_for_task):
                     name = f"compose-check-{secrets.token_hex(4)}"
                     with ExitStack() as cleanup:
                         self._create_app(name, name, cleanup)
@@ -178,9 +178,7 @@ class ProjectDeployer:
 
     def _fetch(self, main: str, config: AppConfig) -> None:
         print(f"\nFetching {main}", flush=True)
-        processes = {_PLACEHOLDER_TYPE: ProcessConfig(count=0, command=("true",))}
-        stopped = AppConfig(name=config.name, source=config.source, env=config.env, processes=processes)
-        apply_plan(self._session, self._plan_app(main, stopped))
+        apply_plan(self._session, self._plan_app(main, fetch_only(config)))
         self._fetched_images[main] = _image(self._session.for_app(config.name))
 
     # Starting
@@ -228,9 +226,9 @@ class ProjectDeployer:
         time.sleep(_STABLE_S)  # A job without a port is up as soon as it starts.
         rows = []
         for main, session in sessions.items():
-            name, probe = self._apps[main].name, _probe(session)
+            name, probe = self._apps[main].name, probe_app(session)
             if problem := _problem(self.translation.apps[main], probe, first_jobs[main] & _up_jobs(session)):
-                raise CommandFailed(f"{name} is not serving: {problem}", f"see the cause with: flynn -a {name} log")
+                raise not_serving(name, problem)
             routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
             urls = [probe.url.url] if probe.url else []
             urls += [port_url(session, route) for route in routes if route.kind != "http"]
@@ -283,13 +281,3 @@ def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str
 def _up_jobs(session: Session) -> set[tuple[str, str]]:
     jobs = session.request("GET", session.app_path("jobs"), list[AppJob])
     return {(job.type, job.id) for job in jobs if job.type and job.state == "up"}
-
-
-def _probe(session: Session) -> AppProbe:
-    """Probe an app, and give one that answers with an error time to warm up."""
-    deadline_s = clock.monotonic_s() + _WARM_UP_S
-    while True:
-        probe = session.request("GET", session.app_path("probe"), AppProbe)
-        if not probe.problem or not probe.url or clock.monotonic_s() > deadline_s:
-            return probe
-        time.sleep(1)

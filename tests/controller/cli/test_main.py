@@ -264,3 +264,12 @@ def test_command_modules_are_imported_lazily() -> None:
     script = "import sys; from controller.cli.main import main; main(['version']); print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert not {target.partition(":")[0] for target in cli.COMMANDS.values()} & set(result.stdout.split())
+
+
+def test_compose_takes_options_before_its_subcommand(
+    unconfigured_flynn: FlynnRunner, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    received: dict[str, object] = {}
+    monkeypatch.setattr(LEAF_COMMANDS["compose up"], "callback", received.update)
+    unconfigured_flynn.ok("compose", "-p", "down", "--file=a", "up", "-f", "b")
+    assert (received["name"], received["files"]) == ("down", ("a", "b"))
