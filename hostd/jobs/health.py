@@ -103,6 +103,8 @@ async def _probe_http(host: str, port: int, check: HealthCheck) -> str:
         response = await reader.read(_READ_BYTES)
         if not response:
             return _REASON_NO_RESPONSE
+        if b"HTTP/".startswith(response[:5]) and b"\n" not in response:  # The status line can arrive in pieces.
+            response += await reader.readline()
         if match := re.match(rb"HTTP/1\.[01] (5\d\d)\b", response):
             return _REASON_SERVER_ERROR + match[1].decode()
         with contextlib.suppress(TimeoutError, OSError):

@@ -261,3 +261,18 @@ async def test_oversized_status_line_fails_the_probe(digit_count: int) -> None:
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         assert await probe("127.0.0.1", port, HealthCheck(kind="http", timeout_s=30)) == "the response is not HTTP"
+
+
+@pytest.mark.parametrize("offset", [1, 9, 11])
+async def test_server_error_is_recognized_in_a_split_status_line(offset: int) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(response[:offset])
+            await asyncio.sleep(0.05)
+            writer.write(response[offset:])
+
+    response = b"HTTP/1.1 500 Error\r\n\r\n"
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        assert "status 500" in await probe("127.0.0.1", port, HealthCheck(kind="http-any"))
