@@ -147,8 +147,11 @@ def pack_tarball(tarball: IO[bytes], label: str, destination: IO[bytes]) -> Uplo
 
 def _tarball_files(archive: tarfile.TarFile) -> Iterator[SourceFile]:
     members = [member for member in archive if not member.isdir() and ".git" not in member.name.split("/")]
+    names = [member.name for member in members]
     _check_end(archive)
-    top_directories = {member.name[: member.name.find("/") + 1] for member in members}
+    # `tar -c ./shop` has the top directory `./shop/`. Only `tar -c .` stores the member `.` itself.
+    start = 0 if "." in archive.getnames() else len("./")
+    top_directories = {name[: name.find("/", start if name.startswith("./") else 0) + 1] for name in names}
     top_directory = top_directories.pop() if len(top_directories) == 1 else ""
     for member in members:
         if member.name.startswith("/") or ".." in member.name.split("/"):

@@ -74,7 +74,7 @@ def test_limits_name_the_file(home: Path, monkeypatch: pytest.MonkeyPatch, limit
         source_digest(home)
 
 
-@pytest.mark.parametrize("command", ["tar -c -C shop .", "tar -cz shop", "tar -cJ shop"])
+@pytest.mark.parametrize("command", ["tar -c -C shop .", "tar -cz shop", "tar -cJ shop", "tar -c ./shop"])
 def test_tarball_is_normalized(command: str) -> None:
     shell("git init -q shop; echo hi >shop/Dockerfile; ln shop/Dockerfile shop/copy; ln -s copy shop/link")
     packed = io.BytesIO()
