@@ -222,7 +222,7 @@ class Builder:
             result: BuildResult = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
             layers = await self._store_layers(result, blobs, source.repository_id or source.app.id)
         except BlobNotFound as error:
-            raise AppBuildFailed("the build ended without a slug", hint="push again") from error
+            raise AppBuildFailed("the build ended without a slug", hint="deploy again") from error
         except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
             raise AppBuildFailed(f"failed to parse the build result: {error}") from error
         artifact = await self._controller.create_artifact(
@@ -248,7 +248,7 @@ class Builder:
             )
         blob = await self._blobstore.commit_temp(blobs.instance, blobs.slug, app_id=app_id)
         if blob.digest != result.digest:
-            raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="push again")
+            raise AppBuildFailed("the uploaded slug does not match the digest in the build result", hint="deploy again")
         layer = LayerRef(
             digest=blob.digest,
             size_bytes=blob.size_bytes,
@@ -261,7 +261,7 @@ class Builder:
 
 def _check_build_job(job: AppJob) -> None:
     if job.state == "failed":
-        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="push again")
+        raise AppBuildFailed(f"the build job could not be started: {job.error}", hint="deploy again")
     if job.exit_status == 137:
         raise AppBuildFailed(
             "the build was killed",

@@ -101,7 +101,7 @@ class JobRunner:
             return await anext(update async for update in changes if update.state in _TERMINAL_JOB_STATES)
         except NotFound as error:
             raise AppBuildFailed(
-                "the build job no longer exists", hint="its host may have stopped; push again"
+                "the build job no longer exists", hint="its host may have stopped; deploy again"
             ) from error
 
     async def _stop_job(self, app: App, job: AppJob) -> None:

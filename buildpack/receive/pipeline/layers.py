@@ -54,7 +54,7 @@ async def commit_layers(
             continue
         blob = await commit_part(index)
         if blob.digest != layer.digest:
-            raise AppBuildFailed("an uploaded layer does not match the digest in the build result", hint="push again")
+            raise AppBuildFailed("an uploaded layer does not match the digest in the build result", hint="deploy again")
         references[blob.digest] = LayerRef(
             digest=blob.digest,
             size_bytes=blob.size_bytes,

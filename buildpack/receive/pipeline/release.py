@@ -215,7 +215,7 @@ class Releaser:
             if event.status == "failed":
                 raise DeploymentFailed(
                     f"the new release failed to start: {event.error}",
-                    hint="the old release keeps serving" if has_old_release else "fix the error and push again",
+                    hint="the old release keeps serving" if has_old_release else "fix the error and deploy again",
                 )
 
 

@@ -38,6 +38,7 @@ async def verify(controller: ControllerClient, app: App, report: ProgressCallbac
         raise AppNotServing(
             f"{app.name} is not serving: {probe.problem}",
             hint=f"the release stays current, so that you can debug it; see the cause with: flynn -a {app.name} log\n"
+            "to return to an earlier release, if there is one: flynn release rollback\n"
             "to check another page instead: flynn healthcheck set web --path PATH",
         )
     if probe.stopped_type:
