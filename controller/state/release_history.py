@@ -40,6 +40,7 @@ def rollback_processes(old: Release, current: Release) -> dict[str, ProcessType]
                 command=process.command,
                 entrypoint=process.entrypoint,
                 env=process.env,
+                files=process.files,
                 user=process.user,
                 working_dir=process.working_dir,
             )

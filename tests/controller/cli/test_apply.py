@@ -105,3 +105,10 @@ async def test_interrupted_apply_still_restarts_the_jobs_for_a_new_link(
     assert await asyncio.to_thread(apply) == ["jobs"]
     assert old_job.spec.id not in [job.spec.id for job in host.up_jobs()]
     assert await asyncio.to_thread(apply) == []
+
+
+async def test_rollback_restores_mounted_files(flynn: AsyncFlynnRunner, client: FullControllerClient) -> None:
+    for content in (b"first", b"second"):
+        await flynn("apply", "-", "-y", stdin=b"processes: {web: {files: [{path: /etc/a, content: %s}]}}" % content)
+    await flynn("release", "rollback", "-y")
+    assert "content: first" in (await flynn("export", "--secrets")).out
