@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import string
 from collections.abc import Iterable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from urllib.parse import quote, urljoin, urlsplit
 
 import h11
@@ -76,6 +76,12 @@ async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls:
             is_http = check.kind in ("http", "http-any") or (check.kind == "command" and not has_tcp_route)
             has_failed = is_http or isinstance(error, ConnectionRefusedError)
             return AppProbe(url=url, path=path, error=_describe(error)) if has_failed else AppProbe()
+    for host, port, check in listeners.values():
+        if check.kind == "http-any":  # The port has no URL, and this check accepts a first release that answers 500.
+            with suppress(OSError, h11.ProtocolError):
+                async with asyncio.timeout(TIMEOUT_S):
+                    return AppProbe(path="/", status=(await _request(host, port, "http://localhost", "/")).status_code)
+            break
     return AppProbe()
 
 

@@ -20,7 +20,9 @@ REDIRECT = b"HTTP/1.1 302 Found\r\nLocation: %b\r\n\r\n"
 DEFAULT_CHECK = HealthCheck(kind="http-any")
 
 
-async def probe(response: bytes, check: HealthCheck = DEFAULT_CHECK, **counts: int) -> tuple[AppProbe, bytes]:
+async def probe(
+    response: bytes, check: HealthCheck = DEFAULT_CHECK, route_ids: str = "12", **counts: int
+) -> tuple[AppProbe, bytes]:
     """Probe an app whose only job is a web job that sends `response`. Return the result and the request."""
     request = bytearray()
 
@@ -37,7 +39,7 @@ async def probe(response: bytes, check: HealthCheck = DEFAULT_CHECK, **counts: i
             RELEASE,
             Formation(app_id="a", release_id="r", processes={"web": 1} | counts),
             jobs=[Job(spec=spec, host_id="h", status="running", is_up=True, host_ip="127.0.0.1", ports=ports)],
-            routes=[Route(id=id, kind="http", service="shop-web") for id in "12"],
+            routes=[Route(id=id, kind="http", service="shop-web") for id in route_ids],
             urls=[RouteUrl(route_id="1", url="https://*.shop.test"), RouteUrl(route_id="2", url="https://shop.test")],
             is_asleep=False,
         )
@@ -80,3 +82,8 @@ async def test_missing_and_stopped_processes_are_reported() -> None:
 async def test_passing_command_check_does_not_replace_an_answer() -> None:
     result, _ = await probe(b"", HealthCheck(kind="command"))
     assert result.problem == "no valid HTTP/1.1 response at https://shop.test"
+
+
+async def test_server_error_is_reported_for_an_app_with_only_a_wildcard_route() -> None:
+    result, _ = await probe(b"HTTP/1.1 500 x\r\n\r\n", route_ids="1")
+    assert result.problem == "GET / answered 500 Internal Server Error"
