@@ -31,6 +31,8 @@ REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
 """Metadata keys of a review app: the ID of its parent, and its branch."""
 COMPOSE_PROJECT_META_KEY = "compose.project"
 """Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
+DETECTED_PORT_META_KEY = "web.port"
+"""Metadata key of a release: the fixed port on which `web` was found to listen. A `PORT` variable takes precedence."""
 APPLIANCE_META_KEY = "appliance"
 """Metadata key of a system app that runs a database service. Its value is the name of the provider."""
 REVIEW_COPY_META_KEY = "review.copy"
@@ -440,6 +442,8 @@ class AppJob(StrictStruct, frozen=True, kw_only=True):
     ended_at: float = 0
     exit_status: int | None = None
     error: str = ""
+    detected_port: int | msgspec.UnsetType = msgspec.UNSET
+    """See `hostd.types.Job`."""
 
 
 class NewJob(StrictStruct, frozen=True, kw_only=True):

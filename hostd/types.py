@@ -548,6 +548,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     is_stop_requested: bool = False
     end_reason: str = ""
     error: ErrorBody | None = None
+    detected_port: int = 0
+    """For a job that was stopped while it ignored its `PORT`, the only reachable TCP port that it listened on."""
 
 
 class Pressure(msgspec.Struct, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ import msgspec
 from controller.state.validation import is_system
 from controller.types import (
     BUILD_COMMAND,
+    DETECTED_PORT_META_KEY,
     RESOURCE_REFERENCE,
     App,
     AppJob,
@@ -250,6 +251,7 @@ def job_spec(
         labels["scope"] = "global"
     env = {"PATH": DEFAULT_PATH} | config.env | release.env | process.env
     ports = ports_of(app.name, type, with_image_check(process, config), tcp_services=tcp_services)
+    detected_port = release.meta.get(DETECTED_PORT_META_KEY, "") if type == "web" else ""
     return JobSpec(
         id=id,
         layers=layers_of(artifacts),
@@ -257,7 +259,7 @@ def job_spec(
         env=env | _platform_env(app, release.id, type, host, process),
         working_dir=process.working_dir or config.working_dir or "/",
         user=process.user if process.user != "0" else config.user or "0",
-        ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", "")),
+        ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", detected_port)),
         links=_links(app, release.env),
         volumes=process.volumes,
         secrets=process.files or (),
@@ -360,5 +362,6 @@ def app_job_of(job: Job) -> AppJob:
         started_at=job.started_at,
         ended_at=job.ended_at,
         exit_status=job.exit_status,
+        detected_port=job.detected_port or msgspec.UNSET,
         error=job.error.message if job.error else "",
     )

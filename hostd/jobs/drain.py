@@ -41,8 +41,13 @@ def is_listening(pids: Iterable[int], port: int) -> bool:
 
 def is_udp_port_bound(pid: int, port: int) -> bool:
     """Return whether a UDP socket in the network namespace of `pid` is bound to `port`, other than on loopback."""
-    addresses = (address.rpartition(":") for address in listen_addresses(pid, "udp"))
-    return any(int(number) == port and not ip_address(host.strip("[]")).is_loopback for host, _, number in addresses)
+    return port in reachable_ports(pid, "udp")
+
+
+def reachable_ports(pid: int, protocol: str) -> set[int]:
+    """Return the listening ports in the network namespace of `pid`, except those on loopback."""
+    addresses = (address.rpartition(":") for address in listen_addresses(pid, protocol))
+    return {int(number) for host, _, number in addresses if not ip_address(host.strip("[]")).is_loopback}
 
 
 def listen_addresses(pid: int, protocol: str = "tcp") -> list[str]:

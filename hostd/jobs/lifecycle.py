@@ -394,11 +394,19 @@ class JobRun:
         if not addresses:
             return "; the job is not listening on any port"
         hint = f"; the job listens on {', '.join(addresses[:5])}"
-        port, number = self.spec.ports[index], int(addresses[0].rpartition(":")[2])
-        is_set_by_variable = "app" in self.spec.labels and index == 0 and not (port.number or port.target)
-        if is_set_by_variable and len(addresses) == 1 and number != self._target_port(index):
+        if "app" in self.spec.labels and index == 0 and (number := self._detect_fixed_port()):
             hint += f"; to send requests there: flynn env set PORT={number}"
         return hint
+
+    def _detect_fixed_port(self) -> int:
+        """Return the value for `Job.detected_port`."""
+        job, ports = self._job, self.spec.ports
+        if job.status != "running" or job.is_up or self.spec.has_host_network or len(ports) != 1:
+            return 0
+        if ports[0].number or ports[0].target or ports[0].protocol != "tcp":
+            return 0
+        numbers = drain.reachable_ports(job.pid, "tcp")
+        return numbers.pop() if len(numbers) == 1 and job.ports[0] not in numbers else 0
 
     # Stopping and cleanup
 
@@ -407,7 +415,14 @@ class JobRun:
         job = self._job
         was_running = job.status in ("running", "stopping")
         record = {"is_stop_requested": self._is_restart_prevented}
-        await self._context.records.change(self.spec.id, "stopping", record=record, status="stopping", is_up=False)
+        await self._context.records.change(
+            self.spec.id,
+            "stopping",
+            record=record,
+            status="stopping",
+            is_up=False,
+            detected_port=self._detect_fixed_port(),
+        )
         self.stopping_or_ended.set()
         for checker in checkers:
             checker.cancel()

@@ -103,3 +103,13 @@ def test_push_is_reported_as_deployed_only_after_the_app_answered(app: Versioned
     commit(app.sandbox, app.directory, "Fix the page")
     assert "GET / answered 200 OK" in app.push().text.partition("Application deployed")[2]
     assert app.page() == "fine"
+
+
+def test_fixed_port_is_detected_by_the_first_push_and_kept(app: VersionedApp) -> None:
+    app.sandbox.run("flynn", "deployment", "timeout", "20", cwd=app.directory)
+    server = NODEJS_APP["server.js"].replace("process.env.PORT", "3000")
+    assert push(app, NODEJS_APP | {"server.js": server}) == ""
+    wait_until("the app serves", lambda: app.page() == "fine")
+    app.sandbox.run("flynn", "env", "set", "A=b", cwd=app.directory)
+    assert push(app, {"server.js": server.replace("fine", "again")}) == ""
+    wait_until("the new version serves", lambda: app.page() == "again")

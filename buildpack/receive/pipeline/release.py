@@ -9,12 +9,14 @@ import asyncio
 import hashlib
 import json
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
 
 import msgspec
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
 from buildpack.receive.pipeline import images
-from buildpack.receive.pipeline.jobs import RETRY_DELAY_S, JobRunner, reconnecting
+from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, RETRY_DELAY_S, JobRunner, reconnecting
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
 from buildpack.receive.pipeline.verification import verify
 from buildpack.types import BuildResult
@@ -22,6 +24,7 @@ from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
     COMPOSE_PROJECT_META_KEY,
+    DETECTED_PORT_META_KEY,
     POSTDEPLOY_PURPOSE,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
@@ -39,6 +42,7 @@ from controller.types import (
     is_web,
     service_name,
 )
+from discovery.wire.errors import ServiceError
 from hostd.types import Port
 
 SHELL_COMMAND = ("/bin/sh", "-c")
@@ -108,6 +112,19 @@ class Releaser:
             await self._run_release_command(source.app, release, build_output.result, report)
         if build_output.postdeploy:
             await self._run_postdeploy(source.app, release, build_output, report)
+        release = await self._roll_out(source, build_output, release, current_release, report)
+        await verify(self._controller, source.app, report, "Application deployed")
+        return release
+
+    async def _roll_out(
+        self,
+        source: BuildSource,
+        build_output: BuildOutput,
+        release: Release,
+        current_release: Release | None,
+        report: ProgressCallback,
+    ) -> Release:
+        """Deploy a release. If a first `web` job ignores `PORT`, try once more with the port that it listens on."""
         # If another deployment interferes, rebase the release on its result and retry.
         while (deployment := await self._start_deployment(release, current_release)) is None:
             await asyncio.sleep(RETRY_DELAY_S)
@@ -116,11 +133,34 @@ class Releaser:
                     latest_release,
                     await self._create_release(source, latest_release, build_output),
                 )
-        await self._follow_deployment(
-            deployment, report, has_old_release=bool(current_release and current_release.artifact_ids)
-        )
-        await verify(self._controller, source.app, report, "Application deployed")
+        try:
+            await self._follow_deployment(
+                deployment, report, has_old_release=bool(current_release and current_release.artifact_ids)
+            )
+        except DeploymentFailed:
+            is_first_attempt = initial_counts(release, current_release) and DETECTED_PORT_META_KEY not in release.meta
+            if not (is_first_attempt and (port := await self._detected_port(release))):
+                raise
+            await report(
+                f"-----> The app ignores $PORT and listens on port {port}. Starting it again with that port..."
+            )
+            await report("       Later deploys keep it. To choose another one: flynn env set PORT=NUMBER")
+            source = replace(source, meta={**source.meta, DETECTED_PORT_META_KEY: str(port)})
+            release = await self._create_release(source, current_release, build_output)
+            return await self._roll_out(source, build_output, release, current_release, report)
         return release
+
+    async def _detected_port(self, release: Release) -> int:
+        """Return the fixed port of a failed release's `web` job, or 0. Its host reports it when the job is stopped."""
+        with suppress(TimeoutError, ServiceError):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                while True:
+                    jobs = await self._controller.jobs(release.app_id, include_ended=True)
+                    jobs = [job for job in jobs if (job.release_id, job.type) == (release.id, "web")]
+                    if all(job.state != "starting" for job in jobs):
+                        return next((job.detected_port for job in jobs if job.detected_port), 0)
+                    await asyncio.sleep(RETRY_DELAY_S)
+        return 0
 
     async def _start_deployment(self, release: Release, base: Release | None) -> Deployment | None:
         """Start a deployment. Return `None` if another one is in progress or has replaced the base release."""
@@ -169,6 +209,7 @@ class Releaser:
         self, source: BuildSource, current_release: Release | None, build_output: BuildOutput
     ) -> Release:
         paths = "\n".join(build_output.result.paths)
+        detected_port = current_release.meta.get(DETECTED_PORT_META_KEY) if current_release else None
         current_release = await self._staged_release(source) or current_release
         previous_processes = current_release.processes if current_release else {}
         result = build_output.result
@@ -189,6 +230,7 @@ class Releaser:
                 env=current_release.env if current_release else {},
                 processes=processes,
                 meta={
+                    **({DETECTED_PORT_META_KEY: detected_port} if detected_port else {}),
                     **source.meta,
                     "git": "true",
                     "git.commit": source.commit,
