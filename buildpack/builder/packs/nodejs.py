@@ -229,7 +229,9 @@ def _start_argv(scripts: Mapping[str, Any]) -> list[str]:
     script = str(scripts.get("start", ""))
     alias = re.fullmatch(r"(?:npm|yarn|pnpm)(?: run)? ([\w:-]+)", script)
     argv = str(scripts.get(alias[1], script) if alias else script).split()
-    return [word for word in argv if "=" not in word and word not in ("cross-env", "npx")]
+    argv = [word for word in argv if "=" not in word and word not in ("cross-env", "npx")]
+    # npx also accepts a package, such as @11ty/eleventy@3, in place of its program.
+    return [re.sub(r"^@[\w.-]+/|@.*", "", argv[0]), *argv[1:]] if argv else []
 
 
 def _page_mtimes_ns(app: Path) -> dict[Path, int]:

@@ -307,6 +307,7 @@ def test_dev_dependencies_follow_heroku_variables(
         ({}, False),
         ({"start": "node ."}, True),
         ({"start": "vite"}, False),
+        ({"start": "npx @11ty/eleventy@3 --serve"}, False),
         ({"start": "PORT=3000 react-scripts start"}, False),
         ({"start": "npm run dev", "dev": "ng serve"}, False),
         ({"start": "yarn serve", "serve": "node dist/server.js"}, True),
