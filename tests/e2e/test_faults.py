@@ -49,12 +49,15 @@ class VersionedApp:
         (sandbox.directory / "faulty_ssh").write_text(config)
         self.environment = {"GIT_SSH_COMMAND": f"ssh -F {sandbox.directory}/faulty_ssh"}
 
-    def create(self) -> None:
+    def create_empty(self) -> None:
         sh("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-C", "faulty@lab", "-f", str(self.key_file))
         self.sandbox.run("flynn", "key-add", f"{self.key_file}.pub")
         self.directory.mkdir()
         self.sandbox.run("git", "init", "-q", "-b", "main", cwd=self.directory)
         self.sandbox.run("flynn", "create", "faulty", cwd=self.directory)
+
+    def create(self) -> None:
+        self.create_empty()
         self.commit_new_version()
         assert self.push().status == 0
         self.sandbox.run("flynn", "scale", "web=2", cwd=self.directory)

@@ -38,6 +38,14 @@ def app(sandbox: Sandbox) -> Iterator[VersionedApp]:
     app.remove()
 
 
+@pytest.fixture
+def empty_app(sandbox: Sandbox) -> Iterator[VersionedApp]:
+    app = VersionedApp(sandbox)
+    app.create_empty()
+    yield app
+    app.remove()
+
+
 def push(app: VersionedApp, files: Mapping[str, str]) -> str:
     """Commit and push these files. Return git's output if the push was rejected, or else an empty string."""
     for name, text in files.items():
@@ -82,7 +90,8 @@ def test_broken_release_is_rejected_and_old_release_keeps_serving(
     assert app.page() == "fine"
 
 
-def test_push_is_reported_as_deployed_only_after_the_app_answered(app: VersionedApp) -> None:
+def test_push_is_reported_as_deployed_only_after_the_app_answered(empty_app: VersionedApp) -> None:
+    app = empty_app
     output = push(app, {"requirements.txt": "", "app.py": "", "Procfile": "release: true\n"})
     assert "has nothing to run" in output
 
@@ -102,10 +111,11 @@ def test_push_is_reported_as_deployed_only_after_the_app_answered(app: Versioned
     (app.directory / "page.py").write_text(LAZY_IMPORT_APP["page.py"])
     commit(app.sandbox, app.directory, "Fix the page")
     assert "GET / answered 200 OK" in app.push().text.partition("Application deployed")[2]
-    assert app.page() == "fine"
+    app.check_serves("fine")
 
 
-def test_fixed_port_is_detected_by_the_first_push_and_kept(app: VersionedApp) -> None:
+def test_fixed_port_is_detected_by_the_first_push_and_kept(empty_app: VersionedApp) -> None:
+    app = empty_app
     app.sandbox.run("flynn", "deployment", "timeout", "20", cwd=app.directory)
     server = NODEJS_APP["server.js"].replace("process.env.PORT", "3000")
     assert push(app, NODEJS_APP | {"server.js": server}) == ""
