@@ -93,14 +93,17 @@ def _describe(error: Exception) -> str:
 
 async def _follow_redirects(host: str, port: int, url: RouteUrl, path: str) -> AppProbe:
     """Request a path and follow its redirects within `url`, because a home page often only leads to a login page."""
-    target = path
+    base_url, target = url.url, path
+    secure_url = base_url.replace("http://", "https://", 1)
     async with asyncio.timeout(TIMEOUT_S):
-        response = await _request(host, port, url.url, target)
+        response = await _request(host, port, base_url, target)
         for _ in range(REDIRECTS_MAX):
-            if not (next_target := _redirect_target(response, url.url, target)):
+            if dict(response.headers).get(b"location", b"").startswith(secure_url.encode()):
+                base_url = secure_url
+            if not (next_target := _redirect_target(response, base_url, target)):
                 break
             target = next_target
-            response = await _request(host, port, url.url, target)
+            response = await _request(host, port, base_url, target)
     return AppProbe(url=url, path=target.partition("?")[0], status=response.status_code)  # A query can hold a token.
 
 

@@ -21,7 +21,7 @@ DEFAULT_CHECK = HealthCheck(kind="http-any")
 
 
 async def probe(
-    response: bytes, check: HealthCheck = DEFAULT_CHECK, route_ids: str = "12", **counts: int
+    response: bytes, check: HealthCheck = DEFAULT_CHECK, route_ids: str = "12", scheme: str = "https", **counts: int
 ) -> tuple[AppProbe, bytes]:
     """Probe an app whose only job is a web job that sends `response`. Return the result and the request."""
     request = bytearray()
@@ -40,7 +40,10 @@ async def probe(
             Formation(app_id="a", release_id="r", processes={"web": 1} | counts),
             jobs=[Job(spec=spec, host_id="h", status="running", is_up=True, host_ip="127.0.0.1", ports=ports)],
             routes=[Route(id=id, kind="http", service="shop-web") for id in route_ids],
-            urls=[RouteUrl(route_id="1", url="https://*.shop.test"), RouteUrl(route_id="2", url="https://shop.test")],
+            urls=[
+                RouteUrl(route_id="1", url="https://*.shop.test"),
+                RouteUrl(route_id="2", url=f"{scheme}://shop.test"),
+            ],
             is_asleep=False,
         )
     return result, bytes(request)
@@ -87,3 +90,9 @@ async def test_passing_command_check_does_not_replace_an_answer() -> None:
 async def test_server_error_is_reported_for_an_app_with_only_a_wildcard_route() -> None:
     result, _ = await probe(b"HTTP/1.1 500 x\r\n\r\n", route_ids="1")
     assert result.problem == "GET / answered 500 Internal Server Error"
+
+
+async def test_redirect_to_https_is_followed() -> None:
+    result, requests = await probe(REDIRECT % b"https://shop.test/broken", scheme="http")
+    assert result.status == 500
+    assert b"X-Forwarded-Proto: https" in requests
