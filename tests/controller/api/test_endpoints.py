@@ -25,6 +25,7 @@ from controller.errors import (
     SshKeyExists,
     SshKeyNotFound,
     UnknownProcessType,
+    WebhookNotFound,
 )
 from controller.types import (
     AppChange,
@@ -54,7 +55,7 @@ from tests.support.waiting import async_wait_until
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
 
 
-async def test_only_ping_and_the_api_document_are_public(controller: ControllerDaemon) -> None:
+async def test_only_ping_the_api_document_and_signed_webhooks_need_no_key(controller: ControllerDaemon) -> None:
     address = f"http://127.0.0.1:{controller.port}"
     async with HttpClient(address) as anonymous_client, HttpClient(address, key="x" * 32) as wrong_key_client:
         assert await anonymous_client.request("GET", "/ping") == b"ok\n"
@@ -62,7 +63,7 @@ async def test_only_ping_and_the_api_document_are_public(controller: ControllerD
         for path, operations in document["paths"].items():
             for method in operations:
                 for http in (anonymous_client, wrong_key_client):
-                    with pytest.raises(Unauthorized):
+                    with pytest.raises(WebhookNotFound if path == "/webhooks/{app_id}" else Unauthorized):
                         await http.request(method.upper(), path.replace("{", "").replace("}", ""))
 
 

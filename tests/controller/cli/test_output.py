@@ -45,7 +45,7 @@ def test_slow_response_shows_progress(
     result = flynn("apps")
     assert result.code == 0
     assert "... waiting for the controller (" in result.err
-    assert result.out.startswith("ID")
+    assert result.out.startswith("NAME")
 
 
 def test_fast_response_shows_no_progress(flynn: FlynnRunner) -> None:
