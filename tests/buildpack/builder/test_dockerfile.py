@@ -10,6 +10,7 @@ import pytest
 
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import dockerfile
+from buildpack.builder.packs.docker.storage import LastStageTracker
 from buildpack.builder.packs.docker.syntax import translate
 
 
@@ -87,3 +88,23 @@ def test_dockerfile_defaults_to_its_context_and_stays_in_the_app(tmp_path: Path)
 def test_failed_step_gets_no_registry_hint() -> None:
     log = 'Error: 401 Unauthorized\nError: building at STEP "RUN login || echo unauthorized": exit status 1\n'
     assert not dockerfile.failure_hint(log)
+
+
+def test_results_of_interleaved_stages_are_not_taken_for_the_last_stage() -> None:
+    log = """\
+[2/3] STEP 2/3: COPY --from=base /a .
+[1/3] STEP 2/2: ADD root.tar /
+--> 111111111111
+[3/3] STEP 1/4: FROM scratch
+[3/3] STEP 2/4: WORKDIR /srv
+--> aaaaaaaaaaaa
+[3/3] STEP 3/4: COPY --from=build /greeting .
+--> 222222222222
+[2/3] STEP 3/3: RUN make
+--> 333333333333
+--> bbbbbbbbbbbb
+[3/3] STEP 4/4: COPY server /server
+--> cccccccccccc
+"""
+    assert list(filter(None, map(LastStageTracker().parse, log.splitlines()))) == ["a" * 12, "c" * 12]
+    assert list(map(LastStageTracker().parse, ["STEP 2/2: RUN make", "--> " + "d" * 12])) == ["", "d" * 12]

@@ -28,7 +28,7 @@ from buildpack.builder.errors import BuildError
 
 _CHUNK_BYTES = 1024**2
 _FILE_ENTRY = 1
-_LAST_STAGE_START = re.compile(r"(?:\[(\d+)/\1\] )?STEP 1/\d+: FROM ")
+_STEP_START = re.compile(r"(?:\[(?P<stage>\d+)/(?P<stage_count>\d+)\] )?STEP [\d/]+: (?P<instruction>.*)")
 _STEP_RESULT = re.compile(r"--> ([0-9a-f]{12})$")
 
 
@@ -113,6 +113,27 @@ class BuildahStorage:
         return image.PackedLayer(blob.digest, blob.size_bytes, slug.MEDIA_TYPE, limit_bytes)
 
 
+class LastStageTracker:
+    """Finds the results of the last stage's steps in buildah's output.
+
+    A result line does not name its stage. Only one stage runs at a time, but they start in any order, and a step that
+    reads from another stage lets the others run. The line that follows such a step may therefore belong to any stage.
+    """
+
+    def __init__(self) -> None:
+        self._expects_result = False
+
+    def parse(self, line: str) -> str:
+        """Return the short image ID if the line is certain to be a result of the last stage, or an empty string."""
+        if step := _STEP_START.match(line):
+            may_wait = step["instruction"].startswith("FROM ") or "from=" in step["instruction"].lower()
+            self._expects_result = step["stage"] == step["stage_count"] and not may_wait
+        elif self._expects_result and (result := _STEP_RESULT.match(line)):
+            self._expects_result = False
+            return result[1]
+        return ""
+
+
 class LayerPublisher:
     """Exports and uploads an image's new layers while its later steps are still running.
 
@@ -124,16 +145,14 @@ class LayerPublisher:
         self._file = work_dir / "layer.tar.zst"
         self._uploader = image.LayerUploader()
         self._published_ids: list[str] = []
-        self._is_in_last_stage = False
+        self._last_stage = LastStageTracker()
         self._thread = ThreadPoolExecutor(1)
         self._tasks: list[Future[None]] = []
 
     def observe(self, line: str) -> None:
         """Read a line of buildah's output, and start to publish the step that it reports as finished."""
-        if _LAST_STAGE_START.match(line):
-            self._is_in_last_stage = True
-        elif self._is_in_last_stage and (step := _STEP_RESULT.match(line)):
-            self._tasks.append(self._thread.submit(self._publish, step[1]))
+        if image_id := self._last_stage.parse(line):
+            self._tasks.append(self._thread.submit(self._publish, image_id))
 
     def finish(self, name: str) -> list[dict[str, Any]]:
         """Publish the rest of the named image, and return the `BuildResult`'s `layers`. Raises `BuildError`."""
