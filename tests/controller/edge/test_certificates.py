@@ -254,6 +254,7 @@ async def test_listing_shows_the_end_of_a_rate_limit_and_why_a_wildcard_is_not_o
 
 async def test_listing_shows_the_last_acme_error(client: FullControllerClient, raw_store: Store) -> None:
     await client.create_app(NewApp(name="shop"))
+    await wait_for_names(raw_store, f"*.{DOMAIN}", "shop.localhost")
     status = AcmeStatus(name=f"*.{DOMAIN}", error="refused", error_kind="refused", next_attempt_at=5)
     await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
     errors = {name: (info.error, info.next_attempt_at) for name, info in (await client.certificates("shop")).items()}

@@ -431,23 +431,28 @@ async def test_http3_is_advertised_only_if_it_is_served(edge: EdgeUnderTest, set
 
 @pytest.mark.parametrize("balance", ["round_robin", "least_connections", "random"])
 async def test_balance_algorithm_changes_without_a_reload(edge: EdgeUnderTest, balance: str) -> None:
-    has_arrived, may_respond = asyncio.Event(), asyncio.Event()
+    stalled_count, arrived_count = 4, 0  # With a lead of only one request, HAProxy sometimes sees a tie.
+    have_arrived, may_respond = asyncio.Event(), asyncio.Event()
 
-    async def stall_first_request() -> None:
-        if not has_arrived.is_set():
-            has_arrived.set()
+    async def stall_first_requests() -> None:
+        nonlocal arrived_count
+        arrived_count += 1
+        if arrived_count == stalled_count:
+            have_arrived.set()
+        if arrived_count <= stalled_count:
             await may_respond.wait()
 
     await edge.serve(route("web", "a.test", is_sticky=True))
-    pid = edge.haproxy.pid
-    async with backend("one", stall_first_request) as one, backend("two", stall_first_request) as two:
-        await edge.haproxy.apply(build_table([route("web", "a.test", balance=balance)], {"web": [one, two]}))
-        async with asyncio.TaskGroup() as group:
-            stalled = group.create_task(edge.send("a.test"))
-            await asyncio.wait_for(has_arrived.wait(), 20)
-            texts = [(await edge.send("a.test")).text for _ in range(100)]
-            may_respond.set()
-    busy_count, alternates = texts.count(stalled.result().text), len(set(texts[::2])) == 1 and texts[0] != texts[1]
+    pid, routes = edge.haproxy.pid, [route("web", "a.test", balance=balance)]
+    async with backend("busy", stall_first_requests) as busy, backend("idle") as idle, asyncio.TaskGroup() as group:
+        await edge.haproxy.apply(build_table(routes, {"web": [busy]}))
+        for _ in range(stalled_count):
+            group.create_task(edge.send("a.test"))
+        await asyncio.wait_for(have_arrived.wait(), 20)
+        await edge.haproxy.apply(build_table(routes, {"web": [busy, idle]}))
+        texts = [(await edge.send("a.test")).text for _ in range(110)][10:]  # A new server joins mid-rotation.
+        may_respond.set()
+    busy_count, alternates = texts.count("busy http"), len(set(texts[::2])) == 1 and texts[0] != texts[1]
     assert (busy_count == 0, alternates) == (balance == "least_connections", balance == "round_robin")
     assert edge.haproxy.pid == pid
 
