@@ -21,6 +21,7 @@ purge: ## Run make down, then delete the data, images and installed code
 deps: ## Install the test dependencies
 	@$(PROVISION) packages test
 	@$(PROVISION) venv $(VENV) test,legacy
+	@$(VENV)/bin/python -m tests.support.npm
 
 check: deps ## Check lint, types, imports and documents (part of make test)
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py

@@ -876,6 +876,12 @@ class ClusterInfo(StrictStruct, frozen=True, kw_only=True):
     """git-receive's public keys, each as `TYPE BASE64`."""
 
 
+class DashboardInfo(StrictStruct, frozen=True, kw_only=True):
+    """Where the dashboard is served. Each origin is `https://HOST`, and the first is the one for links."""
+
+    origins: tuple[str, ...]
+
+
 class BucketAccess(StrictStruct, frozen=True, kw_only=True):
     """The location of an S3-compatible blob bucket, and the credentials for it.
 

@@ -134,6 +134,8 @@ class EdgeSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """A route for `NAME.DOMAIN` also serves `NAME.ALIAS`, unless another route has that name."""
     previous_domains: tuple[str, ...] = ()
     """Earlier values of `domain`. They are alias domains, and a route under one of them has aliases too."""
+    dashboard_domain: str = ""
+    """If set, the dashboard's only host name, instead of `dashboard.DOMAIN` and its aliases."""
     trusted_proxies: tuple[str, ...] = ()
     """Networks in CIDR notation whose `X-Forwarded-For` and `X-Forwarded-Proto` headers are believed."""
     has_http3: bool = False

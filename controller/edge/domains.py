@@ -65,6 +65,16 @@ def choose_address(nodes: Iterable[Node], up_ids: Collection[str], client_choice
     return external_address(best_node) if best_node else _LOOPBACK_ADDRESS
 
 
+def resolvable_name(route: Route, settings: EdgeSettings, address: str) -> str:
+    """Return a route's domain, or else an alias that leads to `address` if that domain is a placeholder."""
+    label, _, parent = route.domain.partition(".")
+    if parent not in PLACEHOLDER_DOMAINS or len(host_names(route, settings)) == 1:
+        return route.domain
+    if settings.domain not in PLACEHOLDER_DOMAINS:
+        return f"{label}.{settings.domain}"
+    return f"{label}.{'localhost' if address == _LOOPBACK_ADDRESS else sslip_domain(address)}"
+
+
 async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettings, address: str) -> list[RouteUrl]:
     """Return the URLs of the HTTP routes, for a client that reaches a node at `address`. Raises `Unavailable`.
 
@@ -74,15 +84,9 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
     all_records = await Certificates(store).list() if len(routes) > _SINGLE_READS_MAX else None
     for route in (route for route in routes if route.kind == "http"):
         names, local_url = host_names(route, settings), ""
-        label, _, parent = route.domain.partition(".")
-        name, path = route.domain, "" if route.path == "/" else route.path
-        if parent in PLACEHOLDER_DOMAINS and len(names) > 1:
-            if settings.domain not in PLACEHOLDER_DOMAINS:
-                name = f"{label}.{settings.domain}"
-            elif address == _LOOPBACK_ADDRESS:
-                name = f"{label}.localhost"
-            else:
-                name, local_url = f"{label}.{sslip_domain(address)}", f"http://{label}.localhost{path}"
+        name, path = resolvable_name(route, settings, address), "" if route.path == "/" else route.path
+        if name != route.domain and settings.domain in PLACEHOLDER_DOMAINS and address != _LOOPBACK_ADDRESS:
+            local_url = f"http://{name.partition('.')[0]}.localhost{path}"
         has_own_certificate = bool(route.certificate and name == route.domain)
         is_https = has_own_certificate or await _has_public_certificate(store, name, all_records)
         url = f"{'https' if is_https else 'http'}://{name}{path}"

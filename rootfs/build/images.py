@@ -20,7 +20,7 @@ from time import monotonic
 
 import msgspec
 
-from rootfs.build import layer_tar, python_layers, recipes, sources
+from rootfs.build import layer_tar, npm, python_layers, recipes, sources
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
@@ -307,11 +307,13 @@ class _ImageBuild:
 
         return self._layer(recipe.name, key, build)
 
-    # --- tools and Python
+    # --- tools, assets and Python
 
     def _extra_layer(
         self, recipe: Recipe, kind: recipes.ExtraLayer, lower_layers: list[Future[StoredLayer]]
     ) -> StoredLayer:
+        if kind == "assets":
+            return self._assets_layer()
         if kind == "tools":
             has_modules = any(wheel.has_python_modules for wheel in recipe.wheels)
             return self._tools_layer(recipe, lower_layers[0].result() if has_modules else None)
@@ -334,6 +336,13 @@ class _ImageBuild:
             return layer_tar.pack_files(files, target)
 
         return self._layer(label, key, build)
+
+    def _assets_layer(self) -> StoredLayer:
+        def build(target: Path) -> StoredLayer:
+            self._report("assets: fetching npm packages")
+            return layer_tar.pack_files(npm.asset_files(self._cache.scratch), target)
+
+        return self._layer("assets", f"assets-{npm.project_key(npm.ASSETS_PROJECT_DIR)}", build, can_be_outdated=False)
 
     def _deps_layer(self, base_layer: StoredLayer) -> StoredLayer:
         distributions = python_layers.deps()

@@ -43,7 +43,7 @@ class ProcessResult:
 
 def proxy_environment() -> dict[str, str]:
     """Return the host's proxy and CA variables, which are needed to reach package repositories."""
-    names = {"SSL_CERT_FILE", "PIP_CERT", "REQUESTS_CA_BUNDLE"}
+    names = {"SSL_CERT_FILE", "PIP_CERT", "REQUESTS_CA_BUNDLE", "npm_config_registry", "NPM_CONFIG_REGISTRY"}
     return {k: v for k, v in os.environ.items() if k in names or k.endswith("_CERTS") or k.lower().endswith("_proxy")}
 
 

@@ -1,12 +1,14 @@
-"""Endpoint that describes the cluster."""
+"""Endpoints that describe the cluster."""
 
 from __future__ import annotations
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.edge.dashboard import dashboard_origins
 from controller.edge.domains import external_address
 from controller.types import (
     ClusterInfo,
+    DashboardInfo,
 )
 from discovery.wire.version import VERSION
 from hostd.client import NodeRecords
@@ -32,3 +34,9 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
         addresses=tuple(external_address(node) for node in nodes),
         git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
     )
+
+
+@endpoints.add("GET", "/dashboard", Permission.PUBLIC, query={"address": "the node address that the client uses"})
+async def get_dashboard(request: ApiRequest[None]) -> DashboardInfo:
+    """Get the origins at which the dashboard is served."""
+    return DashboardInfo(origins=await dashboard_origins(request.backend.store, request.http.query.get("address", "")))

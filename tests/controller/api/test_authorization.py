@@ -46,7 +46,7 @@ REQUEST_BODIES = {
 """A well-formed body for each type with required fields. None of them is a request that a push would make."""
 
 ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
-PUBLIC_ENDPOINTS = {"GET /ping", "GET /openapi.json", "POST /webhooks/{app_id}"}
+PUBLIC_ENDPOINTS = {"GET /ping", "GET /dashboard", "GET /openapi.json", "POST /webhooks/{app_id}"}
 PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
     "GET /cluster/ca",

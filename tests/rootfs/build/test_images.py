@@ -37,7 +37,7 @@ def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: 
     mounts_before = cache_mounts()
     output: list[str] = []
     first_build = build_images(tmp_path / "images", CACHE_DIR, source_dir, progress=output.append)
-    assert {image.name for image in first_build} == {"base", "system", "stack", "build"}
+    assert {image.name for image in first_build} == {"base", "system", "system-dashboard", "stack", "build"}
     assert ImageStore(tmp_path / "images").images() == tuple(sorted(first_build, key=lambda image: image.name))
     by_name = {image.name: image for image in first_build}
     assert by_name["stack"].layers[0] == by_name["system"].layers[0] == by_name["base"].layers[0]
