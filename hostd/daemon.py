@@ -133,6 +133,7 @@ class HostDaemon:
             group.create_task(context.peer_prober.run(context.conditions))
         if context.discovery is not None:
             group.create_task(context.discovery.run())
+            group.create_task(context.network.isolation.follow(context.network.install_isolation))
             group.create_task(context.checks.watch_store(lambda: context.registry.last_error))
         if isinstance(context.launcher.grants, StoreGrants):
             group.create_task(context.launcher.grants.run(self._jobs_with_grants))

@@ -1,7 +1,7 @@
 """The types of hostd's API. `JobSpec` is the desired state of a job, and `Job` is its observed state.
 
 All types are frozen. Requests are decoded once, at the edge, and unknown fields are rejected. hostd stores `labels`,
-filters by them and returns them, but does not interpret them.
+filters by them and returns them. The label `app` also selects a job's network policy and log drains.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ HOST_SERVICE = "hostd"
 INTERNAL_ROUTER_HOST = "router.internal"
 """A name in every job's /etc/hosts for its node's gateway address, where the router serves the internal routes."""
 INTERNAL_ROUTER_PORTS = range(15700, 15956)
-"""The TCP ports of `INTERNAL_ROUTER_HOST`. All jobs can connect to them, and no job can publish them."""
+"""The TCP ports of `INTERNAL_ROUTER_HOST`. Only local jobs can connect to them, and no job can publish them."""
 MIB = 1024 * 1024
 VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
 _RESOURCE_RANGES = {
@@ -207,6 +207,28 @@ class JobLink(StrictStruct, frozen=True, kw_only=True):
     port: int
     service: str = ""
     internal_port: int = 0
+
+
+NETWORK_POLICY_KEY = "/discoverd/network_policy"
+"""The key of the `NetworkPolicy`. The controller derives it from other records, so backups omit it."""
+PLATFORM_CLIENT = "platform"
+"""The client in a `NetworkPolicy` that can reach every port."""
+
+
+class NetworkPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """The ports of the cluster's nodes that each app can connect to. Port ranges are inclusive and do not overlap.
+
+    Attributes:
+        is_enabled: Close `APP_PORTS`, `INTERNAL_ROUTER_PORTS` and `fixed_ports` to apps, except for their `open_ports`.
+        fixed_ports: The private ports of apps outside `APP_PORTS`.
+        clients: By app ID, the opaque names of the clients that the app acts as, such as its team and itself.
+        open_ports: By client, the ports that it can reach over TCP and UDP.
+    """
+
+    is_enabled: bool = False
+    fixed_ports: tuple[tuple[int, int], ...] = ()
+    clients: dict[str, tuple[str, ...]] = {}
+    open_ports: dict[str, tuple[tuple[int, int], ...]] = {}
 
 
 LINKS_MAX = 200

@@ -63,6 +63,30 @@ class AddressPolicy:
 
 
 @dataclass(frozen=True, kw_only=True)
+class PortGrant:
+    """Lets the jobs at `addresses` reach `ports`, which are inclusive ranges. Neither may be empty."""
+
+    addresses: tuple[IPv4Address, ...]
+    ports: tuple[tuple[int, int], ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class IsolationRules:
+    """Closes ports to the local jobs that have no grant for them.
+
+    That applies to the inclusive TCP and UDP ranges `closed_ports` of local jobs and of `members`, and to
+    `NatConfig.gateway_tcp_ports`. Every packet from the client is checked, so removing a grant ends open connections.
+
+    The client's node filters, and it knows only one address of each member. A node therefore also refuses other members'
+    jobs that connect to `closed_ports` at any of its other addresses.
+    """
+
+    members: frozenset[IPv4Address]
+    closed_ports: tuple[tuple[int, int], ...]
+    grants: tuple[PortGrant, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
 class NatConfig:
     """The parameters of the base ruleset.
 
@@ -126,6 +150,9 @@ class Nat(Protocol):
 
     async def set_policies(self, policies: Iterable[AddressPolicy]) -> None:
         """Replace all per-address policies."""
+
+    async def set_isolation(self, rules: IsolationRules | None) -> None:
+        """Replace the isolation rules, or remove them. `ensure_base_rules` preserves them."""
 
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Replace the devices from which only replies and connections to published (DNAT) ports are forwarded."""

@@ -26,11 +26,21 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, NatBackend, NatConfig, PortMapping, Transport
+from netns.nat import (
+    JOB_SOURCE_PORTS,
+    METADATA_NETWORKS,
+    AddressPolicy,
+    IsolationRules,
+    NatBackend,
+    NatConfig,
+    PortMapping,
+    Transport,
+)
 
 _XTABLES_LOCK_FILE = Path("/run/xtables.lock")
 _LOCK_TIMEOUT_S = 10.0
 _COMMIT_ATTEMPTS = 8
+_MULTIPORT_RANGES_MAX = 7  # iptables-extensions(8): 15 ports, and a range counts as two
 _T = TypeVar("_T")
 
 
@@ -143,6 +153,25 @@ class LegacyNat:
                 rules.append(("ANTISPOOF", Rule(source=f"!{policy.address}/32", matches=sender, target="DROP")))
         await self._replace_chains(("METADATA", "STORE", "ANTISPOOF"), rules)
 
+    async def set_isolation(self, rules: IsolationRules | None) -> None:
+        """Rebuild the chain ISOLATE and the chains ISO-* that it jumps to in one commit."""
+        chains = _isolation_chains(self._config, rules) if rules else {}
+
+        def change(table: Any) -> bool:
+            old_chains = [chain.name for chain in table.chains if chain.name.startswith(self._chain("ISO-"))]
+            if not old_chains and not chains:
+                return False
+            for name in (self._chain("ISOLATE"), *old_chains):
+                table.flush_entries(name)
+            for name in old_chains:
+                table.delete_chain(name)
+            for name in chains.keys() - {"ISOLATE"}:
+                table.create_chain(self._chain(name))
+            self._append(table, ((name, rule) for name, chain in chains.items() for rule in chain))
+            return True
+
+        await self._change_table("filter", change)
+
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Rebuild the chain of uplinks in one commit."""
         rules = [("UPLINKS", Rule(in_interface=device, target="FROM-UPLINK")) for device in sorted(set(devices))]
@@ -150,6 +179,7 @@ class LegacyNat:
 
     async def remove_all(self) -> None:
         """Remove the node's chains, and the jumps to them, from both tables."""
+        await self.set_isolation(None)
         await self._change_table("nat", lambda table: self._remove_base(table, _nat_base(self._config)))
         await self._change_table("filter", lambda table: self._remove_base(table, _filter_base(self._config)))
 
@@ -331,6 +361,7 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
     return _BaseRuleset(
         chains={
             "FORWARD": (
+                Rule(target="ISOLATE"),
                 Rule(in_interface=config.bridge, target="FROM-JOBS"),
                 Rule(out_interface=config.bridge, target="TO-JOBS"),
                 Rule(target="UPLINKS"),
@@ -341,6 +372,7 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
                 Rule(target="DROP"),
             ),
             "INPUT": (
+                Rule(in_interface=config.bridge, destination=f"{config.subnet[1]}/32", target="ISOLATE"),
                 Rule(in_interface=config.bridge, target="TO-HOST"),
                 Rule(in_interface="!lo", destination=f"{config.subnet[1]}/32", target="DROP"),
                 Rule(in_interface="!lo", target="HOST-PORTS"),
@@ -380,6 +412,7 @@ def _filter_base(config: NatConfig) -> _BaseRuleset:
             "PEERS",
             "PEER-JOBS",
             "UPLINKS",
+            "ISOLATE",
         ),
         hooks=(("FORWARD", Rule(target="FORWARD")), ("INPUT", Rule(target="INPUT"))),
     )
@@ -440,6 +473,51 @@ def _to_host_rules(config: NatConfig, flow_limit: Rule) -> tuple[Rule, ...]:
         Rule(protocol="icmp", matches=(("icmp", "icmp-type", "echo-request"),), target="ACCEPT"),
         Rule(target="REFUSE"),
     )
+
+
+def _isolation_chains(config: NatConfig, rules: IsolationRules) -> dict[str, list[Rule]]:
+    """Return the rules by chain. A granted packet continues in TO-HOST or FROM-JOBS, which never return."""
+    bridge, gateway, tcp_ports = config.bridge, f"{config.subnet[1]}/32", config.gateway_tcp_ports
+    members = [f"{address}/32" for address in sorted(rules.members)]
+    gateway_ranges = [(tcp_ports[0], tcp_ports[-1])] if tcp_ports else []
+    return {
+        "ISOLATE": [
+            Rule(matches=(("conntrack", "ctdir", "REPLY"),), target="RETURN"),
+            Rule(destination=gateway, protocol="tcp", target="ISO-GATEWAY"),
+            *_port_rules("dports", rules.closed_ports, "ISO-CLOSED"),
+        ],
+        "ISO-GATEWAY": _port_rules("dports", gateway_ranges, "ISO-GRANTS"),
+        "ISO-CLOSED": [
+            Rule(in_interface=bridge, out_interface=bridge, target="ISO-GRANTS"),
+            *(Rule(in_interface=bridge, destination=member, target="ISO-GRANTS") for member in members),
+            *(Rule(out_interface=bridge, source=member, target="ISO-PEER") for member in members),
+        ],
+        "ISO-PEER": [
+            *(Rule(matches=(("conntrack", "ctorigdst", member),), target="RETURN") for member in members),
+            *_port_rules("sports", [(JOB_SOURCE_PORTS[0], JOB_SOURCE_PORTS[-1])], "REFUSE"),
+        ],
+        "ISO-GRANTS": [
+            *(
+                Rule(source=f"{address}/32", target=f"ISO-{index}")
+                for index, grant in enumerate(rules.grants)
+                for address in grant.addresses
+            ),
+            Rule(target="REFUSE"),
+        ],
+        **{f"ISO-{index}": _port_rules("dports", grant.ports, "ISO-PASS") for index, grant in enumerate(rules.grants)},
+        "ISO-PASS": [Rule(destination=gateway, target="TO-HOST"), Rule(target="FROM-JOBS")],
+    }
+
+
+def _port_rules(option: str, ranges: Iterable[tuple[int, int]], target: str) -> list[Rule]:
+    """Return the TCP and UDP rules that match inclusive port ranges. `option` is `dports` or `sports`."""
+    texts = [str(first) if first == last else f"{first}:{last}" for first, last in ranges]
+    lists = [",".join(texts[i : i + _MULTIPORT_RANGES_MAX]) for i in range(0, len(texts), _MULTIPORT_RANGES_MAX)]
+    return [
+        Rule(protocol=protocol, matches=(("multiport", option, ports),), target=target)
+        for ports in lists
+        for protocol in ("tcp", "udp")
+    ]
 
 
 def _mapping_rules(mappings: Iterable[PortMapping]) -> dict[str, list[tuple[str, Rule]]]:

@@ -16,7 +16,16 @@ from ipaddress import IPv4Address
 from typing import Any
 
 from netns.errors import KernelError
-from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS, AddressPolicy, NatBackend, NatConfig, PortMapping, Transport
+from netns.nat import (
+    JOB_SOURCE_PORTS,
+    METADATA_NETWORKS,
+    AddressPolicy,
+    IsolationRules,
+    NatBackend,
+    NatConfig,
+    PortMapping,
+    Transport,
+)
 from netns.syscalls import Nftables
 
 _BASE_RULESET = """
@@ -100,6 +109,33 @@ add rule ip {name} to_host_ports fib saddr type local accept
 add rule ip {name} to_host_ports drop
 """
 
+# This is a separate table, so that rewriting the base rules never removes it, and no packet traverses it while unused.
+_ISOLATION_RULESET = """
+table ip {table} {{
+    chain refuse {{
+        meta l4proto tcp reject with tcp reset
+        reject
+    }}
+    chain grants {{
+        {grants}
+        goto refuse
+    }}
+    chain closed_ports {{
+        iifname "{bridge}" oifname "{bridge}" goto grants
+        iifname "{bridge}" ip daddr {{ {members} }} goto grants
+        oifname "{bridge}" ip saddr {{ {members} }} th sport {job_ports} \
+            ct original ip daddr != {{ {members} }} goto refuse
+    }}
+    chain forwarding {{
+        type filter hook forward priority filter + 1; policy accept;
+        ct direction original meta l4proto {{ tcp, udp }} th dport {{ {closed_ports} }} goto closed_ports
+    }}
+    chain input {{
+        type filter hook input priority filter + 1; policy accept;
+        iifname "{bridge}" ct direction original ip daddr {gateway} tcp dport {gateway_tcp_ports} goto grants
+    }}
+}}
+"""
 
 _STORE_RULE = "add rule ip {name} jobs_to_host ip saddr @store_clients ip daddr {address} tcp dport {port} accept"
 _GATEWAY_TCP_PORTS_RULE = "add rule ip {name} jobs_to_host ip daddr {gateway} tcp dport {first}-{last} accept"
@@ -157,7 +193,7 @@ class NftNat:
             if error.errno not in (EEXIST, EINVAL):
                 raise
             # The existing table has incompatible set types. Replace it. The caller restores the mappings.
-            self._nft.run(self._delete_table_commands() + ruleset)
+            self._nft.run(_delete_table_commands(name) + ruleset)
         await self._reload()
 
     async def publish(self, mappings: Iterable[PortMapping]) -> None:
@@ -238,6 +274,28 @@ class NftNat:
         }
         self._replace_sets(contents)
 
+    async def set_isolation(self, rules: IsolationRules | None) -> None:
+        """Replace the rules of the table `ip <name>_isolation` in one transaction, or delete it."""
+        table, tcp_ports = f"{self._config.name}_isolation", self._config.gateway_tcp_ports
+        if rules is None:
+            self._nft.run(_delete_table_commands(table))
+            return
+        grants = (
+            f"ip saddr {{ {', '.join(map(str, grant.addresses))} }} th dport {{ {_port_list(grant.ports)} }} accept"
+            for grant in rules.grants
+        )
+        ruleset = _ISOLATION_RULESET.format(
+            table=table,
+            grants="\n".join(grants),
+            bridge=self._config.bridge,
+            members=", ".join(map(str, rules.members)),
+            job_ports=f"{JOB_SOURCE_PORTS[0]}-{JOB_SOURCE_PORTS[-1]}",
+            closed_ports=_port_list(rules.closed_ports),
+            gateway=self._config.subnet[1],
+            gateway_tcp_ports=_port_list([(tcp_ports[0], tcp_ports[-1])]) if tcp_ports else 0,
+        )
+        self._nft.run(f"add table ip {table}\nflush table ip {table}\n{ruleset}")
+
     async def set_uplinks(self, devices: Iterable[str]) -> None:
         """Replace the set of uplinks in one transaction."""
         self._replace_sets({"uplinks": [f'"{device}"' for device in sorted(set(devices))]})
@@ -250,17 +308,14 @@ class NftNat:
         self._nft.run("\n".join(commands))
 
     async def remove_all(self) -> None:
-        """Delete the table."""
-        self._nft.run(self._delete_table_commands())
+        """Delete the tables."""
+        await self.set_isolation(None)
+        self._nft.run(_delete_table_commands(self._config.name))
         self._mappings_by_job.clear()
 
     def close(self) -> None:
         """Free the libnftables context. The rules stay in place."""
         self._nft.close()
-
-    def _delete_table_commands(self) -> str:
-        # Add the table first, so that deleting it cannot fail. Older versions of nft lack `destroy`.
-        return f"add table ip {self._config.name}\ndelete table ip {self._config.name}\n"
 
     def _element_commands(self, verb: str, mapping: PortMapping) -> list[str]:
         table = f"{verb} element ip {self._config.name}"
@@ -305,6 +360,15 @@ def is_active(name: str) -> bool:
         return False
     finally:
         nft.close()
+
+
+def _delete_table_commands(table: str) -> str:
+    # Add the table first, so that deleting it cannot fail. Older versions of nft lack `destroy`.
+    return f"add table ip {table}\ndelete table ip {table}\n"
+
+
+def _port_list(ranges: Iterable[tuple[int, int]]) -> str:
+    return ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in ranges)
 
 
 def _objects(listing: str, kind: str) -> list[dict[str, Any]]:

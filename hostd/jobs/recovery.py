@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable
+from ipaddress import IPv4Address
 from pathlib import Path
 
 from discovery.wire.errors import ServiceError
@@ -37,6 +38,10 @@ class JobRecovery:
         await self._jobs.adopt_orphans({child.id for child in (await context.spawner.listing()).children})
         listing = await context.spawner.listing()
         allocations = self._jobs.allocations({child.id for child in listing.children})
+        for job_id, (network, _) in allocations.items():
+            if network.netns_name:  # `prepare` rewrites the isolation rules, which must keep the running jobs.
+                app_id = context.records.get(job_id).job.spec.labels.get("app", "")
+                context.network.isolation.add(job_id, app_id, IPv4Address(network.ip))
         await context.network.prepare()
         await context.network.reconcile({job_id: network for job_id, (network, _) in allocations.items()})
         await context.storage.open()

@@ -131,6 +131,7 @@ class Launcher:
                     spec.id,
                     spec.ports,
                     spec.has_host_network,
+                    app_id=spec.labels.get("app", ""),
                     job_links=spec.links or (),
                     allow_metadata_access=spec.allow_metadata_access,
                     allow_store_access=bool(spec.store_prefixes),

@@ -24,6 +24,7 @@ from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
 from hostd.errors import HostFull
 from hostd.runtime.network import subnet
+from hostd.runtime.network.isolation import JobIsolation
 from hostd.runtime.network.link_forwarder import LinkForwarder
 from hostd.runtime.network.ports import PortAllocator
 from hostd.runtime.spawner.client import Spawner
@@ -113,6 +114,7 @@ class NetworkStep:
         self._subnet = IPv4Network(config.subnet)
         self._gateway = IPv4Interface(f"{config.gateway}/{self._subnet.prefixlen}")
         self.link_forwarder = LinkForwarder(self._gateway.ip)
+        self.isolation = JobIsolation(config)
         self._host_ip = IPv4Address(config.host_ip)
         self._link_prefix = f"{config.bridge[:6]}-"  # link names have at most 15 characters, and 8 are random
         self._addresses = AddressPool(self._subnet, start=secrets.randbelow(self._subnet.num_addresses))
@@ -171,6 +173,7 @@ class NetworkStep:
         """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
         links, nat = self._connections
         await nat.ensure_base_rules()
+        await self.install_isolation()
         if await nat.members() != self._members:
             await nat.set_members(self._members)
         await self._ensure_port_mappings(nat)
@@ -188,6 +191,10 @@ class NetworkStep:
             return frozenset()
         addresses = (self._config.host_ip, self._config.external_ip)
         return await links.uplinks(addresses, self._link_prefix) | {self._config.mesh_device}
+
+    async def install_isolation(self) -> None:
+        """Apply the current network policy to the current jobs. Raises `KernelError`."""
+        await self.isolation.install(self._connections[1], self._members)
 
     async def _set_policies(self, nat: Nat) -> None:
         await nat.set_policies(policy for state in self._jobs.values() if (policy := state.policy()))
@@ -371,6 +378,7 @@ class NetworkStep:
         ports: tuple[Port, ...],
         has_host_network: bool,
         *,
+        app_id: str = "",
         job_links: tuple[JobLink, ...] = (),
         allow_metadata_access: bool = False,
         allow_store_access: bool = False,
@@ -390,6 +398,8 @@ class NetworkStep:
         _, nat = self._connections
         if job_id in self._jobs:
             raise ValueError(f"job {job_id} already has a network")
+        if app_id and not has_host_network:
+            await self.isolation.wait_for_policy()
         try:
             numbers = self._ports.allocate(job_id, ports)
             setup = self._namespace_setup(job_id, zip(ports, numbers, strict=True), job_links)
@@ -407,6 +417,8 @@ class NetworkStep:
             self._jobs[job_id] = state
             if namespace is not None:
                 self._ports.bind(job_id, ports)
+                self.isolation.add(job_id, app_id, namespace.address)
+                await self._with_repair(self.install_isolation)
             if state.policy() is not None:
                 await self._with_repair(lambda: self._set_policies(nat))
             await self._with_repair(lambda: self._publish(state.mappings(job_id)))
@@ -439,6 +451,7 @@ class NetworkStep:
         links, nat = self._connections
         state = self._jobs.pop(job_id, None)
         self.link_forwarder.undo(job_id)
+        self.isolation.remove(job_id)
         async with AsyncExitStack() as cleanup:  # runs every callback in reverse order, even if one fails
             cleanup.callback(self._ports.release, job_id)
             if state is not None and state.netns_name:
@@ -465,6 +478,7 @@ class NetworkStep:
         """Open non-public ports to these hosts. This host is always included."""
         _, nat = self._connections
         self._members = frozenset(addresses) | {self._host_ip}
+        await self._with_repair(self.install_isolation)
         await self._with_repair(lambda: nat.set_members(self._members))
 
     async def set_route_ports(self, numbers: Iterable[int], protocol: Transport = "tcp") -> None:
