@@ -53,6 +53,7 @@ from hostd.types import (
     JobSpec,
     JoinToken,
     JoinTokenRequest,
+    LogDrainProgress,
     LogLine,
     NewCa,
     NodeReport,
@@ -451,6 +452,10 @@ class HostApi:
             Endpoint(
                 "GET", "/cluster/report", lambda _: host.cluster_report(), "Collect the reports of all nodes",
                 ClusterReport,
+            ),
+            Endpoint(
+                "GET", "/log-drains", lambda _: host.log_drains.progress(), "Report this node's progress by log drain",
+                dict[str, LogDrainProgress],
             ),
             Endpoint("GET", "/nodes", lambda _: host.cluster.statuses(), "List the cluster's nodes", list[NodeStatus]),
             Endpoint(

@@ -33,6 +33,7 @@ from hostd.types import (
     Job,
     JobEvent,
     JobSpec,
+    LogDrainProgress,
     LogLine,
     NewCa,
     Node,
@@ -215,6 +216,10 @@ class HostClient:
     async def configure_cli(self) -> None:
         """Write the cluster's current key and pin to root's `flynn` configuration on the host."""
         await self._http.request("POST", "/cli-config", timeout_s=_ROTATION_TIMEOUT_S)
+
+    async def log_drain_progress(self, *, timeout_s: float) -> dict[str, LogDrainProgress]:
+        """Return the host's progress by log drain ID."""
+        return await self._http.request("GET", "/log-drains", into=dict[str, LogDrainProgress], timeout_s=timeout_s)
 
     async def nodes(self) -> list[NodeStatus]:
         """Return all nodes of the host's cluster."""

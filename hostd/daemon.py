@@ -134,6 +134,7 @@ class HostDaemon:
         if context.discovery is not None:
             group.create_task(context.discovery.run())
             group.create_task(context.network.isolation.follow(context.network.install_isolation))
+            group.create_task(self.host.log_drains.run())
             group.create_task(context.checks.watch_store(lambda: context.registry.last_error))
         if isinstance(context.launcher.grants, StoreGrants):
             group.create_task(context.launcher.grants.run(self._jobs_with_grants))

@@ -679,6 +679,38 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     job: Job | None = None
 
 
+LOG_DRAINS_PREFIX = "/controller/log_drains/"
+"""Key prefix of JSON lists of `LogDrain`."""
+LOG_DRAIN_PORTS = {"syslog+tls": 6514, "https": 443, "http": 80}
+"""The URL schemes of log drains, with their default ports."""
+
+
+class LogDrain(msgspec.Struct, frozen=True, kw_only=True):
+    """A receiver of an app's logs, or of all apps' logs if `app_id` is empty. `url` and `headers` are secret.
+
+    A drain never changes. `ca_pem` replaces the host's trusted CAs if it is set.
+    """
+
+    id: str
+    app_id: str
+    url: str
+    headers: dict[str, str] = {}
+    ca_pem: str = ""
+
+    def __repr__(self) -> str:
+        return f"LogDrain(id={self.id!r})"
+
+
+class LogDrainProgress(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of a drain on one node. `error` is empty unless the last attempt failed. Sizes are of raw output."""
+
+    has_connected: bool = False
+    error: str = ""
+    sent_line_count: int = 0
+    pending_bytes: int = 0
+    dropped_bytes: int = 0
+
+
 class LogLine(msgspec.Struct, frozen=True, kw_only=True):
     """One line of a job's log.
 

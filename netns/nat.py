@@ -77,7 +77,7 @@ class IsolationRules:
     That applies to the inclusive TCP and UDP ranges `closed_ports` of local jobs and of `members`, and to
     `NatConfig.gateway_tcp_ports`. Every packet from the client is checked, so removing a grant ends open connections.
 
-    The client's node filters, and it knows only one address of each member. A node therefore also refuses other members'
+    The client's node filters, but knows only one address of each member. A node therefore also refuses other members'
     jobs that connect to `closed_ports` at any of its other addresses.
     """
 

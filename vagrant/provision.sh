@@ -33,7 +33,7 @@ packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 tini e2fspr
     wireguard-tools wireguard-go age skopeo)
 test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs gcc libc6-dev python3-dev
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
-    apache2-utils busybox-static)
+    apache2-utils busybox-static rsyslog rsyslog-gnutls)
 vm_packages=(qemu-system-x86 qemu-utils)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)

@@ -7,6 +7,7 @@ import asyncio
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
+from hostd.host.drains.manager import LogDrainManager
 from hostd.host.gc import DiskCollector
 from hostd.host.images import ImageService
 from hostd.host.route_stats import fetch_route_stats
@@ -27,6 +28,7 @@ class HostService:
         self.images = ImageService(context.config, context.storage, context.records)
         self.volumes = VolumeService(context.storage, context.cgroups)
         self.gc = DiskCollector(context.config, context.storage, jobs)
+        self.log_drains = LogDrainManager(context)
         self.counters = metrics.JobCounters()
         self.conditions = context.conditions
         self.is_ready = False

@@ -21,6 +21,8 @@ class LogManager:
         self.root = root
         self.segment_bytes = segment_bytes
         self._open_logs: dict[str, JobLog] = {}
+        self.on_output: Callable[[str, int], None] | None = None
+        """Called with the job ID and the new position after each write. It must not block."""
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def directory(self, job_id: str) -> Path:
@@ -32,6 +34,7 @@ class LogManager:
         job_log = self._open_logs.get(job_id)
         if job_log is None or job_log.is_ended:
             job_log = self._open_logs[job_id] = JobLog(self.directory(job_id), segment_bytes=self.segment_bytes)
+            job_log.on_write = lambda position: self.on_output(job_id, position) if self.on_output else None
         return job_log
 
     def get_open(self, job_id: str) -> JobLog | None:

@@ -159,6 +159,8 @@ class LogReader:
         self.directory = directory
         self.job_id = job_id
         self.labels = dict(labels)
+        self.dropped_bytes = 0
+        """The amount of output that rotation removed before this reader reached it."""
         self._cursor = LogCursor(directory, from_position)
         self._from_position = from_position
         self._assembler: LineAssembler | None = None
@@ -176,12 +178,19 @@ class LogReader:
                 blocks += self._assembler.feed(fragment)
         while not blocks and (fragments := self._cursor.read()):
             for fragment in fragments:
+                if fragment.kind == KIND_DROPPED:
+                    self.dropped_bytes += fragment.end - fragment.start
                 blocks += self._assembler.feed(fragment)
         return blocks
 
     def read(self) -> list[LogLine]:
         """Return the next lines, or an empty list at the current end of the log."""
         return [line for block in self.blocks() for line in self._lines(block)]
+
+    def read_lazily(self) -> Iterator[LogLine]:
+        """Like `read`, but create each line only when the caller needs it."""
+        for block in self.blocks():
+            yield from self._lines(block)
 
     def iterate(self) -> Iterator[LogLine]:
         """Yield all lines up to the current end of the log."""
@@ -295,6 +304,11 @@ def _newline_from_end(block: bytes, count: int) -> int:
     for _ in range(count):
         offset_bytes = block.rfind(b"\n", 0, offset_bytes)
     return offset_bytes
+
+
+def end_of_log(directory: Path) -> int:
+    """Return the position after the last byte."""
+    return max((segment.end for segment in _segments_before(directory, _END_OF_LOG)), default=0)
 
 
 def start_at_time(directory: Path, start_time_s: float) -> int:

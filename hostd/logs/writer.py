@@ -16,6 +16,7 @@ import errno
 import logging
 import os
 import select
+from collections.abc import Callable
 from pathlib import Path
 
 from discovery.wire import clock
@@ -57,6 +58,8 @@ class JobLog:
         self.directory = directory
         self.segment_bytes = segment_bytes
         self.is_ended = False
+        self.on_write: Callable[[int], None] | None = None
+        """Called with the new position after each write."""
         self._change_event: asyncio.Event | None = None
         self._data_fd = self._index_fd = -1
         self._segment_start = self._position = 0
@@ -223,6 +226,8 @@ class JobLog:
         self._position += written_bytes
         self._stream_ends[stream] = self._position
         self._notify()
+        if self.on_write is not None:
+            self.on_write(self._position)
 
     def _is_midline(self, stream: int) -> bool:
         end = self._stream_ends.get(stream)
