@@ -161,6 +161,7 @@ class ControllerDaemon:
         """Serve the API and take part in leader elections until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
+            group.create_task(self.backend.changes.run(), name="change feed")
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:
                 log.info("controller listening on port %d", port)

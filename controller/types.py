@@ -145,6 +145,7 @@ class AppStatus(App, frozen=True, kw_only=True):
 
     state: AppState
     url: str = ""
+    host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class NewApp(StrictStruct, frozen=True, kw_only=True):
@@ -844,6 +845,12 @@ class NewSshKey(StrictStruct, frozen=True, kw_only=True):
 
     public_key: str
     apps: tuple[str, ...] = ()
+
+
+class ChangeNotice(msgspec.Struct, frozen=True, kw_only=True):
+    """A prompt to read again. `state` means that records, jobs or nodes changed, and `usage` that metrics advanced."""
+
+    topic: str
 
 
 class Event(StrictStruct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
 import msgspec
 from starlette.responses import Response
 
+from controller.api.changes import ChangeFeed
 from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
@@ -61,6 +62,7 @@ class ApiBackend:
         self.builds = builds
         self.git_address = git_address
         self.certificates = CertificateService(store.raw)
+        self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.resources = ResourceService(store, hosts, jobs)

@@ -38,14 +38,21 @@ async def list_apps(request: ApiRequest[None]) -> list[App]:
     return await request.backend.store.apps()
 
 
-@endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY)
+@endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY | {"host_names": "include all host names"})
 async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     """List apps with their state and URL, sorted by name."""
     await request.backend.jobs.wait_for_hosts()
     routes = await request.backend.routes.list(kind="http")
     owners = {route.id: route.owner for route in routes}
-    urls = {owners[url.route_id]: url.url for url in reversed(await urls_of(request, routes)) if not url.is_wildcard}
-    return await app_statuses(request.backend.store, request.backend.hosts, urls)
+    route_urls = await urls_of(request, routes)
+    urls = {owners[url.route_id]: url.url for url in reversed(route_urls) if not url.is_wildcard}
+    statuses = await app_statuses(request.backend.store, request.backend.hosts, urls)
+    if not request.http.query_flag("host_names"):
+        return statuses
+    host_names: dict[str, set[str]] = {}
+    for url in route_urls:
+        host_names.setdefault(owners[url.route_id], set()).update(url.host_names)
+    return [replace(status, host_names=tuple(sorted(host_names.get(status.id, ())))) for status in statuses]
 
 
 @endpoints.add("POST", "/apps", Permission.APP_CREATE)

@@ -1,4 +1,4 @@
-"""Endpoint for the event stream."""
+"""Endpoints for the event streams."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from starlette.responses import Response
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.types import (
+    ChangeNotice,
     Event,
 )
 from discovery.wire.http.server import send_events
@@ -26,3 +27,15 @@ async def stream_events(request: ApiRequest[None]) -> Response:
     since = request.http.query_int("since", -1, low=-1)
     events = request.backend.store.events(app_id=app_id, since=None if since < 0 else since)
     return await send_events(request.http, events)
+
+
+@endpoints.add("GET", "/changes", Permission.APP_LIST, event_type=ChangeNotice)
+async def stream_changes(request: ApiRequest[None]) -> Response:
+    """Stream a notice without details whenever the cluster's state changes."""
+    return await send_events(request.http, request.backend.changes.notices(""))
+
+
+@endpoints.add("GET", "/apps/{app}/changes", Permission.EVENT_READ, event_type=ChangeNotice)
+async def stream_app_changes(request: ApiRequest[None]) -> Response:
+    """Stream a notice without details whenever an app's state may have changed."""
+    return await send_events(request.http, request.backend.changes.notices(request.app.id))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import copy
 import socket
 import ssl
 import string
@@ -180,6 +181,14 @@ class HttpClient:
             self._headers["Authorization"] = "Basic " + base64.b64encode(f":{key}".encode()).decode()
         self._open_connections: set[_HttpConnection] = set()
         self._idle_connections: list[_HttpConnection] = []
+
+    def with_headers(self, headers: Mapping[str, str]) -> HttpClient:
+        """Return a client that adds `headers` to every request, and shares this client's connections."""
+        if not all(value.isprintable() for value in headers.values()):
+            raise ValueError("a header value contains a control character")
+        client = copy.copy(self)
+        client._headers = self._headers | dict(headers)
+        return client
 
     async def close(self) -> None:
         """Close all connections."""

@@ -1,0 +1,68 @@
+"""The dashboard, which runs as an unprivileged job: `python3 -m controller.web.daemon`.
+
+Environment variables, all required:
+    PORT: Port to serve HTTPS on.
+    CONTROLLER_URL: Address of the controller's API.
+    DASHBOARD_KEY: Comma-separated keys. The first lets the dashboard state a browser's address to the controller.
+    TLS_DIR: Directory with the service certificate and the cluster's CA.
+    ASSETS_DIR: Directory with the pinned npm packages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from controller.web.api import ControllerPool
+from controller.web.app import WebFrontend
+from discovery.wire.http.server import listen_tcp
+from discovery.wire.logging import configure
+from discovery.wire.tls.services import ServicePeer, TlsFiles
+
+log = logging.getLogger(__name__)
+
+
+@asynccontextmanager
+async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIterator[int]:
+    """Serve the dashboard, and yield its port."""
+    tls = TlsFiles.from_environment(environment, is_server=True)
+    assert tls is not None
+    pool = ControllerPool(environment["CONTROLLER_URL"], ServicePeer.from_environment("controller", environment))
+    frontend = WebFrontend(pool, environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"]))
+    try:
+        async with listen_tcp(
+            frontend.application(), bind_address, int(environment["PORT"]), tls.server_context
+        ) as port:
+            yield port
+    finally:
+        await pool.close()
+
+
+async def serve() -> None:
+    """Run until SIGTERM or SIGINT."""
+    stop = asyncio.Event()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(signum, stop.set)
+    async with listen(os.environ, "0.0.0.0") as port:  # noqa: S104 — in the job's network namespace
+        log.info("dashboard listening on port %d", port)
+        gc.freeze()  # Startup objects are long-lived, so later collections can skip them.
+        await stop.wait()
+
+
+def main() -> None:
+    """Start the daemon from the environment."""
+    configure()
+    for name in ("PORT", "CONTROLLER_URL", "DASHBOARD_KEY", "TLS_DIR", "ASSETS_DIR"):
+        if not os.environ.get(name):
+            raise SystemExit(f"dashboard: {name} is not set (start the dashboard with `hostd bootstrap`)")
+    asyncio.run(serve())
+
+
+if __name__ == "__main__":
+    main()

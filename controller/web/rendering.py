@@ -1,0 +1,65 @@
+"""Set up Jinja, with the filters that format values for people."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+import jinja2
+from markupsafe import Markup
+
+from controller.web.api import fill_path
+from controller.web.assets import StaticAssets
+from discovery.wire import clock
+
+
+def format_bytes(size_bytes: float) -> str:
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size_bytes < 1024:
+            return f"{round(size_bytes, 1 if size_bytes < 10 else 0):g} {unit}"
+        size_bytes /= 1024
+    return f"{round(size_bytes, 1):g} TiB"
+
+
+def format_duration(duration_s: float) -> str:
+    for unit, unit_s in (("d", 86400), ("h", 3600), ("min", 60)):
+        if duration_s >= unit_s:
+            return f"{duration_s // unit_s:.0f} {unit}"
+    return f"{duration_s:.0f} s"
+
+
+def format_relative(timestamp: float) -> str:
+    """Describe a Unix time relative to now. `static/dashboard.js` keeps the text current with the same rule."""
+    age_s = clock.now_s() - timestamp
+    if abs(age_s) < 60:
+        return "just now" if age_s > -5 else "in under a minute"
+    return f"{format_duration(age_s)} ago" if age_s > 0 else f"in {format_duration(-age_s)}"
+
+
+def format_prose(text: str) -> Markup:
+    """Escape a message or hint, and mark its `commands` as code."""
+    return Markup().join(
+        Markup("<code>{}</code>").format(part) if index % 2 else part for index, part in enumerate(text.split("`"))
+    )
+
+
+def create_templates(assets: StaticAssets) -> jinja2.Environment:
+    """Create an environment that escapes every value and fails on an undefined name."""
+    templates = jinja2.Environment(
+        loader=jinja2.FileSystemLoader(Path(__file__).parent / "templates"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.filters.update(
+        bytes=format_bytes,
+        duration=format_duration,
+        relative=format_relative,
+        prose=format_prose,
+        iso=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+    )
+    templates.globals.update(static=assets.url, url=fill_path)
+    templates.globals["ui"] = templates.get_template("ui.html").module
+    return templates

@@ -1,0 +1,86 @@
+"""Forms, dialogs and live regions in a browser, on a page that uses every component."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.async_api import Page, expect
+from starlette.responses import HTMLResponse, Response
+
+from controller.auth.permissions import Permission
+from controller.types import App, NewApp
+from controller.web.pages import PageRequest, WebPage
+from controller.web.views import overview
+from tests.controller.client import FullControllerClient
+from tests.support.browser import assert_accessible
+from tests.support.dashboard_client import PageClient
+
+TEMPLATE = """{% extends "layout.html" %}{% block title %}Components{% endblock %}{% block content %}
+<section id="all" data-live>
+  {% call ui.heading("Apps", "Run `flynn apps`.") %}<button data-open="help">Help</button>{% endcall %}
+  {% call ui.table("Apps", ["Name", "Created|wide", "|actions"]) %}{% for row in apps %}
+    <tr><td>{{ row.name }}</td><td class="wide">{{ ui.time(row.created_at) }}</td><td class="actions">
+    {{ ui.action("/components", "Clone " ~ row.name, "danger", "Sure?", row.name, {"name": row.name ~ "2"}) }}</td></tr>
+  {% endfor %}{% endcall %}
+  {% call ui.form("/components", "Create") %}
+    {{ ui.field("name", "Name", help="A `name`.", placeholder="shop") }}{{ ui.textarea("note", "Note", rows=2) }}
+    {{ ui.select("size", "Size", ["s", ("m", "Medium")]) }}{{ ui.checkbox("on", "Enabled") }}
+  {% endcall %}
+  {% for tone in ("ok", "warn", "bad", "info", "neutral") %}
+    {% call ui.callout("Message", "A `hint`.", tone) %}{{ ui.badge(tone, tone) }}{% endcall %}
+  {% endfor %}
+  {% call ui.dialog("help", "Help") %}{{ ui.empty("Nothing") }}{{ ui.command("flynn help") }}{% endcall %}
+</section>{% endblock %}"""
+
+
+@pytest.fixture(autouse=True)
+def components_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def show(request: PageRequest) -> Response:
+        apps = await request.api.get("/apps", into=list[App])
+        template = request.templates.from_string(TEMPLATE)
+        return HTMLResponse(template.render(request=request, me=True, app=None, notice="", apps=apps))
+
+    async def create(request: PageRequest) -> Response:
+        app = await request.api.call("POST", "/apps", into=App, body=NewApp(name=request.text("name")))
+        return request.redirect("/", f"Created {app.name}.")
+
+    added = [
+        WebPage("GET", "/components", Permission.APP_LIST, show),
+        WebPage("POST", "/components", Permission.APP_CREATE, create),
+    ]
+    monkeypatch.setattr(overview, "pages", [*overview.pages, *added])
+
+
+async def test_update_keeps_input_and_errors_and_forms_still_work(page: Page, client: FullControllerClient) -> None:
+    await page.goto("/components")
+    await page.get_by_label("Size").select_option("m")
+    await page.get_by_label("Enabled").check()
+    await page.get_by_label("Name").fill("<img src=x>")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("alert")).to_contain_text("use 1 to 40 lowercase letters")
+    await page.get_by_label("Note").fill("half")
+
+    await client.create_app(NewApp(name="added"))
+    await expect(page.get_by_role("button", name="Clone added")).to_be_visible()
+    await page.keyboard.type("/typed")
+    for label, value in (("Note", "half/typed"), ("Name", "<img src=x>"), ("Size", "m")):
+        await expect(page.get_by_label(label)).to_have_value(value)
+    await expect(page.get_by_label("Enabled")).to_be_checked()
+    await expect(page.get_by_role("alert")).to_contain_text("'<img src=x>' is not allowed")
+    for theme in ("light", "dark"):
+        await page.get_by_role("button", name="Theme").click()
+        await expect(page.locator("html")).to_have_css("color-scheme", theme)
+        await assert_accessible(page)
+
+    await page.get_by_role("button", name="Clone dashboard").click()
+    await page.get_by_role("button", name="Cancel").click()
+    await page.get_by_role("button", name="Clone added").click()
+    await expect(page.locator("#confirm-yes")).to_be_disabled()
+    await page.keyboard.type("added\n")
+    await expect(page.locator("#messages")).to_contain_text("Created added2.")
+    assert [app.name for app in await client.apps()] == ["added", "added2", "dashboard"]
+
+
+async def test_malformed_forms_are_refused(web: PageClient) -> None:
+    for body in (b"name=a&b=" + b"c" * 66_000, b"name=a&b=%ff", b"name=a" + b"&b" * 5000):
+        assert (await web.request("POST", "/components", body)).status == 400
+    assert (await web.post("/components", {"name": "a"})).status == 303
