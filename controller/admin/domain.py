@@ -19,10 +19,12 @@ import msgspec
 from msgspec.structs import replace
 
 from controller.admin import rootcommand
+from controller.admin.bootstrap import dashboard
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import parse_domain
 from controller.admin.rootcommand import print_line
 from controller.cli import output
+from controller.edge.dashboard import DASHBOARD, dashboard_app, dashboard_origins
 from controller.edge.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
@@ -31,7 +33,7 @@ from discovery.client import Store, compare_revision
 from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup
-from discovery.wire.errors import Conflict, NotFound, Unavailable
+from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
 from router import client as router
 from router.errors import InvalidCertificate
@@ -86,6 +88,22 @@ async def forget_domain(store: Store, domain: str) -> None:
     await router.update_settings(store, change)
 
 
+async def set_dashboard_domain(store: Store, name: str) -> None:
+    """Serve the dashboard only at `name`, or under the cluster's domain again if it is empty. Safe to repeat.
+
+    Raises:
+        Invalid: The name is under one of the apps' domains.
+        NotFound: The dashboard is not installed.
+        RouteExists: An app has the name.
+    """
+    records, settings = ControllerStore(store), await current_settings(store)
+    if suffix := router.cluster_suffix(name, settings):
+        raise Invalid(f"{name} is under the apps' domain {suffix}", hint="choose a name outside it, or use --reset")
+    if (app := await dashboard_app(records)) is None:
+        raise NotFound("the dashboard is not installed", hint="see `hostd doctor`")
+    await dashboard.set_route(records, app, settings.domain, name)
+
+
 async def _unchanged(store: Store, key: str) -> Compare:
     item = await store.get(key)
     return compare_revision(key, item.mod_revision if item else 0)
@@ -93,6 +111,11 @@ async def _unchanged(store: Store, key: str) -> Compare:
 
 async def _check_names(store: Store, settings: EdgeSettings) -> None:
     """Raise `Conflict` if a route under the new domain has a name that another app would get."""
+    if router.cluster_suffix(settings.dashboard_domain, settings):
+        raise Conflict(
+            f"the dashboard's separate domain {settings.dashboard_domain} is under {settings.domain}",
+            hint="choose another domain, or run `hostd domain dashboard --reset`",
+        )
     routes = await router.Routes(store).list()
     app_names = {app.id: app.name for app in await ControllerStore(store).apps()}
     for route in (route for route in routes if router.cluster_suffix(route.domain, settings) == settings.domain):
@@ -109,7 +132,7 @@ async def _check_names(store: Store, settings: EdgeSettings) -> None:
 
 async def _move_default_routes(store: Store) -> None:
     """Move each app's routes for `APP.EARLIER_DOMAIN` together, because some paths may protect others."""
-    apps = [app for app in await ControllerStore(store).apps() if not is_system(app)]
+    apps = [app for app in await ControllerStore(store).apps() if not is_system(app) or app.name == DASHBOARD]
     while apps:
         last_added = await _unchanged(store, router.LAST_ADDED_KEY)
         settings, items = await current_settings(store), (await store.range(f"{router.ROUTES_PREFIX}http/")).items
@@ -167,6 +190,11 @@ async def describe(store: Store) -> str:
     elif not f".{settings.domain}".endswith((".localhost", ".sslip.io")):
         lines.append("The domain needs these DNS records. For a node behind NAT, use its public address:")
         lines += [f"  *.{settings.domain}.  A  {external_address(node)}" for node in nodes]
+    if origins := await dashboard_origins(ControllerStore(store)):
+        lines.append(f"The dashboard is at {origins[0]}")
+    if settings.dashboard_domain:
+        lines.append("It needs these DNS records:")
+        lines += [f"  {settings.dashboard_domain}.  A  {external_address(node)}" for node in nodes]
     return "\n".join(lines)
 
 
@@ -177,7 +205,7 @@ def _run(run_dir: Path, action: Callable[[Store], Awaitable[None]] | None = None
                 await action(clients.store)
             if is_json:
                 settings = await current_settings(clients.store)
-                fields = ("domain", "previous_domains", "alias_domains")
+                fields = ("domain", "previous_domains", "alias_domains", "dashboard_domain")
                 output.print_json({name: getattr(settings, name) for name in fields})
             else:
                 print_line(await describe(clients.store))
@@ -223,6 +251,26 @@ def forget_command(run_dir: Path, domain: str) -> None:
     """
     old_domain = parse_domain(domain)
     _run(run_dir, lambda store: forget_domain(store, old_domain))
+
+
+@domain_command.command(
+    "dashboard",
+    example="hostd domain dashboard admin.example.net",
+    epilog="Exits with 75 if an app has a route for the name.",
+)
+@click.argument("host", required=False, help="A host name outside the apps' domain.")
+@click.option("--reset", is_flag=True, help="Serve the dashboard at dashboard.DOMAIN again.")
+@click.pass_obj
+def dashboard_command(run_dir: Path, host: str | None, reset: bool) -> None:
+    """Serve the dashboard only at a separate domain.
+
+    Its previous names stop working. Browsers bind sessions and passkeys to a host name, so users must sign in again
+    and register new passkeys.
+    """
+    if bool(host) == reset:
+        raise click.UsageError("give either HOST or --reset")
+    name = parse_domain(host) if host else ""
+    _run(run_dir, lambda store: set_dashboard_domain(store, name))
 
 
 def main(argv: Sequence[str] | None = None) -> int:

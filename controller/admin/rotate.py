@@ -43,9 +43,11 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.rootcommand import RootClients, print_line
+from controller.edge.dashboard import dashboard_app
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import Appliance, Inventory
 from controller.state import keyspace
+from controller.state.store import ControllerStore
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
 from discovery.types import Put
@@ -365,7 +367,10 @@ async def _rotation_lock(store: Store) -> AsyncIterator[bytes]:
 async def rotate(run_dir: Path) -> None:
     """Rotate the keys of the cluster of the host whose sockets are in `run_dir`. Raises `ServiceError`."""
     async with rootcommand.connect(run_dir, store_timeout_s=30.0) as clients, _rotation_lock(clients.store) as owner:
-        rotation = KeyRotation(clients, await Bootstrapper.open(clients), load_manifest(MANIFEST_PATH), owner)
+        manifest, dashboard = load_manifest(MANIFEST_PATH), await dashboard_app(ControllerStore(clients.store))
+        if dashboard is None or not dashboard.release_id:
+            manifest = manifest.without_dashboard()
+        rotation = KeyRotation(clients, await Bootstrapper.open(clients), manifest, owner)
         await rotation.prepare()
         try:
             await rotation.run()

@@ -102,6 +102,8 @@ class SleepManager:
         self._router_ips: dict[str, str] = {}
         self._idle_since_s: dict[str, tuple[object, float]] = {}
         """By app ID, the activity that was last observed, and when it was first observed."""
+        self._settled_versions: tuple[int, int] | None = None
+        """The notifiers' versions at a pass that found every app asleep. Only a change then calls for another pass."""
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
@@ -143,6 +145,7 @@ class SleepManager:
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 log.error("failed to decode %s: %s", event.key, error)
             self._wakeable_app_ids = None
+            self._notifier.notify()
 
     async def _watch_routers(self) -> None:
         async for event in self._services.watch(ROUTER_SERVICE):
@@ -155,6 +158,8 @@ class SleepManager:
 
     async def _reconcile(self) -> None:
         desired = self._desired
+        if (versions := (desired.notifier.version, self._notifier.version)) == self._settled_versions:
+            return
         if self._wakeable_app_ids is None:
             self._wakeable_app_ids = wakeable_app_ids(self._routes.values())
         can_sleep = (self._policies.keys() & self._wakeable_app_ids) - linked_app_ids(desired.apps.values())
@@ -164,6 +169,7 @@ class SleepManager:
         # Decide before the first write, so that all decisions use the same observations.
         changes = [(id, desired.sleep_states.get(id), self._next_state(id, loads.get(id, {}))) for id in awake_app_ids]
         changes += [(id, desired.sleep_states[id], None) for id in desired.sleep_states.keys() - can_sleep]
+        self._settled_versions = None if changes else versions
         for app_id, before, after in changes:
             if after != before:
                 await self._replace(app_id, before, after)

@@ -222,10 +222,15 @@ def connection_limit_rules(settings: HaproxySettings, busy_threshold: int) -> li
     ]
 
 
+def tls_options(name: str, settings: HaproxySettings) -> str:
+    """Return the server options that require a certificate for `name` from the cluster's CA."""
+    return f"ssl verify required ca-file {settings.ca_file} verifyhost {name}"
+
+
 def server_options(server: BackendServer, settings: HaproxySettings) -> str:
     """Return a server's options, for the configuration file or the runtime API."""
     proxy = PROXY_HEADER_OPTIONS[server.proxy_header]
-    tls = f" ssl verify required ca-file {settings.ca_file} verifyhost {server.tls_name}" if server.tls_name else ""
+    tls = f" {tls_options(server.tls_name, settings)}" if server.tls_name else ""
     return SERVER_OPTIONS + proxy + tls + (f" {H2C_SERVER_OPTIONS}" if server.protocol == "h2c" else "")
 
 

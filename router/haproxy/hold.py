@@ -9,14 +9,16 @@ waits for the reply. Only these two lines pass through the router:
     one of          failed, busy, timeout   Refuse the request.
 
 A process that was replaced by a reload learns of no further server changes. It therefore asks for every request of an
-app that can sleep, and connects directly to the instance in the reply.
+app that can sleep, and connects directly to the instance in the reply. For a platform service, PROTOCOL is the name
+that its TLS certificate must have.
 
 Source: HAProxy Lua API, classes Core, TXN and Socket; configuration manual, `stopping` and `set-dst`.
 """
 
 from __future__ import annotations
 
-from router.haproxy.config import H2C_SERVER_OPTIONS, HaproxySettings
+from discovery.wire.tls.services import HTTPS_SERVICES, server_name
+from router.haproxy.config import H2C_SERVER_OPTIONS, HaproxySettings, tls_options
 from router.haproxy.maps import RouteField
 from router.haproxy.options import has_flag, text_response
 from router.rules import RouteFlag
@@ -69,10 +71,13 @@ def hold_rules() -> list[str]:
     ]
 
 
-def direct_backends() -> list[str]:
+def direct_backends(settings: HaproxySettings, *, has_ca: bool) -> list[str]:
     """Render one backend per protocol that connects to the address that `hold_rules` has set."""
     server = "    server instance 0.0.0.0:0"
-    return [
+    lines = [
         *("backend direct-http1", "    http-reuse never", server, ""),
         *("backend direct-h2c", "    http-reuse never", "    timeout server 1h", f"{server} {H2C_SERVER_OPTIONS}", ""),
     ]
+    for name in map(server_name, sorted(HTTPS_SERVICES)) if has_ca else ():
+        lines += [f"backend direct-{name}", "    http-reuse never", f"{server} {tls_options(name, settings)}", ""]
+    return lines

@@ -62,7 +62,7 @@ def http_sections(table: RoutingTable, settings: HaproxySettings, descriptors: D
         "    use_backend %[var(txn.backend)]",
         "    default_backend unknown-host",
         "",
-        *hold.direct_backends(),
+        *hold.direct_backends(settings, has_ca=bool(table.ca_pem)),
         f"backend {UNAVAILABLE_BACKEND}",
         "",
         *_unknown_host_backend(settings),

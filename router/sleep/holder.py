@@ -202,7 +202,7 @@ class RequestHolder:
             self.wake(app_id)
             if not self.is_paused(app_id) and (servers := self._registered_servers(backend)):
                 server = random.choice(servers)  # noqa: S311 — load balancing
-                return f"{server.host}/{server.port}/{backend.protocol}"
+                return f"{server.host}/{server.port}/{server.tls_name or backend.protocol}"
             if self._phase(app_id) == "failing":
                 return "failed"
             if is_busy:

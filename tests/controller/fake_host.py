@@ -86,7 +86,7 @@ class FakeHost:
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
             name: HostImage(name=name, digest=DIGEST, layers=(LayerRef(digest=DIGEST, size_bytes=1),))
-            for name in ("system", "stack", "build")
+            for name in ("system", "system-dashboard", "stack", "build")
         }
         self.volumes: set[str] = set()
         self.placeholders: set[str] = set()

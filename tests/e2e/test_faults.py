@@ -588,7 +588,8 @@ def test_interrupted_up_can_be_run_again(sandbox: Sandbox) -> None:
         assert result.status == 0, result.text
         for app, count in SYSTEM_JOB_COUNTS.items():
             assert len(up_jobs(other_sandbox, app)) == len(jobs_of(other_sandbox, app)) == count, app
-        assert other_sandbox.run("flynn", "apps", "--all").out.count("\n") == len(SYSTEM_JOB_COUNTS) + 1
+        rows = other_sandbox.run("flynn", "apps", "--all").out.splitlines()[1:]
+        assert sorted(row.split()[0] for row in rows) == sorted([*SYSTEM_JOB_COUNTS, "dashboard"])
         check_no_leftovers(other_sandbox)
 
 

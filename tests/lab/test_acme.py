@@ -304,6 +304,8 @@ def enable(acme: AcmeLab) -> None:
     resolver = f"--resolver={acme.knot.address}"
     print(acme.node.run("hostd", "acme", "enable", "--email=ops@lab.test", "--accept-terms", resolver, *options))
     acme.wait_until_served("hello.flynn.test", acme.ca)
+    dashboard_key = "/router/certificates/dashboard.flynn.test"
+    wait_until("the dashboard has a certificate", lambda: read_key(acme.node, dashboard_key).get("kvs"), TIMEOUT_S)
     command = ("hostd", "acme", "dns", "rfc2136", acme.knot.address, "--key-name", acme.knot.key_name, "--key-file=-")
     own_certificate = fetch(acme.node.address, "hello.flynn.test", acme.ca.root_pem())
     acme.node.run(*command, stdin=acme.knot.secret)
@@ -344,6 +346,7 @@ def test_certificates_survive_every_fault_without_a_failed_request_or_a_second_o
         assert not visitors.failures
         assert set(visitors.counts) == {"a", "b", "c"}
         ordered_once = ["hello.flynn", "*.flynn", "late", "*.tenant", "outage", "failover", "power1", "power2"]
+        ordered_once.append("dashboard.flynn")
         orders = Counter(order["identifiers"][0]["value"] for order in ca.orders)
         assert orders == {"shop.test": 2} | {f"{name}.test": 1 for name in ordered_once}  # shop.test was renewed
         assert (ca.logged_order_count(), fallback.logged_order_count()) == (orders.total(), 1)

@@ -23,6 +23,7 @@ from router.haproxy.config import HaproxySettings
 from router.sleep import holder, load
 from router.table import BackendServer
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
+from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, needs_haproxy, running_discovery, wait_for_status
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
@@ -85,7 +86,7 @@ class SleepingApp:
 
 
 @pytest.fixture
-async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SleepingApp]:
+async def app(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[SleepingApp]:
     monkeypatch.setattr(load, "LOAD_INTERVAL_S", 0.05)
     with tempfile.TemporaryDirectory(prefix="router-") as name:
         settings = HaproxySettings(Path(name), free_port(), free_port(), "127.0.0.1")
@@ -96,7 +97,7 @@ async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[SleepingApp]:
         async with running_discovery(Path(name)), Store(address) as store, Services(address) as services:
             await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
             await update_policy(store, "app", lambda _: AppPolicy(sleep_after_s=60))
-            router = RouterDaemon(settings, store, services)
+            router = RouterDaemon(settings, store, services, ca_file=ensure_tls_dir(tmp_path) / "ca.pem")
             await store.put(SLEEP_PREFIX + "app", b'{"phase": "asleep"}')
             async with asyncio.TaskGroup() as group:
                 task = group.create_task(router.run())
@@ -122,6 +123,20 @@ async def test_held_requests_wake_the_app_and_are_answered(app: SleepingApp, dis
     async with backend("web") as instance:
         await app.register(instance)
         assert await responses == [(200, "web http")] * 40
+
+
+@pytest.mark.parametrize(("certified_service", "status"), [("dashboard", 200), ("blobstore", 503)])
+async def test_request_held_across_a_reload_verifies_a_platform_service(
+    app: SleepingApp, tmp_path: Path, certified_service: str, status: int
+) -> None:
+    await Routes(app.store).add(Route(id="2", kind="http", service="dashboard", owner="app", domain="b.test"))
+    await async_wait_until("the route is served", lambda: "2" in app.router._haproxy.running_table.http_route_ids)
+    responses = app.send(host="b.test")
+    await async_wait_until("the app is woken", app.is_awake)
+    await app.reload()
+    async with serving(tmp_path, certified_service) as port:
+        await app.register(Instance(id="1", service="dashboard", host="127.0.0.1", port=port))
+        assert (await responses)[0][0] == status
 
 
 async def test_held_request_skips_an_instance_that_stopped_during_a_slow_reload(app: SleepingApp) -> None:

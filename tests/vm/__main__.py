@@ -165,7 +165,7 @@ def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path
             shutil.copy2(ROOT / name, root / name)
     # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
-    ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state")
+    ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link_or_copy)
     images = tree / "images"
     images.mkdir()

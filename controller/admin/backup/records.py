@@ -30,7 +30,7 @@ def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
 def saved_settings(records: Iterable[BackupRecord], default: EdgeSettings) -> EdgeSettings:
     """Return the routers' settings in a backup. A backup of version 0.2.0 has only a domain, which `default` gets."""
     values = {record.key: record.value for record in records}
-    default = msgspec.structs.replace(default, domain="", previous_domains=())
+    default = msgspec.structs.replace(default, domain="", previous_domains=(), dashboard_domain="")
     settings = msgspec.json.decode(values[SETTINGS_KEY], type=EdgeSettings) if SETTINGS_KEY in values else default
     initial_domain = msgspec.json.decode(values.get(f"{BOOTSTRAP_PREFIX}cluster", b"{}")).get("domain", "")
     return msgspec.structs.replace(settings, domain=settings.domain or initial_domain, alias_domains=())

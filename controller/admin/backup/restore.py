@@ -37,9 +37,11 @@ from controller.admin.backup.restore_resources import ClusterResourceRestore, ch
 from controller.admin.backup.save import BackupRecord, volumes_by_entry
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
-from controller.admin.bootstrap.steps import SecretStep
+from controller.admin.bootstrap.dashboard import release_names
+from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import ROTATION_UNFINISHED_KEY, configure_clis
+from controller.edge.dashboard import DASHBOARD
 from controller.resources.store_keys import INVENTORY_PREFIX
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace
@@ -122,6 +124,8 @@ class ClusterRestore:
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
+        await release_names(self._records)
+        await self._store.delete(f"{BOOTSTRAP_PREFIX}app-{DASHBOARD}")  # the ID of a deleted app cannot be used again
         await update_settings(self._store, lambda current: saved_settings(records, current))
         for record in records:
             if record.key.startswith(BOOTSTRAP_PREFIX) and not record.key.startswith(
@@ -135,7 +139,7 @@ class ClusterRestore:
             self._clients.run_dir,
             "",
             StepPrinter(is_json=False),
-            manifest=load_manifest(MANIFEST_PATH),
+            manifest=load_manifest(MANIFEST_PATH).without_dashboard(),
             should_configure_cli=True,
         )
 
@@ -184,6 +188,12 @@ class ClusterRestore:
             ):
                 await self._store.put(record.key, record.value)
         await self._store.delete(IN_PROGRESS_KEY)
+
+    async def install_dashboard(self) -> None:
+        """Deploy the dashboard. This comes last, because an app in an older backup may have one of its names."""
+        steps = [step for step in load_manifest(MANIFEST_PATH).steps if isinstance(step, GenRandom | DeployDashboard)]
+        printer = StepPrinter(is_json=False, hides_key=True)
+        await bootstrap(self._clients.run_dir, "", printer, manifest=BootstrapManifest(steps=tuple(steps)))
 
 
 async def upload_volume(
@@ -237,6 +247,7 @@ async def restore(
         await cluster_restore.start_apps(records, stop_reasons)
         if with_new_keys:
             await configure_clis(clients)
+        await cluster_restore.install_dashboard()
     if stop_reasons:
         raise _stopped_apps_error(records, stop_reasons)
     app_count = sum(record.key.startswith(keyspace.APPS_PREFIX) for record in records)

@@ -28,6 +28,7 @@ from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.inventory import inventory_values, omission_reason, portable_inventory
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
+from controller.admin.bootstrap.dashboard import DASHBOARD_PROBLEM_KEY
 from controller.admin.rootcommand import RootClients, print_line
 from controller.resources.inventory import decode_inventory
 from controller.resources.records import is_visible
@@ -74,6 +75,7 @@ _EXCLUDED_PREFIXES = (
     REDUNDANT_VOLUMES_KEY,
     ACME_WORK_PREFIX,
     PROBLEMS_PREFIX + "acme",
+    DASHBOARD_PROBLEM_KEY,
     PROBLEMS_PREFIX + "resources",
     VOLUME_BACKUPS_PREFIX,  # refers to repositories and nodes
     VOLUME_BACKUP_PROBLEMS_KEY,

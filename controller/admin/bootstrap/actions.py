@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.admin.bootstrap import secrets
+from controller.admin.bootstrap import dashboard, secrets
 from controller.admin.bootstrap.steps import (
     AddApp,
     AddRoute,
@@ -30,6 +30,7 @@ from controller.admin.bootstrap.steps import (
     AppPlan,
     CreateArtifact,
     DeployApp,
+    DeployDashboard,
     GenRandom,
     GenSshKey,
     GenTlsCert,
@@ -40,11 +41,13 @@ from controller.admin.bootstrap.steps import (
 from controller.admin.rootcommand import RootClients
 from controller.apps import rollout
 from controller.client import ControllerClient
+from controller.edge.dashboard import dashboard_app
+from controller.edge.sleep import DRAINING
 from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
 from controller.scheduler import translate
-from controller.state import validation
+from controller.state import keyspace, validation
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, encode
 from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
 from discovery.types import Instance
 from discovery.wire import clock
@@ -53,7 +56,7 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
 from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
-from router.client import Routes
+from router.client import Routes, read_policy, update_policy
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -66,6 +69,7 @@ DEPLOYMENT_TIMEOUT_S = 1800.0
 """The timeout of a whole deployment. Each job has its own timeout, so this one expires only without a leader."""
 REGISTRATION_TIMEOUT_S = 120.0
 STABILITY_TIMEOUT_S = 15.0
+SLEEP_TIMEOUT_S = 15.0
 MIN_UPTIME_S = 1.0
 POLL_INTERVAL_S = 0.1
 LOG_TAIL_LINES = 10
@@ -122,6 +126,9 @@ class Bootstrapper:
                 return await self._run_app(step)
             case AddApp():
                 return await self._add_app(step)
+            case DeployDashboard():
+                await self._deploy_dashboard(step, report)
+                return {}
             case DeployApp():
                 return await self._deploy_app(step.app)
             case CreateArtifact():
@@ -347,6 +354,31 @@ class Bootstrapper:
         await self._wait_for_formation(new_app.id, desired_release.id, plan)
         return {"id": new_app.id, "release_id": desired_release.id}
 
+    async def _deploy_dashboard(self, step: DeployDashboard, report: StepReporter) -> None:
+        new_app = await self.app(step.app.name)
+        if problem := await dashboard.claim_names(self._records, new_app, self.outputs["cluster"]["domain"]):
+            report(f"{problem.message} {problem.hint}")
+        if app := await dashboard_app(self._records):
+            await update_policy(
+                self._store, app.id, lambda policy: msgspec.structs.replace(policy, sleep_after_s=step.sleep_after_s)
+            )
+            artifact = await self._create_artifact(step.app.image)
+            await self._deploy_on_demand(app, self._release(app, step.app, artifact.id), step.app.scale)
+
+    async def _deploy_on_demand(self, app: App, release: Release, counts: dict[str, int]) -> None:
+        """Deploy an app that can sleep, which proves that it starts. Then put it to sleep, unless it is in use."""
+        if app.release_id == release.id:
+            return
+        await self._deploy(app, await self._records.create_release(release), counts)
+        state_key, deadline_s = keyspace.sleep_state(app.id), clock.monotonic_s() + SLEEP_TIMEOUT_S
+        await self._store.put(state_key, encode(DRAINING))  # A router with a request deletes this again.
+        while (
+            clock.monotonic_s() < deadline_s
+            and await self._store.get(state_key)
+            and await self._call_controller(lambda client: client.jobs(app.id))
+        ):
+            await asyncio.sleep(POLL_INTERVAL_S)
+
     async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
         """Redeploy a system app with `variables` set and the variable `unset` removed. Wait until its jobs are up."""
         app = await self._records.app((await self.app(name)).id)
@@ -355,14 +387,17 @@ class Bootstrapper:
         env = {key: value for key, value in (current.env | variables).items() if key != unset}
         plan = AppPlan(name=name, image="", env=env, processes=current.processes, scale=counts)
         desired_release = self._release(app, plan, current.artifact_ids[0])
+        if (await read_policy(self._store, app.id)).sleep_after_s:
+            await self._deploy_on_demand(app, desired_release, counts)
+            return
         if desired_release.id != current.id:
             await self._deploy(app, await self._records.create_release(desired_release))
         await self._wait_for_formation(app.id, desired_release.id, plan)
 
-    async def _deploy(self, app: App, release: Release) -> None:
+    async def _deploy(self, app: App, release: Release, initial_counts: dict[str, int] | None = None) -> None:
         """Start a deployment, and wait until the controller leader has completed it."""
         try:
-            new = NewDeployment(release_id=release.id)
+            new = NewDeployment(release_id=release.id, processes=initial_counts or {})
             deployment = await rollout.begin(self._records, app, release, new)
         except DeploymentInProgress as error:  # wait for the deployment of an interrupted bootstrap
             deployment = await DeploymentStore(self._records).get(error.detail["deployment_id"])
@@ -377,7 +412,7 @@ class Bootstrapper:
         if deployment.status == "failed":
             raise StepFailed(f"the deployment failed: {deployment.error}", deployment_id=deployment.id)
         if deployment.new_release_id != release.id:
-            await self._deploy(app, release)
+            await self._deploy(app, release, initial_counts)
 
     async def _scale(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         """Scale up to the plan's counts, keeping any higher count that an operator has set."""

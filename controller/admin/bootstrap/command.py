@@ -236,7 +236,7 @@ def bootstrap_command(
     hides_key: bool,
     is_json: bool,
 ) -> None:
-    """Start the platform: controller, router, git-receive and blob store.
+    """Start the platform: controller, router, git-receive, blob store and dashboard.
 
     The command is idempotent, so it is safe to run it again at any time.
     """

@@ -68,6 +68,12 @@ class DeployApp(Step, frozen=True, kw_only=True, tag="deploy-app"):
     app: AppPlan
 
 
+class DeployDashboard(DeployApp, frozen=True, kw_only=True, tag="deploy-dashboard"):
+    """Deploy the dashboard with its route. It runs from its first request until it is idle for `sleep_after_s`."""
+
+    sleep_after_s: float
+
+
 class CreateArtifact(Step, frozen=True, kw_only=True, tag="create-artifact"):
     image: str
 
@@ -97,7 +103,17 @@ class LogStep(Step, frozen=True, kw_only=True, tag="log"):
 
 
 AnyStep = (
-    GenRandom | GenSshKey | GenTlsCert | RunApp | AddApp | DeployApp | CreateArtifact | AddRoute | WaitStep | LogStep
+    GenRandom
+    | GenSshKey
+    | GenTlsCert
+    | RunApp
+    | AddApp
+    | DeployApp
+    | DeployDashboard
+    | CreateArtifact
+    | AddRoute
+    | WaitStep
+    | LogStep
 )
 
 
@@ -107,6 +123,9 @@ SecretStep = GenRandom | GenSshKey | GenTlsCert
 
 class BootstrapManifest(StrictStruct, frozen=True, kw_only=True):
     steps: tuple[AnyStep, ...]
+
+    def without_dashboard(self) -> BootstrapManifest:
+        return BootstrapManifest(steps=tuple(step for step in self.steps if not isinstance(step, DeployDashboard)))
 
 
 def parse_manifest(raw: bytes) -> BootstrapManifest:

@@ -16,9 +16,9 @@ from pathlib import Path
 
 CA_FILE, CERTIFICATE_FILE = "ca.pem", "cert.pem"
 SERVICES_DIR = "services"
-PLATFORM_SERVICES = ("blobstore", "controller", "gitreceive", "router")
+PLATFORM_SERVICES = ("blobstore", "controller", "dashboard", "gitreceive", "router")
 """The services for which every node keeps a directory. No app can register these names."""
-HTTPS_SERVICES = frozenset({"blobstore", "controller"})
+HTTPS_SERVICES = frozenset({"blobstore", "controller", "dashboard"})
 """The services that serve HTTP over TLS only."""
 
 

@@ -51,7 +51,7 @@ def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() 
         step.app for step in parse_manifest(MANIFEST_PATH.read_bytes()).steps if isinstance(step, RunApp | DeployApp)
     ]
     ports = [process.ports[0] for plan in plans for process in plan.processes.values()]  # One check covers a process.
-    assert {port.service for port in ports} == {"controller", "blobstore", "router", "gitreceive"}
+    assert {port.service for port in ports} == {"controller", "dashboard", "blobstore", "router", "gitreceive"}
     assert all(port.check.down_timeout_s == (30 if port.service == "router" else 120) for port in ports)
     assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
 
@@ -109,10 +109,11 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
 
     async with await controller_client(discovery, key[1]) as client:
         assert {app.name: app.meta["system"] for app in await client.apps()} == dict.fromkeys(
-            running_jobs(bootstrap_host), "true"
+            [*running_jobs(bootstrap_host), "dashboard"], "true"
         )
         assert {(route.kind, route.domain, route.port, route.service) for route in await client.all_routes()} == {
             ("http", "controller.lab.test", 0, "controller"),
+            ("http", "dashboard.lab.test", 0, "dashboard"),
             ("tcp", "", 2222, "gitreceive"),
         }
         (job,) = await client.jobs("controller")
