@@ -338,7 +338,8 @@ async def test_refused_requests_do_not_wake_the_app(app: SleepingApp) -> None:
     await Routes(app.store).update("1", allowed_networks=("192.0.2.0/24",))
     await update_policy(app.store, "app", lambda policy: msgspec.structs.replace(policy, is_in_maintenance=True))
     await async_wait_until(
-        "the policy is applied", lambda: app.router._haproxy.running_table.policies["app"].is_in_maintenance
+        "the policy is applied",
+        lambda: app.router._haproxy.running_table.policies.get("app", AppPolicy()).is_in_maintenance,
     )
     assert (await get(app.settings, "a.test"))[0] in (403, 503)
     await update_policy(app.store, "app", lambda policy: msgspec.structs.replace(policy, is_in_maintenance=False))

@@ -18,7 +18,7 @@ HIDDEN_DIRS = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd
 HOST_CACHE_DIR = "var/cache/hostd"
 """The host's image cache. It is hidden only from machines that simulate a fresh OS installation."""
 RAFT_PORT = 4001
-PIP_CONFIG_FILE = "root/.config/pip/pip.conf"
+PACKAGE_CONFIG_FILES = ("root/.config/pip/pip.conf", "root/.npmrc")
 COPY_INSTALLATION_SCRIPT = """
 mount -o loop "$1" /mnt
 cp -a "$2/opt/hostd" /mnt/files/opt/
@@ -150,9 +150,10 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
             os.setxattr(tree / "files" / name, "trusted.overlay.opaque", b"y")
         for name in ("images", "layers"):
             (tree / name).mkdir()
-        if Path("/", PIP_CONFIG_FILE).exists():
-            (tree / "files" / PIP_CONFIG_FILE).parent.mkdir(parents=True)
-            shutil.copyfile(Path("/", PIP_CONFIG_FILE), tree / "files" / PIP_CONFIG_FILE)
+        for name in PACKAGE_CONFIG_FILES:
+            if Path("/", name).exists():
+                (tree / "files" / name).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(Path("/", name), tree / "files" / name)
         sh("truncate", "-s", "16G", str(temporary_image))
         sh("mkfs.ext4", "-q", "-O", "^has_journal", "-d", str(tree), str(temporary_image))
         if node:
