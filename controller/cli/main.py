@@ -22,6 +22,7 @@ COMMANDS = {
     "apps": "controller.cli.app:list_apps",
     "info": "controller.cli.app:info",
     "open": "controller.cli.edge.urls:open_app",
+    "dashboard": "controller.cli.edge.urls:open_dashboard",
     "rename": "controller.cli.rename:rename",
     "delete": "controller.cli.app:delete",
     "export": "controller.cli.app_file:export",

@@ -28,6 +28,7 @@ def test_dashboard_keeps_its_domain_and_gets_new_keys(node: Machine) -> None:
     wait_until_served(node, "dashboard.flynn.test")
     keys = {dashboard_jobs(node)[0].spec.env["DASHBOARD_KEY"]}
     node.run("hostd", "domain", "dashboard", SEPARATE_DOMAIN)
+    assert node.run("flynn", "dashboard") == f"https://{SEPARATE_DOMAIN}\n"
     node.run("hostd", "backup", "/root/backup")
     for command in (["rotate"], ["restore", "--remove-apps", "--new-keys", "/root/backup"]):
         node.run("hostd", *command)

@@ -363,7 +363,12 @@ class Bootstrapper:
                 self._store, app.id, lambda policy: msgspec.structs.replace(policy, sleep_after_s=step.sleep_after_s)
             )
             artifact = await self._create_artifact(step.app.image)
-            await self._deploy_on_demand(app, self._release(app, step.app, artifact.id), step.app.scale)
+            try:
+                await self._deploy_on_demand(app, self._release(app, step.app, artifact.id), step.app.scale)
+            except StepFailed:
+                hint = f"See `flynn -a {app.name} log`, and run `hostd bootstrap` to try again."
+                await dashboard.publish_problem(self._records, "The deployment of the dashboard failed.", hint)
+                raise
 
     async def _deploy_on_demand(self, app: App, release: Release, counts: dict[str, int]) -> None:
         """Deploy an app that can sleep, which proves that it starts. Then put it to sleep, unless it is in use."""

@@ -29,13 +29,13 @@ async def claim_names(store: ControllerStore, app: App, initial_domain: str) -> 
         await store.create_app(app)
         await set_route(store, app, settings.domain or initial_domain, settings.dashboard_domain)
     except AppExists:
-        return await _publish_problem(
+        return await publish_problem(
             store,
             f"The dashboard is not installed, because an app is named {DASHBOARD}.",
             f"Run `flynn -a {DASHBOARD} rename NAME`, and then `hostd bootstrap`.",
         )
     except RouteExists as error:
-        return await _publish_problem(
+        return await publish_problem(
             store,
             f"The dashboard has no host name, because {error.message}.",
             "Run `hostd domain dashboard HOST`, or remove that route and run `hostd domain dashboard --reset`.",
@@ -68,13 +68,14 @@ async def set_route(store: ControllerStore, app: App, cluster_domain: str, separ
 async def release_names(store: ControllerStore) -> None:
     """Delete the app and its route, so that the apps of an older backup can have their names."""
     message = "The dashboard is not installed, because a restore is running or was interrupted."
-    await _publish_problem(store, message, "If the apps have been restored, run `hostd bootstrap`.")
+    await publish_problem(store, message, "If the apps have been restored, run `hostd bootstrap`.")
     if app := await dashboard_app(store):
         await Routes(store.raw).remove_owned(app.id)
         await store.delete_app(app)
 
 
-async def _publish_problem(store: ControllerStore, message: str, hint: str) -> Condition:
+async def publish_problem(store: ControllerStore, message: str, hint: str) -> Condition:
+    """Have `hostd doctor` report a problem until `set_route` next succeeds."""
     problem = Condition(DASHBOARD, message, hint)
     await store.raw.put(DASHBOARD_PROBLEM_KEY, msgspec.json.encode([problem]))
     return problem

@@ -1,4 +1,4 @@
-"""`flynn open`, and the URLs that other commands print."""
+"""`flynn open`, `flynn dashboard`, and the URLs that other commands print."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 import click
 
 from controller.cli import output
-from controller.cli.options import with_app
+from controller.cli.options import with_app, with_cluster
 from controller.cli.session import Session
-from controller.types import RouteUrl
+from controller.types import DashboardInfo, RouteUrl
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import NotFound
 from router.types import Route
@@ -48,17 +48,34 @@ def open_app(session: Session, path: str) -> None:
 
     A route with a public certificate is preferred. Without a desktop or the variable BROWSER, the URL is only printed.
     """
-    import webbrowser
-
     best = next((url for url in get_urls(session) if not url.is_wildcard), None)
     if best is None:
         raise NotFound(f"{session.app} has no HTTP route to open", hint="add one with `flynn route add http DOMAIN`")
-    # Without a desktop, `webbrowser` would start a text browser that takes over the terminal.
-    has_desktop = sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))
-    url = best.local_url if best.local_url and has_desktop and session.cluster.host_socket else best.url
+    url = best.local_url if best.local_url and _has_desktop() and session.cluster.host_socket else best.url
     if path:
         url = f"{url.rstrip('/')}/{path.lstrip('/')}"
+    _open_url(url)
+
+
+@click.command("dashboard", cls=CliCommand, example="flynn dashboard")
+@with_cluster
+def open_dashboard(session: Session) -> None:
+    """Open the dashboard in a browser, and print its URL."""
+    origins = session.request("GET", "/dashboard", DashboardInfo, query=urls_query(session)).origins
+    if not origins:
+        raise NotFound("this cluster has no dashboard", hint="run `hostd doctor` on a node to see why")
+    _open_url(origins[0])
+
+
+def _has_desktop() -> bool:
+    """Without a desktop, `webbrowser` would start a text browser that takes over the terminal."""
+    return sys.platform != "linux" or any(map(os.environ.get, ("DISPLAY", "WAYLAND_DISPLAY")))
+
+
+def _open_url(url: str) -> None:
+    import webbrowser
+
     print(url, flush=True)
     is_web_url = url.startswith(("http://", "https://"))  # The desktop would open any other scheme, too.
-    if is_web_url and (has_desktop or os.environ.get("BROWSER")) and not webbrowser.open(url):
+    if is_web_url and (_has_desktop() or os.environ.get("BROWSER")) and not webbrowser.open(url):
         output.print_notice("No browser was found. Open the URL yourself.")

@@ -137,4 +137,5 @@ async def test_open_starts_the_browser_with_a_url_that_is_not_a_wildcard(
     assert (await flynn("open /admin")).out == "http://example.localhost/admin\n"
     await flynn("route remove example.localhost")
     assert "no HTTP route" in (await flynn("open", code=66)).err
+    assert "has no dashboard" in (await flynn("dashboard", code=66)).err
     assert (home / "opened").read_text() == "http://example.localhost/admin\n"
