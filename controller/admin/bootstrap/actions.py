@@ -377,11 +377,10 @@ class Bootstrapper:
         await self._deploy(app, await self._records.create_release(release), counts)
         state_key, deadline_s = keyspace.sleep_state(app.id), clock.monotonic_s() + SLEEP_TIMEOUT_S
         await self._store.put(state_key, encode(DRAINING))  # A router with a request deletes this again.
-        while (
-            clock.monotonic_s() < deadline_s
-            and await self._store.get(state_key)
-            and await self._call_controller(lambda client: client.jobs(app.id))
-        ):
+        while clock.monotonic_s() < deadline_s and await self._store.get(state_key):
+            jobs = await self._call_controller(lambda client: client.jobs(app.id))
+            if not jobs:
+                return
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def change_environment(self, name: str, variables: dict[str, str], *, unset: str = "") -> None:
