@@ -27,6 +27,8 @@ import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from controller.alerts.dispatcher import AlertDispatcher
+from controller.alerts.monitor import ProblemMonitor
 from controller.api.app import create_application
 from controller.api.routing import ApiBackend
 from controller.apps.cron import Cron
@@ -180,6 +182,7 @@ class ControllerDaemon:
             scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
             deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
             problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
+            monitor = ProblemMonitor(self.store, self.desired, self.hosts, self._settings.controller_id)
             load = LoadTracker(self.store.raw)
             sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
             tasks = [
@@ -191,6 +194,8 @@ class ControllerDaemon:
                 group.create_task(sleep.run(), name="sleep"),
                 group.create_task(self._deliveries.run(), name="webhook deliveries"),
                 group.create_task(problems.run(), name="app problems"),
+                group.create_task(monitor.run(), name="problem monitor"),
+                group.create_task(AlertDispatcher(self.backend.alert_channels, monitor.debouncer).run(), name="alerts"),
                 group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
                 group.create_task(CertificateManager(self.store.raw, self.desired).run(), name="certificates"),
                 group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),

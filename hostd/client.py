@@ -26,6 +26,7 @@ from hostd.types import (
     REDUNDANT_VOLUMES_KEY,
     ROSTER_KEY,
     ClusterRecord,
+    ClusterReport,
     Condition,
     ExecSpec,
     HostImage,
@@ -33,6 +34,8 @@ from hostd.types import (
     Job,
     JobEvent,
     JobSpec,
+    JoinToken,
+    JoinTokenRequest,
     LogDrainProgress,
     LogLine,
     NewCa,
@@ -201,6 +204,14 @@ class HostClient:
     async def report(self, *, timeout_s: float) -> NodeReport:
         """Return the host's report on its own state and on the store."""
         return await self._http.request("GET", "/report", into=NodeReport, timeout_s=timeout_s)
+
+    async def cluster_report(self, *, timeout_s: float) -> ClusterReport:
+        """Return the reports of all nodes that respond to this host."""
+        return await self._http.request("GET", "/cluster/report", into=ClusterReport, timeout_s=timeout_s)
+
+    async def create_join_token(self, ttl_s: int) -> JoinToken:
+        """Create a token that lets one machine join through this host. It is equivalent to root on every node."""
+        return await self._http.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(ttl_s=ttl_s))
 
     async def generate_ca(self) -> NewCa:
         """Return a new CA with its key. The host does not store the CA or the key."""

@@ -738,6 +738,7 @@ class Condition(msgspec.Struct, frozen=True):
     `kind` is a stable name for programs, such as `disk` or `clock`. `message` names the object and the reason, and
     `hint` gives the next step. The scheduler avoids a node that has a condition with `blocks_placement`.
     `node` and `app` are names, and are empty if the condition concerns no single node or app.
+    `subject` distinguishes conditions with the same kind, node and app, for example by a volume's name.
     """
 
     kind: str
@@ -746,6 +747,7 @@ class Condition(msgspec.Struct, frozen=True):
     blocks_placement: bool = False
     node: str = ""
     app: str = ""
+    subject: str = ""
 
 
 def serious_conditions(meta: dict[str, str]) -> tuple[Condition, ...]:
@@ -936,6 +938,8 @@ class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     secret: str
     expires_at: float
+    command: str = ""
+    """The shell command that uses the token. Older daemons omit it."""
 
 
 class NewCa(StrictStruct, frozen=True, kw_only=True):

@@ -154,6 +154,7 @@ class InternalRouter:
             "internal-route",
             f"jobs on {self._host_ip} cannot reach the database on port {port}: {reason}",
             f"stop the program that `ss -ltnp 'sport = :{port}'` shows on that node",
+            subject=f"{self._host_ip}:{port}",
         )
 
     async def _publish_problems(self) -> None:

@@ -26,6 +26,7 @@ from controller.api.endpoints import (
 )
 from controller.api.endpoints.ci import builds, webhooks
 from controller.api.endpoints.edge import access_log, autoscaling, certificates, maintenance, routes, sleep
+from controller.api.endpoints.operations import alerts, nodes
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
@@ -50,6 +51,8 @@ async def get_openapi_document(request: ApiRequest[None]) -> Response:
 
 _RESOURCE_ENDPOINTS = (
     *cluster.endpoints,
+    *nodes.endpoints,
+    *alerts.endpoints,
     *apps.endpoints,
     *volumes.endpoints,
     *resources.endpoints,

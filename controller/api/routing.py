@@ -19,6 +19,7 @@ from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
 import msgspec
 from starlette.responses import Response
 
+from controller.alerts.channels import AlertChannels
 from controller.api.changes import ChangeFeed
 from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
@@ -65,6 +66,7 @@ class ApiBackend:
         self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
         self.provisioner = AppProvisioner(store, routes, domain)
+        self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)

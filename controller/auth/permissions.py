@@ -38,6 +38,14 @@ class Permission(StrEnum):
 
     # Permissions that apply to the whole cluster.
     CLUSTER_READ = auto()
+    ALERT_READ = auto()
+    ALERT_WRITE = auto()
+    """Add, test or remove an alert channel. The controller then connects to any address that the caller names."""
+    NODE_READ = auto()
+    """See the nodes with the jobs of all apps, and the problems that concern no single app."""
+    NODE_DRAIN = auto()
+    NODE_JOIN = auto()
+    """Create a join token, which is equivalent to root on every node."""
     APP_LIST = auto()
     APP_CREATE = auto()
     ARTIFACT_LIST = auto()

@@ -59,6 +59,9 @@ COMMANDS = {
     "repository": "controller.cli.repository:group",
     "webhook": "controller.cli.webhook:group",
     "review": "controller.cli.review:group",
+    "problems": "controller.cli.alert:list_problems",
+    "alert": "controller.cli.alert:group",
+    "node": "controller.cli.node:group",
     "deployment": "controller.cli.deployment:group",
 }
 COMMAND_ALIASES = {
@@ -70,6 +73,8 @@ COMMAND_ALIASES = {
     "postgres": "pg",
     "routes": "route",
     "certs": "cert",
+    "alerts": "alert",
+    "nodes": "node",
     "ports": "port",
     "webhooks": "webhook",
     "releases": "release",

@@ -48,7 +48,7 @@ class AppProblems:
         self._desired = desired
         self._hosts = hosts
         self._waiting_reasons = waiting
-        self._ended_job_ids: set[str] | None = None
+        self._ended_job_ids: set[str] = set()
         self._failures: defaultdict[JobGroup, list[tuple[float, Job]]] = defaultdict(list)
         self._degraded_since_s: dict[JobGroup, float] = {}
 
@@ -99,7 +99,13 @@ class AppProblems:
                     continue
                 hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
                 problems.append(
-                    Condition(kind, f"Process {group.type} of app {app.name} {reason}.", hint, app=app.name)
+                    Condition(
+                        kind,
+                        f"Process {group.type} of app {app.name} {reason}.",
+                        hint,
+                        app=app.name,
+                        subject=group.type,
+                    )
                 )
         self._degraded_since_s = degraded_since_s
         return problems + self._missing_volumes({problem.app for problem in problems if problem.kind == "app-waiting"})
@@ -112,7 +118,9 @@ class AppProblems:
                 continue
             if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
                 hint = "A job that is still running may hold the only copy. Save its data before that job ends."
-                problems.append(Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name))
+                problems.append(
+                    Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name, subject=volume.name)
+                )
         return problems
 
     async def _start_timeout_s(self, group: JobGroup) -> float:
@@ -121,12 +129,12 @@ class AppProblems:
         return max((port.check.effective_start_timeout_s for port in process.ports), default=0.0) if process else 0.0
 
     def _count_failures(self, now_s: float) -> None:
-        """Record the unrequested exits since the last call. The first call ignores exits of unknown age."""
+        """Record the unrequested exits since the last call. The first call includes those before this term."""
         ended = {job.spec.id: job for job in self._hosts.jobs() if job.status in TERMINAL_JOB_STATUSES}
-        for id in ended.keys() - self._ended_job_ids if self._ended_job_ids is not None else ():
-            job = ended[id]
+        newly_ended = (ended[id] for id in ended.keys() - self._ended_job_ids)
+        for job in sorted(newly_ended, key=lambda job: self._hosts.times(job).changed_s):
             if not job.is_stop_requested and job.end_reason != "lost":
-                self._failures[group_of(job)].append((now_s, job))
+                self._failures[group_of(job)].append((self._hosts.times(job).changed_s, job))
         self._ended_job_ids = set(ended)
         for group, failures in list(self._failures.items()):
             failures[:] = [

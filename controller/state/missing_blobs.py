@@ -59,7 +59,9 @@ def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) 
                 more = f" and {len(missing) - _LISTED_DIGESTS_MAX} more" if len(missing) > _LISTED_DIGESTS_MAX else ""
                 digests = ", ".join(missing[:_LISTED_DIGESTS_MAX]) + more
                 message = f"no reachable blob store has the {kind} of app {app.name} ({digests})"
-                problems.append(Condition("blob", message, f"{_HINT_PREFIX}{_HINTS[kind]}.", app=app.name))
+                problems.append(
+                    Condition("blob", message, f"{_HINT_PREFIX}{_HINTS[kind]}.", app=app.name, subject=kind)
+                )
     return problems
 
 

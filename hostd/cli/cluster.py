@@ -19,7 +19,8 @@ from hostd.cli.options import KeyValuePairs, parse_key_value
 from hostd.cli.output import print_table
 from hostd.cli.target import DaemonTarget
 from hostd.config import HostdConfig
-from hostd.types import DATABASE_MEMBER_PREFIX, Job, JobSpec, Node, NodeStatus, VolumeRecord
+from hostd.diagnosis import is_database_member, pin_reason
+from hostd.types import Job, Node, NodeStatus, VolumeRecord
 
 HANDOVER_TIMEOUT_S = 300.0
 _POLL_INTERVAL_S = 0.5
@@ -59,17 +60,12 @@ def drain(target: DaemonTarget, node_id: str) -> None:
     except ServiceError:
         print(f"cannot list the remaining jobs: {node_id} is unreachable", file=sys.stderr)
         return
-    if database_ids := {job.spec.labels["app"] for job in jobs if _is_database_member(job.spec)}:
+    if database_ids := {job.spec.labels["app"] for job in jobs if is_database_member(job.spec)}:
         import asyncio
 
         asyncio.run(_wait_for_handover(config, node_id, database_ids))
-    if rows := [(job.spec.id, reason) for job in jobs if (reason := _pin_reason(job.spec))]:
+    if rows := [(job.spec.id, reason) for job in jobs if (reason := pin_reason(job.spec))]:
         print_table(("REMAINING JOB", "REASON"), rows)
-
-
-def _is_database_member(spec: JobSpec) -> bool:
-    """Return whether a job is a database member. Any app can use that process type, so also require store access."""
-    return bool(spec.store_prefixes) and spec.labels.get("type", "").startswith(DATABASE_MEMBER_PREFIX)
 
 
 def databases_without_handover(
@@ -112,20 +108,6 @@ async def _wait_for_handover(config: HostdConfig, node_id: str, database_ids: Co
             await asyncio.sleep(_POLL_INTERVAL_S)
     for name in unreplicated_names:
         print(f"{name} has no other member. It stays on {node_id}, and is unavailable while that node is down.")
-
-
-def _pin_reason(spec: JobSpec) -> str:
-    """Return the reason that a job stays on a draining node, or an empty string if it moves."""
-    if spec.labels.get("scope") == "global" or spec.labels.get("origin") == "bootstrap":
-        return "runs on every node"
-    if not spec.labels.get("type"):
-        return "one-off job, runs to completion"
-    if _is_database_member(spec):
-        return "database member; a standby is replaced if there is a spare node"
-    if spec.volumes:
-        return f"its volume at {spec.volumes[0].path} is on this node"
-    fixed_ports = [port.number for port in spec.ports if port.number and not port.is_shared]
-    return f"has the fixed port {fixed_ports[0]}" if fixed_ports else ""
 
 
 @click.command("undrain", cls=CliCommand, example="hostd undrain node2")

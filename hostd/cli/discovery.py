@@ -16,7 +16,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from discovery.types import StoreMember, StoreStatus
+from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, WriteFailed
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
@@ -24,6 +24,7 @@ from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
 from hostd.config import HostdConfig
+from hostd.diagnosis import member_role
 from hostd.types import HostStatus
 
 _RESTART_TIMEOUT_S = 30.0
@@ -37,11 +38,6 @@ class _SnapshotSummary(msgspec.Struct):
     revision: int = 0
     key_count: int = msgspec.field(name="keys", default=0)
     lease_count: int = msgspec.field(name="leases", default=0)
-
-
-def member_role(member: StoreMember) -> str:
-    """Return `leader`, `voter` or `learner`."""
-    return "leader" if member.is_leader else "voter" if member.is_voter else "learner"
 
 
 def _store_status(config: HostdConfig) -> StoreStatus:

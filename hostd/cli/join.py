@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import hashlib
 import os
@@ -68,21 +67,18 @@ def print_token(target: DaemonTarget, ttl_s: int, mesh: bool, cloud_init: bool, 
     if mesh:
         _enable_mesh(client, SyncHttpClient(f"unix://{config.discovery_socket}"))
     token = client.request("POST", "/tokens", into=JoinToken, body=JoinTokenRequest(ttl_s=ttl_s))
-    # echo is a shell builtin, so the token appears in no process's arguments.
-    fetch_command = (
-        f"echo user=join:{token.secret} | curl -sSfk -K - --pinnedpubkey '{_public_key_pin(config)}' {token.url}"
-    )
-    join_command = f"({fetch_command} || echo exit 1) | sh"
+    if not token.command:
+        raise Conflict("the daemon is older than this command", hint="run `hostd update` first")
     if as_json:
-        print_json({"command": join_command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
+        print_json({"command": token.command, "url": token.url, "secret": token.secret, "expires_at": token.expires_at})
     elif cloud_init:
-        print(f'#cloud-config\nruncmd:\n  - "{join_command}"')
+        print(f'#cloud-config\nruncmd:\n  - "{token.command}"')
     else:
         time_format = "%H:%M" if token.expires_at - clock.now_s() < _SECONDS_PER_UNIT["d"] else "%F %H:%M"
         expiry = time.strftime(time_format, time.localtime(token.expires_at))
         print(
             f"Paste this as root on a Debian 12 or 13 machine. It is valid for one machine, until {expiry}:\n\n"
-            f"{join_command}"
+            f"{token.command}"
         )
 
 
@@ -99,18 +95,6 @@ def _enable_mesh(hostd: SyncHttpClient, store: SyncHttpClient) -> None:
                 return
         time.sleep(0.2)
     raise Unavailable(f"the store is not on the mesh after {_MESH_TIMEOUT_S:g} s", hint="run `hostd doctor`")
-
-
-def _public_key_pin(config: HostdConfig) -> str:
-    """Return the server key's pin for `curl --pinnedpubkey`: the base64 SHA-256 of the DER-encoded public key."""
-    from cryptography import x509
-    from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
-
-    from hostd.node.ca import server_file
-
-    certificate = x509.load_pem_x509_certificate(server_file(config.tls_dir).read_bytes())
-    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    return "sha256//" + base64.b64encode(hashlib.sha256(key).digest()).decode()
 
 
 @click.command("join", cls=CliCommand, example="hostd join --ca cluster.pem https://192.0.2.1:1114/join")

@@ -3,80 +3,15 @@
 from __future__ import annotations
 
 import click
-import msgspec
 
 from discovery.wire.cli import CliCommand
-from hostd.cli.discovery import member_role
-from hostd.cli.doctor import diagnose
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json, print_table
 from hostd.cli.target import DaemonTarget
-from hostd.types import ClusterReport, NodeReport, NodeStatus
+from hostd.diagnosis import NodeRow, fault_tolerance, node_rows
+from hostd.types import ClusterReport
 
 _HEADER = ("NODE", "ADDRESS", "STATE", "STORE", "VERSION", "DISK", "MEMORY", "JOBS", "CONDITIONS", "TAGS")
-
-
-class NodeRow(NodeStatus, frozen=True, kw_only=True):
-    """One node in the listing. `report` is `None` if it is unreachable. `conditions` are the kinds of its findings."""
-
-    state: str
-    is_controller_leader: bool
-    conditions: tuple[str, ...]
-    report: NodeReport | None
-
-
-def node_rows(cluster: ClusterReport) -> list[NodeRow]:
-    """Return one row per node. `state` is `up`, `draining`, `down`, `unreachable` or `superseded`."""
-    store, findings = cluster.store, diagnose(cluster)
-    roles = {member.id: member_role(member) for member in (store.members if store else ())}
-    rows = []
-    for node in cluster.nodes:
-        report = cluster.reports.get(node.id)
-        kinds = dict.fromkeys(finding.kind for finding in findings if finding.node == node.id and not finding.app)
-        if node.is_superseded:
-            state = "superseded"
-        elif report:
-            state = "draining" if node.is_draining else "up"
-        else:
-            state = "down" if "node-down" in kinds else "unreachable"
-        rows.append(
-            NodeRow(
-                **msgspec.structs.asdict(node),
-                is_up=node.id in store.services["hostd"] if store else report is not None,
-                raft_role="external" if store and store.is_external else roles.get(node.id, ""),
-                state=state,
-                is_controller_leader=store is not None and store.controller_leader == node.id,
-                conditions=tuple(kind for kind in kinds if not kind.startswith("node-")),
-                report=report,
-            )
-        )
-    return rows
-
-
-def fault_tolerance(cluster: ClusterReport) -> str:
-    """Describe the remaining fault tolerance. A voter counts only if its report shows that it can use the store."""
-    store = cluster.store
-    if store is None:
-        return "The store is unavailable, so this list may be out of date. Run `hostd doctor`."
-    if store.is_external:
-        return "The store is external (setting `store`), so no node is a voter."
-    if len(cluster.nodes) == 1:
-        return "With one node there is no redundancy. `hostd token` prints a command that adds another."
-    voters = [member.id for member in store.members if member.is_voter]
-    if len(voters) == 1:
-        return f"Node {voters[0]} has the only vote and is a single point of failure. High availability needs 3 nodes."
-    healthy_voters = [name for name in voters if _can_vote(cluster.reports.get(name))]
-    tolerated_failure_count = len(healthy_voters) - (len(voters) // 2 + 1)
-    summary = f"{tolerated_failure_count} more may fail" if tolerated_failure_count > 0 else "no more may fail"
-    return f"{len(healthy_voters)} of {len(voters)} voting nodes are working: {summary}."
-
-
-def _can_vote(report: NodeReport | None) -> bool:
-    return (
-        report is not None
-        and report.store is not None
-        and all(condition.kind != "store" for condition in report.conditions)
-    )
 
 
 def _format_usage(size_bytes: int, free_bytes: int) -> str:

@@ -9,13 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 
-import msgspec
-
 from discovery.client import Services, Store
 from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.client import HostClient
+from hostd.diagnosis import decode_conditions
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.types import (
@@ -23,7 +22,6 @@ from hostd.types import (
     PLATFORM_SERVICES,
     PROBLEMS_PREFIX,
     ClusterReport,
-    Condition,
     Node,
     NodeReport,
     StoreView,
@@ -73,7 +71,7 @@ async def _store_view(address: str) -> StoreView:
         problems = [
             entry
             for item in (await store.range(PROBLEMS_PREFIX)).items
-            for entry in _decode_conditions(item.key, item.value)
+            for entry in decode_conditions(item.key, item.value)
         ]
     leader_job_id = leader.value.decode() if leader else None
     return StoreView(
@@ -93,13 +91,6 @@ async def _store_view(address: str) -> StoreView:
         ),
         problems=tuple(problems),
     )
-
-
-def _decode_conditions(key: str, value: bytes) -> list[Condition]:
-    try:
-        return msgspec.json.decode(value, type=list[Condition])
-    except ValueError as error:
-        return [Condition("store", f"The store key {key} is not a list of conditions: {error}.", "Delete the key.")]
 
 
 async def cluster_report(context: HostContext) -> ClusterReport:

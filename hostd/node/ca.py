@@ -24,8 +24,10 @@ The daemon runs this module as a subprocess (see `main`), because importing `cry
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import fcntl
+import hashlib
 import json
 import os
 import re
@@ -37,7 +39,7 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
 from discovery.wire import clock
@@ -325,11 +327,19 @@ def expiry(path: Path) -> datetime:
     return x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
 
 
+def _server_key_pin(directory: Path) -> str:
+    """Return the server key's pin for `curl --pinnedpubkey`: the base64 SHA-256 of the DER-encoded public key."""
+    certificate = x509.load_pem_x509_certificate(server_file(directory).read_bytes())
+    key = certificate.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    return "sha256//" + base64.b64encode(hashlib.sha256(key).digest()).decode()
+
+
 def main(arguments: Sequence[str]) -> int:
     """Run one of these commands, and return an exit status.
 
     node DIR HOST NAME...              ensure the node's certificates, and print a line if any was issued
     job DIR HOST JOB SERIAL PREFIX...  print a job's bundle
+    pin DIR                            print the pin of the server's key
     generate DIR                       print a new CA as JSON
     rotate DIR STEP HOST NAME...       run a rotation step for the CA that is read from standard input
     """
@@ -338,6 +348,8 @@ def main(arguments: Sequence[str]) -> int:
         host_id, job_id, serial, *prefixes = command_args
         bundle = CertificateAuthority.ensure(Path(directory)).issue_job(host_id, job_id, int(serial), prefixes)
         sys.stdout.write(bundle.decode())
+    elif command == "pin":
+        sys.stdout.write(_server_key_pin(Path(directory)))
     elif command == "generate":
         json.dump(generate(Path(directory)), sys.stdout)
     elif command == "rotate":

@@ -50,6 +50,7 @@ from hostd.node.ca import ensure_node_certificates
 from hostd.types import (
     API_VERSION,
     TERMINAL_JOB_STATUSES,
+    ClusterReport,
     Condition,
     HostImage,
     HostStatus,
@@ -59,6 +60,7 @@ from hostd.types import (
     JobStats,
     LayerRef,
     LogLine,
+    Node,
     NodeReport,
     NodeStats,
     Port,
@@ -98,6 +100,8 @@ class FakeHost:
         self.stop_delay_s = 0.0
         self.start_delay_s = 0.0
         self.is_disk_full = False
+        self.conditions: tuple[Condition, ...] = ()
+        self.lost_nodes: tuple[Node, ...] = ()
         self.unavailable_start_count = 0
         self.history: list[tuple[str, str, str]] = []
         self._programs = programs
@@ -243,6 +247,8 @@ class FakeHost:
             ("DELETE", "/jobs/{id}", self.delete_job, None),
             ("GET", "/status", self.status, None),
             ("GET", "/report", self.report, None),
+            ("GET", "/cluster/report", self.cluster_report, None),
+            ("GET", "/conditions", self.list_conditions, None),
             ("GET", "/images", self.list_images, None),
             ("GET", "/volumes", self.list_volumes, None),
             ("GET", "/volumes/{name}", self.get_volume, None),
@@ -374,7 +380,16 @@ class FakeHost:
 
     async def report(self, _: RequestContext) -> NodeReport:
         free_bytes = 0 if self.is_disk_full else 2**40
-        return NodeReport(host_id=self.id, version="", disk_bytes=2**40, disk_free_bytes=free_bytes)
+        return NodeReport(
+            host_id=self.id, version="", disk_bytes=2**40, disk_free_bytes=free_bytes, conditions=self.conditions
+        )
+
+    async def list_conditions(self, _: RequestContext) -> list[Condition]:
+        return list(self.conditions)
+
+    async def cluster_report(self, request: RequestContext) -> ClusterReport:
+        nodes = (Node(id=self.id, address="127.0.0.1"), *self.lost_nodes)
+        return ClusterReport(host_id=self.id, nodes=nodes, reports={self.id: await self.report(request)})
 
     async def job_log(self, request: RequestContext) -> Response:
         lines = self.lines.get(self._job(request).spec.id, [])

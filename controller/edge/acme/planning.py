@@ -199,12 +199,14 @@ def find_problems(snapshot: AcmeSnapshot) -> list[Condition]:
                 verb = "expired" if snapshot.now_s > record.expires_at else "expires"
                 expiry = f"It {verb} at {format_time(record.expires_at)}."
                 message = f"The renewal of the certificate for {name} is overdue. {expiry}{cause}"
-                problems.append(Condition("certificate-overdue", message, hint))
+                problems.append(Condition("certificate-overdue", message, hint, subject=name))
         elif cause and 0 < status.renew_at < snapshot.now_s:  # The cluster CA has replaced the expired certificate.
             message = f"The certificate for {name} has expired and was not renewed.{cause}"
-            problems.append(Condition("certificate-overdue", message, hint))
+            problems.append(Condition("certificate-overdue", message, hint, subject=name))
         elif cause and not snapshot.owners[name]:
-            problems.append(Condition("certificate-missing", f"There is no certificate for {name} yet.{cause}", hint))
+            problems.append(
+                Condition("certificate-missing", f"There is no certificate for {name} yet.{cause}", hint, subject=name)
+            )
     if (omitted_count := len(problems) - PROBLEMS_MAX) > 0:
         summary = Condition("certificate-overdue", f"Another {omitted_count} renewals are overdue.", hint)
         return [*problems[:PROBLEMS_MAX], summary]

@@ -119,4 +119,6 @@ def expiry_warning(record: CertificateRecord, app_name: str, now_s: float) -> Co
         f"Replace it with `{command} add{scope} CERT KEY`, "
         f"or switch to automatic certificates with `{command} remove{scope} '{name}'`."
     )
-    return Condition("certificate", f"The certificate that was added for {name} {state}.", hint, app=app_name)
+    return Condition(
+        "certificate", f"The certificate that was added for {name} {state}.", hint, app=app_name, subject=name
+    )

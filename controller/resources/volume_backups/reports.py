@@ -73,29 +73,31 @@ def build_report(
 
 def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) -> list[Condition]:
     """Return the problems of an app's volume backups. A failover is reported for as long as its old copy is kept."""
-    problems: list[tuple[str, str, str]] = []
+    problems: list[tuple[str, str, str, str]] = []
     command = f"flynn -a {app_name} volume"
     if is_stuck:
         message = f"The volume backups of app {app_name} cannot start: {state.waiting_reason}."
-        problems.append(("volume-backup-waiting", message, f"See `{command} backups`."))
+        problems.append(("volume-backup-waiting", "", message, f"See `{command} backups`."))
     for name, status in sorted(state.volumes.items()):
         subject, restore = f"{name} of app {app_name}", status.last_restore
         if status.backup_error:
             newest = format_time(status.backups[-1].finished_at) if status.backups else ""
             history = f"The newest backup is from {newest}." if newest else "It has no backup."
             message = f"The backup of volume {subject} failed: {status.backup_error}. {history}"
-            problems.append(("volume-backup-failed", message, f"To retry now, run `{command} backups create {name}`."))
+            problems.append(
+                ("volume-backup-failed", name, message, f"To retry now, run `{command} backups create {name}`.")
+            )
         if status.verification_error:
             message = f"The test restore of volume {subject} failed: {status.verification_error}."
             problems.append(
-                ("volume-backup-unverified", message, f"To retry now, run `{command} backups verify {name}`.")
+                ("volume-backup-unverified", name, message, f"To retry now, run `{command} backups verify {name}`.")
             )
         if status.failover_error:
             message = f"Volume {subject} cannot fail over: {status.failover_error}."
             hint = f"Start its node, or choose a backup with `{command} restore {name} --backup ID`."
-            problems.append(("volume-failover-failed", message, hint))
+            problems.append(("volume-failover-failed", name, message, hint))
         replaced_ids = {parsed.id for copy in status.replaced_copies if (parsed := parse_volume_name(copy))}
         if restore and restore.is_failover and restore.old_volume_id in replaced_ids:
             message = f"Volume {describe_restore(subject, restore)}"
-            problems.append(("volume-failed-over", message, " ".join(describe_replaced_copies(status))))
-    return [Condition(kind, message, hint, app=app_name) for kind, message, hint in problems]
+            problems.append(("volume-failed-over", name, message, " ".join(describe_replaced_copies(status))))
+    return [Condition(kind, message, hint, app=app_name, subject=name) for kind, name, message, hint in problems]

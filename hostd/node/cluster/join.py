@@ -33,7 +33,7 @@ from hostd.node import self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
-from hostd.node.tls_listener import ensure_certificate, is_rotating, server_pem
+from hostd.node.tls_listener import ensure_certificate, is_rotating, run_ca, server_pem
 from hostd.types import JoinRequest, JoinResponse, JoinToken, Node, Roster
 
 log = logging.getLogger(__name__)
@@ -95,6 +95,7 @@ class JoinServer:
             raise Conflict("the cluster's CA is being replaced", hint="let `hostd rotate` finish, or run it again")
         self_update.require_installed()
         await ensure_certificate(self._config)  # the join command pins its key, and the address may have changed
+        pin = (await run_ca("pin", str(self._config.tls_dir))).decode()
         token = secrets.token_urlsafe(18)
         lease = await self._store.lease_grant(ttl_s)
         await self._store.create(_token_key(token), msgspec.json.encode(_TokenRecord(self._uuid)), lease=lease)
@@ -107,7 +108,9 @@ class JoinServer:
                 f"hostd cannot listen on join_port {port}", hint="see hostd's log for the reason"
             ) from None
         url = f"https://{self._config.external_ip}:{self._config.join_port}/join"
-        return JoinToken(url=url, secret=token, expires_at=clock.now_s() + ttl_s)
+        # echo is a shell builtin, so the token appears in no process's arguments.
+        command = f"(echo user=join:{token} | curl -sSfk -K - --pinnedpubkey '{pin}' {url} || echo exit 1) | sh"
+        return JoinToken(command=command, url=url, secret=token, expires_at=clock.now_s() + ttl_s)
 
     async def run(self) -> None:
         """Listen on `join_port` whenever this node has a valid token, until cancelled."""

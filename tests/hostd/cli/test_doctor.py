@@ -8,8 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.types import StoreMember
-from hostd.cli.doctor import diagnose
-from hostd.cli.nodes import fault_tolerance, node_rows
+from hostd.diagnosis import diagnose, fault_tolerance, node_rows
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
 

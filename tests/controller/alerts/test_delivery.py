@@ -1,0 +1,160 @@
+"""Alerts reach a real SMTP server and a real webhook receiver, also across a leader change."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from controller.alerts import channels
+from controller.alerts.problems import from_condition
+from controller.alerts.send import send
+from controller.alerts.types import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
+from controller.state import keyspace
+from discovery.client import Store
+from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.http.client import HttpClient
+from hostd.types import Condition
+from tests.controller.conftest import DiscoveryDaemon, running_controller
+from tests.controller.fake_host import FakeHost
+from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, MailReceiver, hook_receiver, mail_receiver
+from tests.support.waiting import async_wait_until
+
+pytestmark = pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")  # aiosmtpd sets it itself
+DISK = Condition("disk", "The disk is full <!channel>.", "Free some space.")
+
+
+def mail_channel(mail: MailReceiver, **changes: Any) -> NewAlertChannel:
+    new = NewAlertChannel(
+        name="mail",
+        url=mail.url,
+        recipients=("ops@example.test",),
+        sender=SMTP_USER,
+        username=SMTP_USER,
+        password=SMTP_PASSWORD,
+        ca_pem=mail.ca_pem,
+    )
+    return replace(new, **changes)
+
+
+async def send_once(new: NewAlertChannel, message: str = "Broken.") -> SendResult:
+    alert = Alert(id="1", event="started", problem=from_condition(Condition("disk", message)), created_at=0)
+    channel = AlertChannel(**msgspec.structs.asdict(new), id="1")
+    return await asyncio.to_thread(send, SendRequest(channel=channel, alert=alert, cluster="cluster.test"))
+
+
+@pytest.mark.parametrize("scheme", ["smtp", "smtps"])
+async def test_mail_needs_a_verified_server_and_a_login(tmp_path: Path, scheme: str) -> None:
+    async with mail_receiver(tmp_path, scheme) as mail:
+        assert "not trusted" in (await send_once(mail_channel(mail, ca_pem=""))).error
+        assert "mismatch" in (await send_once(mail_channel(mail, url=mail.url.replace("127.0.0.1", "localhost")))).error
+        assert "SMTP 535" in (await send_once(mail_channel(mail, password="wrong"))).error
+        hostile = "é\r\nBcc: a@example.test\u2028 =?utf-8?q?=0D=0ACc:_b@example.test?="
+        assert await send_once(mail_channel(mail), hostile) == SendResult(True)
+        (message,) = mail.messages
+        assert not {"Bcc", "Cc"} & set(message.keys())
+
+
+async def test_mail_never_falls_back_to_plain_text(tmp_path: Path) -> None:
+    async with mail_receiver(tmp_path, "smtp+insecure") as mail:
+        assert "STARTTLS" in (await send_once(mail_channel(mail, url=mail.url.replace("+insecure", "")))).error
+        assert not mail.messages
+        assert await send_once(mail_channel(mail, username="", password="")) == SendResult(True)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"name": "../x"},
+        {"url": "file:///SECRET"},
+        {"url": "smtp://host:SECRET"},
+        {"url": "smtp://user:SECRET@host"},
+        {"url": "smtp://host/\r\nSECRET"},
+        {"url": "smtp+insecure://host"},
+        {"url": "https://host/SECRET"},
+        {"recipients": ()},
+        {"recipients": ("a@example.test\nBcc: b@example.test",)},
+        {"sender": "a@example.test\n"},
+        {"password": "SECRETé"},
+        {"ca_pem": "SECRET"},
+    ],
+)
+def test_invalid_channel_is_refused_without_quoting_secrets(change: dict[str, Any]) -> None:
+    valid = mail_channel(MailReceiver(url="smtp://host"))
+    channels.validate_channel(valid)
+    with pytest.raises(Invalid) as raised:
+        channels.validate_channel(replace(valid, **change))
+    assert "SECRET" not in raised.value.message
+
+
+@pytest.mark.usefixtures("short_delays")
+async def test_one_start_and_one_end_across_a_leader_change(
+    discovery: DiscoveryDaemon, host: FakeHost, tmp_path: Path
+) -> None:
+    async with mail_receiver(tmp_path) as mail:
+        async with running_controller(discovery, "first") as first:
+            await first.backend.alert_channels.add(mail_channel(mail, skips_test=True))
+            host.conditions = (DISK, Condition("clock", "The clock is wrong."))
+
+            async def are_both_recorded() -> bool:
+                return sum(item.is_delivered for item in await first.store.list_of(keyspace.ALERTS_PREFIX, Alert)) == 2
+
+            await async_wait_until("both starts are delivered", are_both_recorded)
+        host.conditions = (DISK,)  # One problem ends while there is no leader, and one outlasts the change.
+        async with running_controller(discovery, "second"):
+            await async_wait_until("the first end arrives", lambda: mail.subjects("Resolved: The clock"))
+            assert len(mail.messages) == 3
+            host.conditions = ()
+            await async_wait_until("the second end arrives", lambda: mail.subjects("Resolved: The disk"))
+    assert [subject.split()[1] for subject in mail.subjects()] == ["Warning:"] * 2 + ["Resolved:"] * 2
+    assert DISK.hint in mail.messages[0].get_content()
+
+
+async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host: FakeHost, raw_store: Store) -> None:
+    async with hook_receiver() as good, hook_receiver() as bad:
+        bad.status = 302
+        with pytest.raises(Invalid, match=r"not added.*status 302"):
+            await api.request("POST", "/alert-channels", body=NewAlertChannel(name="bad", url=bad.url))
+        await api.request("POST", "/alert-channels", body=NewAlertChannel(name="bad", url=bad.url, skips_test=True))
+        new = NewAlertChannel(name="good", url=good.url, skips_test=True)
+        secret = (await api.request("POST", "/alert-channels", body=new, into=AlertChannelInfo)).signing_secret
+        host.conditions = (DISK,)
+        await async_wait_until("the failure is reported", lambda: ("started", "alert-channel") in good.events())
+        host.conditions = ()
+        await async_wait_until("the problem has ended", lambda: ("ended", "disk") in good.events())
+        listing = await api.request("GET", "/alert-channels", into=list[AlertChannelInfo])
+        assert (listing[0].pending_count, "status 302" in listing[0].error) == (1, True)
+        visible = repr((listing, good.requests, await raw_store.range(keyspace.EVENTS_PREFIX)))
+        assert "secret-path" not in visible
+        assert secret not in visible
+
+        bad.status = 200
+        await async_wait_until("both are complete", lambda: (len(good.requests), len(bad.requests)) == (4, 2))
+        assert bad.events() == [("started", "disk"), ("ended", "disk")]
+        assert set(bad.refused_ids[1:]) == {bad.requests[0][0]["webhook-id"]}
+    headers, body = good.requests[0]
+    signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+    signature = base64.b64encode(hmac.digest(base64.b64decode(secret[6:]), signed, "sha256")).decode()
+    assert headers["webhook-signature"] == f"v1,{signature}"
+    assert "&lt;!channel&gt;" in json.loads(body)["text"]
+
+
+async def test_silent_receiver_times_out_and_removal_leaves_nothing(
+    api: HttpClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channels, "SEND_TIMEOUT_S", 0.5)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        new = NewAlertChannel(name="silent", url=f"http://127.0.0.1:{silent.getsockname()[1]}", skips_test=True)
+        await api.request("POST", "/alert-channels", body=new)
+        with pytest.raises(Conflict, match="no complete response"):
+            await api.request("POST", "/alert-channels/silent/test")
+    await api.request("DELETE", "/alert-channels/silent")
+    assert not [item.key for item in (await raw_store.range("/")).items if "alert" in item.key]
