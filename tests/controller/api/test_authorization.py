@@ -26,6 +26,7 @@ REQUEST_BODIES = {
     "AccessLogSetting": {"is_enabled": False},
     "AppRename": {"name": "shop"},
     "GitBranch": {"url": ""},
+    "NewAlertChannel": {"name": "", "url": ""},
     "Maintenance": {"is_enabled": False},
     "SleepSettings": {"after_s": 0},
     "MoveVolume": {"host_id": "one"},
