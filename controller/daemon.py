@@ -45,6 +45,7 @@ from controller.edge.domains import AliasDomains
 from controller.edge.load import LoadTracker
 from controller.edge.sleep import SleepManager
 from controller.resources.manager import ResourceManager
+from controller.resources.network_policy import NetworkPolicyPublisher
 from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
@@ -189,6 +190,7 @@ class ControllerDaemon:
                 # Reload for each term, because a watch from before the election may lag behind the previous leader.
                 group.create_task(self.desired.run(), name="desired state"),
                 group.create_task(scheduler.run(), name="scheduler"),
+                group.create_task(NetworkPolicyPublisher(self.store, self.desired, self.hosts).run(), name="network"),
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(load.run(), name="load"),
                 group.create_task(sleep.run(), name="sleep"),

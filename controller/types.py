@@ -105,6 +105,44 @@ def service_name(app_name: str, type: str) -> str:
     return f"{app_name}-{type}" if type == "web" else f"{app_name}--{type}"
 
 
+class NetworkPeer(StrictStruct, frozen=True, kw_only=True, order=True):
+    """One app, or all apps of a team."""
+
+    kind: Literal["app", "team"]
+    name: str
+
+
+class NetworkAccess(StrictStruct, frozen=True, kw_only=True):
+    """Who can connect to an app's ports: `allowed`, and its own `team`. If that is empty, the apps without a team."""
+
+    team: str
+    allowed: tuple[NetworkPeer, ...]
+
+
+class NewLogDrain(StrictStruct, frozen=True, kw_only=True):
+    """A receiver of logs, at a `syslog+tls://`, `https://` or `http://` URL. `url` and `headers` are secret.
+
+    If `ca_pem` is set, only that CA is trusted.
+    """
+
+    url: str
+    headers: dict[str, str] = {}
+    ca_pem: str = ""
+
+
+class LogDrainInfo(StrictStruct, frozen=True, kw_only=True):
+    """A log drain without its secrets. `errors` is by node. The counts are sums over all but the `missing_nodes`."""
+
+    id: str
+    url: str
+    state: Literal["connecting", "connected", "failing"]
+    errors: dict[str, str]
+    missing_nodes: tuple[str, ...]
+    sent_line_count: int
+    pending_bytes: int
+    dropped_bytes: int
+
+
 class Link(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     """A host name and TCP port at which an app's jobs reach either a `service` or an attached resource.
 
@@ -130,6 +168,9 @@ class App(StrictStruct, frozen=True, kw_only=True):
     meta: dict[str, str] = {}
     deploy_timeout_s: float = 120.0
     links: tuple[Link, ...] | msgspec.UnsetType = msgspec.UNSET
+    team_id: str | msgspec.UnsetType = msgspec.UNSET
+    allowed_clients: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The other teams and apps that can connect to its ports (`controller.state.network_access`)."""
     created_at: float = 0
     updated_at: float = 0
 

@@ -25,7 +25,16 @@ from controller.api.endpoints import (
     volumes,
 )
 from controller.api.endpoints.ci import builds, webhooks
-from controller.api.endpoints.edge import access_log, autoscaling, certificates, maintenance, routes, sleep
+from controller.api.endpoints.edge import (
+    access_log,
+    autoscaling,
+    certificates,
+    log_drains,
+    maintenance,
+    network,
+    routes,
+    sleep,
+)
 from controller.api.endpoints.operations import alerts, nodes
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.auth.authenticator import Authenticator
@@ -68,6 +77,8 @@ _RESOURCE_ENDPOINTS = (
     *schedules.endpoints,
     *logs.endpoints,
     *access_log.endpoints,
+    *log_drains.endpoints,
+    *network.endpoints,
     *routes.endpoints,
     *certificates.endpoints,
     *maintenance.endpoints,

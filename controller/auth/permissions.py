@@ -53,6 +53,8 @@ class Permission(StrEnum):
     ARTIFACT_CREATE = auto()
     BACKUP_KEY_READ = auto()
     """Read the passphrases that decrypt the backups of all apps."""
+    CLUSTER_DRAIN_MANAGE = auto()
+    """List, add or remove the drains that receive the logs of all apps."""
     PROVIDER_READ = auto()
     PROVIDER_UPDATE = auto()
     REGISTRY_READ = auto()
@@ -81,6 +83,8 @@ class Permission(StrEnum):
     DEPLOYMENT_READ = auto()
     DEPLOYMENT_WATCH = auto()
     DEPLOYMENT_CREATE = auto()
+    DRAIN_READ = auto()
+    DRAIN_WRITE = auto()
     EVENT_READ = auto()
     """Read events. This applies to the whole cluster if the request names no app."""
     FORMATION_AUTOSCALE = auto()
@@ -96,6 +100,9 @@ class Permission(StrEnum):
     JOB_EXEC = auto()
     """Run any command inside a running job, as any of its users."""
     LOG_READ = auto()
+    NETWORK_READ = auto()
+    NETWORK_WRITE = auto()
+    """Let other teams' apps connect to the app's ports."""
     RELEASE_READ = auto()
     RELEASE_READ_CURRENT = auto()
     RELEASE_CREATE = auto()
@@ -153,6 +160,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.APP_READ,
         Permission.DEPLOYMENT_READ,
         Permission.DEPLOYMENT_WATCH,
+        Permission.DRAIN_READ,
         Permission.EVENT_READ,
         Permission.FORMATION_READ,
         Permission.FORMATION_SCALE,
@@ -160,6 +168,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
         Permission.JOB_READ,
         Permission.JOB_WATCH,
         Permission.LOG_READ,
+        Permission.NETWORK_READ,
         Permission.RELEASE_READ,
         Permission.RELEASE_READ_CURRENT,
         Permission.RESOURCE_ENV_READ,

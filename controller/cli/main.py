@@ -39,6 +39,7 @@ COMMANDS = {
     "cp": "controller.cli.copy:copy",
     "cron": "controller.cli.cron:group",
     "log": "controller.cli.log:log",
+    "drain": "controller.cli.drain:group",
     "access-log": "controller.cli.edge.access_log:group",
     "env": "controller.cli.env:group",
     "limit": "controller.cli.limit:group",
@@ -53,6 +54,7 @@ COMMANDS = {
     "maintenance": "controller.cli.edge.maintenance:group",
     "port": "controller.cli.port:group",
     "link": "controller.cli.link:group",
+    "network": "controller.cli.network:group",
     "release": "controller.cli.release:group",
     "registry": "controller.cli.registry:group",
     "remote": "controller.cli.remote:group",
@@ -67,6 +69,7 @@ COMMANDS = {
 COMMAND_ALIASES = {
     "server": "cluster",
     "logs": "log",
+    "drains": "drain",
     "keys": "key",
     "registries": "registry",
     "resources": "resource",

@@ -36,7 +36,7 @@ from controller.scheduler.volume_manager import VolumeManager
 from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put, outcome_put
-from controller.types import App, Artifact, ProcessType, Release, is_web
+from controller.types import APPLIANCE_META_KEY, App, Artifact, ProcessType, Release, is_web
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
@@ -465,8 +465,11 @@ class Scheduler:
                 self._new_volume_hosts.pop(name, None)
 
     async def _with_ports(self, app: App, host_id: str, spec: JobSpec) -> JobSpec:
-        """Confine an app's job to its reserved ports. System apps are exempt, because they prove their identity."""
-        if not spec.ports or validation.is_system(app):
+        """Confine an app's job to its reserved ports. The network policy protects only those.
+
+        System apps other than databases are exempt, because they prove their identity and all jobs may reach them.
+        """
+        if not spec.ports or (validation.is_system(app) and APPLIANCE_META_KEY not in app.meta):
             return spec
         host = self._fleet.hosts.get(host_id)
         return await self._ports.assign(

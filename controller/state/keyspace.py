@@ -6,7 +6,7 @@ artifacts) and informational records are outside that prefix.
 
 from __future__ import annotations
 
-from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX
+from hostd.types import APP_VOLUMES_PREFIX, CONTROLLER_LEADER_KEY, LOG_DRAINS_PREFIX, PROBLEMS_PREFIX
 from router.client import SLEEP_PREFIX
 
 ROOT_PREFIX = "/controller/"
@@ -29,6 +29,7 @@ OUTCOMES_PREFIX = ROOT_PREFIX + "release_outcomes/"
 DEPLOYMENT_LOCKS_PREFIX = ROOT_PREFIX + "deploying/"
 DEPLOYMENT_EVENTS_PREFIX = ROOT_PREFIX + "deployment_events/"
 SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
+TEAMS_PREFIX = ROOT_PREFIX + "teams/"
 REGISTRIES_KEY = ROOT_PREFIX + "registries"
 EVENTS_PREFIX = ROOT_PREFIX + "events/"
 RESTORE_JOURNALS_PREFIX = ROOT_PREFIX + "restoring/"
@@ -142,6 +143,11 @@ def volumes(app_id: str) -> str:
 
 def volume(app_id: str, name: str) -> str:
     return volumes(app_id) + name
+
+
+def log_drains(app_id: str) -> str:
+    """Return the key of an app's log drains, or of the cluster-wide ones if `app_id` is empty."""
+    return LOG_DRAINS_PREFIX + (f"apps/{app_id}" if app_id else "cluster")
 
 
 def webhook(app_id: str) -> str:

@@ -221,6 +221,7 @@ class ControllerStore:
                 Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
                 Delete(keyspace.deployment_lock(app.id)),
                 Delete(POLICIES_PREFIX + app.id),
+                Delete(keyspace.log_drains(app.id)),
                 Delete(keyspace.webhook(app.id)),
                 Delete(keyspace.webhook_queue(app.id)),
                 Delete(keyspace.webhook_outputs(app.id), is_prefix=True),

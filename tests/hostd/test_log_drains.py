@@ -170,7 +170,8 @@ def test_untrusted_certificates_and_internal_addresses_are_refused(
 
 
 def test_http_batches_are_retried_unless_their_content_is_rejected(node: LabNode, receiver_fd: int) -> None:
-    statuses, lines, requests = [503, 302], [], set()
+    statuses, requests = [503, 302], set()
+    lines: list[dict[str, Any]] = []
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version = "HTTP/1.1"

@@ -494,9 +494,9 @@ class AppRestore:
         if app.release_id and may_start:
             writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
         writes += [Put(keyspace.autoscale_rule(app.id, rule.type), encode(rule)) for rule in saved_app.autoscale_rules]
-        webhook_key = keyspace.webhook(app.id)
-        if webhook_key in saved_app.values and not await self._store.get(webhook_key):  # Keep a newer secret.
-            writes.append(Put(webhook_key, saved_app.values[webhook_key]))
+        for key in (keyspace.webhook(app.id), keyspace.log_drains(app.id)):
+            if key in saved_app.values and not await self._store.get(key):  # Keep a newer secret.
+                writes.append(Put(key, saved_app.values[key]))
         for schedule in saved_app.schedules if may_start else ():
             restored_schedule = replace(schedule, due_at=next_due_at(schedule, now_s), wait_reason="", runs=())
             writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored_schedule)))

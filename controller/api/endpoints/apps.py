@@ -13,6 +13,7 @@ from controller.apps.status import app_statuses
 from controller.auth.permissions import Permission
 from controller.errors import AppHasVolumes
 from controller.state import validation
+from controller.state.network_access import check_new_links
 from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
     App,
@@ -72,6 +73,7 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
     """Update an app's metadata, deploy timeout or links."""
     change = request.body
     validation.check_links(change.links or ())
+    await check_new_links(request.backend.store, request.app, change.links or ())
     if change.meta is not None:
         validation.check_app_meta(change.meta)
         if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(

@@ -35,6 +35,8 @@ REQUEST_BODIES = {
     "NewCertificate": {"certificate": ""},
     "NewDeployment": {"release_id": "v1"},
     "NewJob": {"args": ["sh"]},
+    "NewLogDrain": {"url": ""},
+    "NetworkPeer": {"kind": "app", "name": "x"},
     "NewSshKey": {"public_key": ""},
     "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
     "NewResource": {"provider": "postgres"},
