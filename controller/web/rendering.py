@@ -21,6 +21,12 @@ def format_bytes(size_bytes: float) -> str:
     return f"{round(size_bytes, 1):g} TiB"
 
 
+def format_number(value: float) -> str:
+    if 0 < value < 0.05:
+        return "<0.1"
+    return f"{round(value, 1):g}" if value < 10 else f"{value:,.0f}"
+
+
 def format_duration(duration_s: float) -> str:
     for unit, unit_s in (("d", 86400), ("h", 3600), ("min", 60)):
         if duration_s >= unit_s:
@@ -56,6 +62,7 @@ def create_templates(assets: StaticAssets) -> jinja2.Environment:
     templates.filters.update(
         bytes=format_bytes,
         duration=format_duration,
+        number=format_number,
         relative=format_relative,
         prose=format_prose,
         iso=lambda timestamp: datetime.fromtimestamp(timestamp, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),

@@ -109,6 +109,9 @@
     isUpdating = false;
   };
 
+  // The back button must not show a page of a session that has ended.
+  addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
+
   // A page without live regions also listens, so that it closes when the session ends.
   if (document.body.dataset.changes) {
     dashboard.stream(document.body.dataset.changes, ({ topic }) => {

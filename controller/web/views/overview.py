@@ -2,18 +2,53 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable
+from typing import TypeVar
+
 from starlette.responses import Response
 
+from controller.alerts.types import Problem
 from controller.auth.permissions import Permission
+from controller.state.validation import is_system
 from controller.types import AppStatus, ChangeNotice
 from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.errors import ServiceError
+
+T = TypeVar("T")
+PART_TIMEOUT_S = 4.0
+_UNHEALTHY_STATES = ("down", "degraded")
 
 pages = PageGroup()
 
 
 @pages.add("GET", "/", Permission.APP_LIST)
 async def show_overview(request: PageRequest) -> Response:
-    return request.render("overview.html", apps=await request.api.get("/app-statuses", into=list[AppStatus]))
+    async with asyncio.TaskGroup() as group:
+        problems = group.create_task(_if_available(request.api.get("/problems", into=list[Problem])))
+        statuses = await request.api.get("/app-statuses", into=list[AppStatus])
+    statuses.sort(key=lambda app: app.state not in _UNHEALTHY_STATES)
+    apps = [app for app in statuses if not is_system(app)]
+    usage = {}
+    return request.render(
+        "overview.html",
+        problems=problems.result(),
+        apps=apps,
+        system_apps=[app for app in statuses if is_system(app)],
+        states=", ".join(f"{count} {state}" for state, count in Counter(app.state for app in apps).most_common()),
+        unhealthy_count=sum(app.state in _UNHEALTHY_STATES for app in statuses),
+        usage=usage,
+        app_usage=[usage[app.id] for app in apps if app.id in usage],
+    )
+
+
+async def _if_available(call: Awaitable[T]) -> T | None:
+    """Return `None` for a slow or failed call. The overview matters most while part of the cluster is down."""
+    try:
+        return await asyncio.wait_for(call, PART_TIMEOUT_S)
+    except (TimeoutError, ServiceError):
+        return None
 
 
 @pages.add("GET", "/changes", Permission.APP_LIST, kind="stream")

@@ -1,0 +1,49 @@
+"""The overview and the app finder in a browser."""
+
+from __future__ import annotations
+
+import msgspec
+from playwright.async_api import Page, expect
+
+from controller.daemon import ControllerDaemon
+from controller.types import NewRoute
+from hostd.types import PROBLEMS_PREFIX, Condition
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import running_app
+from tests.controller.fake_host import FakeHost
+from tests.support.browser import assert_accessible
+from tests.support.waiting import async_wait_until
+
+SET_HIDDEN = """value => {
+    Object.defineProperty(document, "hidden", {value, configurable: true});
+    document.dispatchEvent(new Event("visibilitychange"));
+}"""
+
+
+async def test_overview_follows_the_cluster(
+    page: Page, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    await page.goto("/")
+    await expect(page.get_by_text("Deploy your first app")).to_be_visible()
+    await running_app(client, host, 1, "shop")
+    await expect(page.locator("#app-shop .state")).to_have_text("Up")
+
+    streams = controller.application.unbounded_streams
+    for stream in streams:
+        stream.abort()
+    await page.wait_for_function("() => !document.getElementById('connection').hidden")
+    await expect(page.get_by_text("Reconnecting")).to_be_hidden()
+
+    await page.evaluate(SET_HIDDEN, True)
+    await async_wait_until("the hidden tab has disconnected", lambda: not streams)
+    condition = Condition("app-failing", "<script>It</script> fails.", "See `flynn log`.", app="shop")
+    await controller.store.raw.put(PROBLEMS_PREFIX + "test", msgspec.json.encode([condition]))
+    await page.evaluate(SET_HIDDEN, False)
+    await expect(page.locator("#problems")).to_contain_text("<script>It</script> fails.See flynn log.")
+    await page.set_viewport_size({"width": 390, "height": 844})
+    await assert_accessible(page)
+
+    for domain in ("a.example.test", "b.example.test"):
+        await client.add_route("shop", NewRoute(domain=domain))
+    await page.keyboard.type("/https://b.example.test/cart\n")
+    await expect(page).to_have_url("/apps/shop")
