@@ -31,6 +31,7 @@ from controller.alerts.dispatcher import AlertDispatcher
 from controller.alerts.monitor import ProblemMonitor
 from controller.api.app import create_application
 from controller.api.routing import ApiBackend
+from controller.apps import log_drains
 from controller.apps.cron import Cron
 from controller.apps.deployer import Deployer
 from controller.apps.jobs import AppJobs
@@ -193,6 +194,7 @@ class ControllerDaemon:
                 group.create_task(NetworkPolicyPublisher(self.store, self.desired, self.hosts).run(), name="network"),
                 group.create_task(deployer.run(), name="deployer"),
                 group.create_task(load.run(), name="load"),
+                group.create_task(log_drains.report_failures(self.store, self.hosts), name="log drains"),
                 group.create_task(sleep.run(), name="sleep"),
                 group.create_task(self._deliveries.run(), name="webhook deliveries"),
                 group.create_task(problems.run(), name="app problems"),

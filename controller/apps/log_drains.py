@@ -7,7 +7,7 @@ import re
 import secrets
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from urllib.parse import urlsplit
 
 import msgspec
@@ -19,11 +19,13 @@ from controller.types import LogDrainInfo, NewLogDrain
 from discovery.client import compare_exists, compare_revision
 from discovery.types import Delete, Put
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
-from hostd.types import LogDrain, LogDrainProgress
+from hostd.types import LOG_DRAINS_PREFIX, PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
 
 DRAINS_MAX = 5
 _SETTINGS_MAX_BYTES = 32 * 1024
 _HOST_TIMEOUT_S = 3.0
+_REPORT_INTERVAL_S = 30.0
+_PROBLEMS_KEY = PROBLEMS_PREFIX + "log_drains"
 _URL_PATTERN = re.compile(
     r"(syslog\+tls://|https?://([^/?#@\[\]]+@)?)"
     r"([\w-]{1,63}\.){0,20}[\w-]{1,63}(:(?P<port>[1-9][0-9]{0,4}))?(?P<target>[/?][^#]*)?"
@@ -77,6 +79,38 @@ async def list_drains(store: ControllerStore, hosts: HostTracker, app_id: str) -
     """List drains, oldest first, with the progress that the nodes report now."""
     if (stored := await store.get(keyspace.log_drains(app_id), list[LogDrain])) is None:
         return []
+    return await _with_progress(hosts, stored[0])
+
+
+async def report_failures(store: ControllerStore, hosts: HostTracker) -> None:
+    """Publish the failing drains as problems until cancelled. Without drains, this only waits for the first one."""
+    while True:
+        with suppress(ServiceError):  # The next pass retries.
+            drains = [drain for item in await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]) for drain in item]
+            infos = await _with_progress(hosts, drains) if drains else []
+            problems = [
+                _problem(info, (await store.app(drain.app_id)).name if drain.app_id else "")
+                for drain, info in zip(drains, infos, strict=True)
+                if info.errors
+            ]
+            if problems != (await store.get(_PROBLEMS_KEY, list[Condition]) or ([], 0))[0]:
+                await store.raw.put(_PROBLEMS_KEY, encode(problems))
+            if not drains:
+                async with aclosing(store.raw.watch(LOG_DRAINS_PREFIX)) as events:
+                    while (await anext(events)).is_current:
+                        pass
+        await asyncio.sleep(_REPORT_INTERVAL_S)
+
+
+def _problem(info: LogDrainInfo, app_name: str) -> Condition:
+    node, error = min(info.errors.items())
+    command = f"flynn -a {app_name} drain" if app_name else "flynn drain list --all-apps"
+    message = f"node {node} cannot send the logs of {app_name or 'all apps'} to {info.url}: {error}"
+    hint = f"check the receiver; `{command}` shows how much is pending and dropped"
+    return Condition("log_drain", message, hint, app=app_name, subject=info.id)
+
+
+async def _with_progress(hosts: HostTracker, drains: list[LogDrain]) -> list[LogDrainInfo]:
     reports: dict[str, dict[str, LogDrainProgress]] = {node: {} for node in (*hosts.by_id, *hosts.down_nodes())}
 
     async def query(host: TrackedHost) -> None:
@@ -84,7 +118,7 @@ async def list_drains(store: ControllerStore, hosts: HostTracker, app_id: str) -
             reports[host.id] = await host.client.log_drain_progress(timeout_s=_HOST_TIMEOUT_S)
 
     await asyncio.gather(*map(query, hosts.by_id.values()))
-    return [describe(drain, {node: report.get(drain.id) for node, report in reports.items()}) for drain in stored[0]]
+    return [describe(drain, {node: report.get(drain.id) for node, report in reports.items()}) for drain in drains]
 
 
 async def add_drain(store: ControllerStore, app_id: str, new: NewLogDrain) -> LogDrainInfo:

@@ -37,7 +37,6 @@ FOREIGN_COMMANDS = {
     "key remove FINGERPRINT": "ssh-keys:remove",
     "kill JOB": "dyno:kill machine:kill ps:kill run:stop",
     "limit set web memory=1G": "dyno:resize dyno:type ps:resize ps:type resource:limit scale:memory scale:vm",
-    "link": "network",
     "log": "logs:failed",
     "log -f": "logs:tail",
     "maintenance off": "maintenance:disable",

@@ -1,0 +1,86 @@
+"""Apps of two teams on two nodes of a mesh, with a database and a log drain."""
+
+from __future__ import annotations
+
+import json
+import socket
+from urllib.parse import urlsplit
+
+import pytest
+
+from hostd.types import Job
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.machine import Machine
+
+pytestmark = [pytest.mark.e2e, pytest.mark.scenario, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+PROBE = ("bash", "-c", 'for target; do (exec 3<>"/dev/tcp/$target") && echo open || echo closed; done', "probe")
+
+
+def move(node: Machine, app: str, team: str) -> None:
+    record = json.loads(node.run("flynn", "-a", app, "info", "--json"))["app"] | {"team_id": team}
+    body = {"key": f"/controller/desired/apps/{record['id']}".encode(), "value": json.dumps(record).encode()}
+    node.request("discovery/discovery.sock", "/v3/kv/put", dict, body)
+
+
+def results(node: Machine, app: str, *command: str) -> set[str]:
+    return set(node.run("flynn", "-a", app, *command).split()) & {"open", "closed"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def two_teams(lab: Lab, node: Machine) -> None:
+    lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["command"])
+    node.run("flynn", "create", "rival")
+    move(node, "hello", "red")
+    move(node, "rival", "blue")
+    node.run("flynn", "-a", "rival", "deploy", cwd="/root/hello")
+    node.run("flynn", "-a", "hello", "scale", "web=3")
+
+
+def test_ports_on_both_nodes_follow_rules_and_teams(lab: Lab, node: Machine) -> None:
+    jobs = json.loads(node.run("flynn", "-a", "hello", "ps", "--json"))
+    assert {job["host_id"] for job in jobs} == {"a", "b"}
+    probe = ("--", *PROBE, *(f"{job['host_ip']}/{job['ports'][0]}" for job in jobs))
+    assert results(node, "hello", "run", *probe) == {"open"}
+    assert results(node, "rival", "run", *probe) == {"closed"}
+    node.run("flynn", "-a", "rival", "cron", "add", "probe", "@yearly", *probe)
+    assert results(node, "rival", "cron", "run", "probe") == {"closed"}
+    assert results(node, "rival", "run", "--", *PROBE, *(f"{job['host_ip']}/80" for job in jobs)) == {"open"}
+    assert "network allow rival" in node.try_run("flynn", "-a", "rival", "link", "add", "api:80", "hello-web").err
+
+    def expect_in_running_job(result: str) -> None:
+        wait_until(f"all ports are {result}", lambda: results(node, "rival", "exec", "web", *probe) == {result})
+
+    assert "app rival" in node.run("flynn", "-a", "hello", "network", "allow", "rival")
+    expect_in_running_job("open")
+    node.run("flynn", "-a", "hello", "network", "revoke", "rival")
+    expect_in_running_job("closed")
+    move(node, "rival", "red")
+    expect_in_running_job("open")
+    move(node, "rival", "blue")
+    expect_in_running_job("closed")
+
+
+def test_drain_is_added_only_if_the_nodes_can_connect(lab: Lab, node: Machine) -> None:
+    drain = ("flynn", "-a", "hello", "drain")
+    assert "not allowed" in node.try_run(*drain, "add", f"http://{lab['b'].address}:1113").err
+    assert json.loads(node.run(*drain, "list", "--json")) == []
+    with socket.create_server((f"198.18.{lab.number}.1", 8514)) as listener:
+        assert "(connected)" in node.run(*drain, "add", "-", stdin=f"http://{listener.getsockname()[0]}:8514/secret")
+        node.run("flynn", "-a", "hello", "run", "-d", "echo", "unanswered")
+        wait_until("the stall is reported", lambda: "not accepting data" in node.try_run(*drain).err)
+    wait_until("it is a problem", lambda: "cannot send the logs of hello" in node.try_run("flynn", "problems").out, 120)
+    listing = node.run(*drain)
+    assert "secret" not in listing
+    node.run(*drain, "remove", listing.splitlines()[1].split()[0])
+
+
+def test_database_is_closed_to_other_teams(lab: Lab, node: Machine) -> None:
+    node.run("flynn", "-a", "hello", "resource", "add", "postgres", timeout_s=1200)
+    assert "42" in node.run("flynn", "-a", "hello", "pg", "psql", "--", "-c", "select 6 * 7")
+    url = urlsplit(node.run("flynn", "-a", "hello", "run", "printenv", "DATABASE_URL").strip())
+    jobs = [job for machine in lab.machines() for job in machine.request("api/hostd.sock", "/jobs?active", list[Job])]
+    members = [job for job in jobs if job.spec.labels.get("type", "").startswith("member-")]
+    assert members
+    targets = (f"{url.hostname}/{url.port}", *(f"{job.host_ip}/{port}" for job in members for port in job.ports))
+    assert results(node, "rival", "run", "--", *PROBE, *targets) == {"closed"}
