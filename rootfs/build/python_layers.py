@@ -33,6 +33,8 @@ JOB_CODE_PATHS = (
     *(f"{package}/{name}.py" for package in ("discovery", "hostd") for name in _PUBLIC_MODULES),
     *(f"rootfs/{name}.py" for name in ("__init__", "errors", "layers/__init__", "layers/lookup", "mounts", "passwd")),
     *(f"rootfs/oci/{name}.py" for name in ("__init__", "reference", "skopeo")),
+    "hostd/conditions.py",
+    "hostd/diagnosis.py",
     "discovery/wire",
     "discovery/etcd/__init__.py",
     "discovery/etcd/replies.py",
