@@ -24,6 +24,7 @@ from controller.types import (
     ClusterInfo,
     Deployment,
     DeploymentEvent,
+    GitAccess,
     NewArtifact,
     NewDeployment,
     NewJob,
@@ -144,6 +145,11 @@ class ControllerClient:
         """
         query = "?volumes" if with_volumes else ""
         return await self._request("DELETE", f"/apps/{_quote_segment(app)}{query}", AppDeleted)
+
+    async def report_git_access(self, access: GitAccess) -> None:
+        """Add an entry to the audit log."""
+        async with self._connection() as http:
+            await http.request("POST", "/audit/git", body=access)
 
     async def review_apps(self, app: str) -> list[App]:
         """List an app's review apps."""

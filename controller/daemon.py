@@ -8,6 +8,7 @@ Environment variables:
     PORT: Port to listen on. Required.
     BIND_ADDRESS: Address to listen on. Defaults to all addresses.
     PUSH_KEY: Comma-separated restricted keys for git-receive.
+    DASHBOARD_KEY: Comma-separated keys with which the dashboard states a browser's address.
     CONTROLLER_ID: Name in leader elections. Defaults to the hostname.
     HOSTD_NODES: Directory that contains a socket for each host.
     CLUSTER_DOMAIN: Domain under which apps get their default routes, until `hostd domain set` changes it.
@@ -73,6 +74,7 @@ class ControllerSettings:
 
     keys: tuple[str, ...]
     push_keys: tuple[str, ...] = ()
+    dashboard_keys: tuple[str, ...] = ()
     discoverd: str
     port: int
     domain: str = ""
@@ -99,6 +101,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
     return ControllerSettings(
         keys=parse_keys(environment["CONTROLLER_KEY"]),
         push_keys=parse_keys(environment["PUSH_KEY"], "PUSH_KEY") if "PUSH_KEY" in environment else (),
+        dashboard_keys=parse_keys(text, "DASHBOARD_KEY") if (text := environment.get("DASHBOARD_KEY")) else (),
         discoverd=environment["DISCOVERD"],
         port=int(environment["PORT"]),
         domain=environment.get("CLUSTER_DOMAIN", ""),
@@ -131,6 +134,7 @@ class ControllerDaemon:
             builds=BuildClient(services, next(iter(settings.push_keys), ""), settings.tls),
             domain=settings.domain,
             git_address=settings.git_address,
+            dashboard_keys=settings.dashboard_keys,
         )
         self._deliveries = DeliveryRunner(
             self.store,
@@ -139,6 +143,7 @@ class ControllerDaemon:
             review_apps=self.backend.review_apps,
             resources=self.backend.resources,
             routes=self.routes,
+            audit=self.backend.audit,
         )
         self.application = create_application(self.backend, Authenticator(settings.keys, settings.push_keys))
         self.leadership = Leadership(
@@ -165,6 +170,7 @@ class ControllerDaemon:
         """Serve the API and take part in leader elections until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self.hosts.run(), name="hosts")
+            group.create_task(self.backend.audit.run(), name="audit log")
             group.create_task(self.backend.changes.run(), name="change feed")
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:

@@ -635,6 +635,19 @@ SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 """Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
 
 
+class GitAccess(StrictStruct, kw_only=True):
+    """git-receive's report for the audit log, which it completes while a command runs. `error` is an error code."""
+
+    fingerprint: str
+    address: str
+    action: Literal["git_sign_in", "git_command", "git_push", "git_fetch", "git_lfs"] = "git_command"
+    outcome: Literal["ok", "started", "refused", "failed", "interrupted"] = "interrupted"
+    app: str = ""
+    branch: str = ""
+    commit: str = ""
+    error: str = ""
+
+
 class UploadInfo(StrictStruct, frozen=True, kw_only=True):
     """The client's description of an uploaded archive. `digest` lets the client recognize unchanged files later."""
 

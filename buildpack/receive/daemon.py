@@ -45,10 +45,12 @@ from pathlib import Path
 from typing import Any, cast
 
 import asyncssh
+import msgspec
 
 from buildpack.errors import PushRefused, RepositoryMissing
 from buildpack.receive import activator, lfs
 from buildpack.receive.activator import CLEANUP_INTERVAL_S
+from buildpack.receive.audit import report_access
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
@@ -69,12 +71,12 @@ from buildpack.types import BundleChain
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected
-from controller.types import App, parse_app_name
+from controller.types import App, GitAccess, parse_app_name
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import Acceptor, run_until_signal
-from discovery.wire.errors import Invalid, NotFound, ServiceError
+from discovery.wire.errors import Forbidden, Invalid, NotFound, ServiceError
 from discovery.wire.tls.contexts import client_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from hostd.types import MIB
@@ -255,6 +257,7 @@ class GitServer:
         status = 1
         self.linger()
         connection = cast(SshAuthenticator, process.channel.get_connection().get_owner()).connection
+        access = GitAccess(fingerprint=connection.fingerprint, address=connection.address)
         try:
             if self._slots.request_count(connection.fingerprint) >= KEY_REQUESTS_MAX:
                 raise PushRefused(f"this key has {KEY_REQUESTS_MAX} pushes and clones in progress; try again later")
@@ -263,8 +266,9 @@ class GitServer:
                     self._slots.slot(connection.fingerprint, report_position),
                     asyncio.timeout(PUSH_TIMEOUT_S) as deadline,
                 ):
-                    status = await self._serve(process, await connection.pusher(), deadline)
+                    status = await self._serve(process, await connection.pusher(), deadline, access)
         except ServiceError as error:
+            access.outcome, access.error = "refused" if isinstance(error, Forbidden) else "failed", error.code
             log.info("refused %s from %s: %s", connection.fingerprint, connection.address, error.message)
             _refuse(process, error)
         except TimeoutError:
@@ -274,13 +278,23 @@ class GitServer:
         except Exception:
             log.exception("command failed")
             _refuse(process, PushRefused("internal error; see the log of the gitreceive app"))
+        else:
+            if access.outcome == "interrupted" and not access.commit:  # Otherwise the hook decides.
+                access.outcome = "failed" if status else "ok"
+        await report_access(self._controller, access)
         with contextlib.suppress(OSError, asyncssh.Error):
             await process.stdout.drain()
             process.exit(status)
 
-    async def _serve(self, process: asyncssh.SSHServerProcess[bytes], pusher: Pusher, deadline: asyncio.Timeout) -> int:
+    async def _serve(
+        self, process: asyncssh.SSHServerProcess[bytes], pusher: Pusher, deadline: asyncio.Timeout, access: GitAccess
+    ) -> int:
         command: Any = process.command  # bytes when the session has no encoding
         request = parse_command(command.decode("utf-8", "replace") if isinstance(command, bytes) else command)
+        access.app = request.app
+        access.action = (
+            "git_lfs" if request.operation else "git_fetch" if request.service == "upload-pack" else "git_push"
+        )
         app = await self._app(request.app, pusher)
         if request.service == "upload-pack":
             if not self._hooks.is_receiving(app.id):
@@ -301,7 +315,8 @@ class GitServer:
             ).serve()
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
-        push = Push(app, self._repositories.path(app.id), pusher, deadline)
+        await report_access(self._controller, msgspec.structs.replace(access, outcome="started"))
+        push = Push(app, self._repositories.path(app.id), pusher, deadline, access)
         with self._hooks.registered(push) as token:
             async with self._bundles.push_lock(app.id, lambda text: process.stderr.write(f"{text}\n".encode())):
                 push.stored_chain = await self._update_for_push(app, process)
@@ -327,6 +342,7 @@ class GitServer:
             process, self._repositories.receive_command(push.repository), extra_env, counter
         )
         if counter.total_bytes > len(FLUSH_PACKET) and not push.has_hook_run:
+            push.access.outcome = "failed"
             process.stderr.write(OBJECTS_REFUSED_MESSAGE)
         await self._repositories.pack_refs(push.repository)
         return status

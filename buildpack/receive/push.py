@@ -29,7 +29,7 @@ from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
 from buildpack.types import BundleChain
 from controller.client import ControllerClient
-from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App
+from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, GitAccess
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
 from discovery.wire.sanitize import escape_controls
@@ -121,6 +121,7 @@ class Push:
     repository: Path
     pusher: Pusher
     deadline: asyncio.Timeout
+    access: GitAccess
     stored_chain: StoredChain | None = None
     has_hook_run: bool = False
 
@@ -262,6 +263,7 @@ class HookServer:
                 deploy_task = tasks.create_task(self._deploy(push, env, lines, channel))
                 disconnect_task = tasks.create_task(_cancel_on_disconnect(reader, deploy_task))
                 status = await deploy_task
+                push.access.outcome = "failed" if status else "ok"
                 disconnect_task.cancel()
         except* (OSError, asyncio.CancelledError):
             log.info("push to %s: client disconnected", push.app.name)
@@ -272,6 +274,7 @@ class HookServer:
         try:
             await self._process_push(push, HookRequest.parse(env, lines, push.repository), channel.send_line)
         except ServiceError as error:
+            push.access.error = error.code
             log.info("push to %s by %s refused: %s", push.app.name, push.pusher, error.message)
             for text in f"{error.message}\n{error.hint}".strip().splitlines():
                 await channel.send_line(f" !     {text}")
@@ -289,6 +292,7 @@ class HookServer:
         assert push.stored_chain is not None
         quarantine, has_review_apps = request.quarantine, REVIEW_TEMPLATE_META_KEY in push.app.meta
         target = select_target(request.updates, has_review_apps=has_review_apps)
+        push.access.branch, push.access.commit = ",".join(branches(request.updates)), target.commit if target else ""
         await self._repositories.check_size(push.repository)
         if target:
             await self._repositories.check_commit(push.repository, target.commit, request.updates, quarantine)

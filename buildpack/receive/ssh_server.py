@@ -20,8 +20,9 @@ import asyncssh
 from buildpack.errors import KeyNotAllowed, ProxyHeaderRefused
 from buildpack.receive import proxyheader
 from buildpack.receive.activator import PING_REQUEST_PREFIX, PING_RESPONSE
+from buildpack.receive.audit import report_access
 from controller.client import ControllerClient
-from controller.types import App, SshKey
+from controller.types import App, GitAccess, SshKey
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import NotFound, ServiceError
 
@@ -109,6 +110,11 @@ class SshFrontend:
             log.warning("failed to check key %s: %s", fingerprint, error)
             return "Cannot verify your key because the controller is not responding. Try again later."
         return ""
+
+    async def report_rejection(self, fingerprint: str, address: str) -> None:
+        """Add a rejected key to the audit log."""
+        access = GitAccess(fingerprint=fingerprint, address=address, action="git_sign_in", outcome="refused")
+        await report_access(self._controller, access)
 
     async def key(self, fingerprint: str) -> SshKey:
         """Return a registered key. Raises `SshKeyNotFound`."""
@@ -236,5 +242,6 @@ class SshAuthenticator(asyncssh.SSHServer):
         if text and self._ssh is not None and not self._has_sent_banner:
             self._has_sent_banner = True  # a client may try several keys; one message is enough
             self._ssh.send_auth_banner(f"{text}\r\n")
+            await self._frontend.report_rejection(fingerprint, self.connection.address)
         self._offered_fingerprint = "" if text else fingerprint
         return not text

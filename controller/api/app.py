@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import cache, partial
+from typing import Any
 
 import msgspec
 from starlette.responses import PlainTextResponse, Response
 
-from controller.api import push_access
+from controller.api import auditing, push_access
 from controller.api.endpoints import (
     apps,
     artifacts,
@@ -36,7 +37,9 @@ from controller.api.endpoints.edge import (
     sleep,
 )
 from controller.api.endpoints.operations import alerts, nodes
+from controller.api.endpoints.operations import audit as audit_log
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
+from controller.audit.draft import AuditDraft
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
 from controller.types import App
@@ -85,6 +88,7 @@ _RESOURCE_ENDPOINTS = (
     *sleep.endpoints,
     *ssh_keys.endpoints,
     *events.endpoints,
+    *audit_log.endpoints,
 )
 ENDPOINTS = (*_meta_endpoints, *_RESOURCE_ENDPOINTS)
 
@@ -103,18 +107,31 @@ def create_application(backend: ApiBackend, authenticator: Authenticator) -> App
 async def _dispatch(
     backend: ApiBackend, authenticator: Authenticator, endpoint: ApiEndpoint, http: RequestContext
 ) -> object:
-    """Authenticate, decode and authorize a request, then call its handler."""
+    """Authorize a request, call its handler, and record the outcome in the audit log."""
+    audit = auditing.new_draft(endpoint, http, backend.dashboard_keys)
+    async with audit.recorded(backend.audit):
+        request = await _authorize(backend, authenticator, endpoint, http, audit)
+        return await auditing.call_handler(endpoint, request)
+
+
+async def _authorize(
+    backend: ApiBackend, authenticator: Authenticator, endpoint: ApiEndpoint, http: RequestContext, audit: AuditDraft
+) -> ApiRequest[Any]:
+    """Authenticate, decode and authorize a request."""
     # Authenticate first, so that an unauthenticated client cannot make the controller read a body or query the store.
     is_public = endpoint.permission is Permission.PUBLIC
     principal = ANONYMOUS if is_public else authenticator.authenticate(http.raw.headers)
+    audit.actor = principal.name
     body = await decode_body(http.raw, endpoint.body_type) if endpoint.body_type else None
-    app = await _resolve_app(backend, endpoint, http)
-    request = ApiRequest(principal=principal, target_app=app, body=body, http=http, backend=backend)
+    if not is_public:  # A user may have typed a password into any field.
+        audit.describe_body(body)
+    app = audit.app = await _resolve_app(backend, endpoint, http)
+    request = ApiRequest(principal=principal, target_app=app, body=body, http=http, backend=backend, audit=audit)
 
     check_permission(principal, endpoint.permission, app)
     if principal.kind is PrincipalKind.PUSH_KEY:
         await push_access.check_request(endpoint.permission, request)
-    return await endpoint.handler(request)
+    return request
 
 
 async def _resolve_app(backend: ApiBackend, endpoint: ApiEndpoint, http: RequestContext) -> App | None:

@@ -34,7 +34,7 @@ _IGNORED_PREFIXES = (
     keyspace.APP_NAMES_PREFIX,
     keyspace.DEPLOYMENT_EVENTS_PREFIX,
     # Reading can write these records, so announcing them would make clients read in a loop.
-    keyspace.ROOT_PREFIX + "audit",
+    keyspace.AUDIT_PREFIX,
     keyspace.ROOT_PREFIX + "signin/",
 )
 _PER_APP_PREFIXES = (

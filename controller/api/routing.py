@@ -25,6 +25,8 @@ from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
+from controller.audit.draft import AuditDraft
+from controller.audit.recorder import AuditRecorder
 from controller.auth.permissions import Permission, Principal
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
@@ -55,6 +57,7 @@ class ApiBackend:
         builds: BuildClient,
         domain: str,
         git_address: str,
+        dashboard_keys: tuple[str, ...] = (),
     ) -> None:
         self.store = store
         self.hosts = hosts
@@ -62,6 +65,8 @@ class ApiBackend:
         self.routes = routes
         self.builds = builds
         self.git_address = git_address
+        self.dashboard_keys = dashboard_keys
+        self.audit = AuditRecorder(store.raw)
         self.certificates = CertificateService(store.raw)
         self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
@@ -85,6 +90,13 @@ class ApiRequest(Generic[BodyT]):
     body: BodyT
     http: RequestContext
     backend: ApiBackend
+    audit: AuditDraft
+    """The request's entry in the audit log. A handler may add details, and a public one names the actor."""
+
+    @property
+    def client_address(self) -> str:
+        """The client's IP address, which the client cannot forge."""
+        return self.audit.address
 
     @property
     def app(self) -> App:

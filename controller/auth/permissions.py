@@ -51,6 +51,9 @@ class Permission(StrEnum):
     ARTIFACT_LIST = auto()
     ARTIFACT_READ = auto()
     ARTIFACT_CREATE = auto()
+    AUDIT_READ = auto()
+    AUDIT_REPORT = auto()
+    """Add git accesses to the audit log, in the name of any SSH key."""
     BACKUP_KEY_READ = auto()
     """Read the passphrases that decrypt the backups of all apps."""
     CLUSTER_DRAIN_MANAGE = auto()
@@ -135,6 +138,7 @@ _PUSH_PERMISSIONS = frozenset(
         Permission.CLUSTER_READ,
         Permission.ARTIFACT_LIST,
         Permission.ARTIFACT_CREATE,
+        Permission.AUDIT_REPORT,
         Permission.SSH_KEY_READ,
         Permission.APP_READ,
         Permission.APP_SET_UP,

@@ -13,6 +13,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from controller.apps.review_apps import ReviewApps
+from controller.audit.draft import AuditDraft
+from controller.audit.recorder import AuditRecorder
 from controller.ci.builds import BuildClient
 from controller.ci.queue import next_delivery, start_next, with_delivery
 from controller.ci.types import Delivery, DeliveryQueue
@@ -46,6 +48,7 @@ class DeliveryRunner:
         review_apps: ReviewApps,
         resources: ResourceService,
         routes: Routes,
+        audit: AuditRecorder,
     ) -> None:
         self._store = store
         self._webhooks = webhooks
@@ -53,6 +56,7 @@ class DeliveryRunner:
         self._review_apps = review_apps
         self._resources = resources
         self._routes = routes
+        self._audit = audit
 
     async def run(self) -> None:
         """Keep a worker for each queue until cancelled."""
@@ -105,7 +109,14 @@ class DeliveryRunner:
             return replace(delivery, state="failed", message=f"interrupted {ATTEMPTS_MAX} times; redeliver it")
         try:
             app = await self._store.app(app_id)
-            return await (self._close(app, delivery) if delivery.action == "close" else self._deploy(app, delivery))
+            details = {"delivery": str(delivery.number), "branch": delivery.branch}
+            audit = AuditDraft(
+                actor=f"webhook:{app.name}", action=f"webhook_{delivery.action}", app=app, details=details
+            )
+            async with audit.recorded(self._audit):
+                result = await (self._close if delivery.action == "close" else self._deploy)(app, delivery)
+                audit.details |= {"commit": result.commit[:12], "result": result.state}
+            return result
         except ServiceError as error:
             log.info("webhook delivery %d of app %s failed: %s", delivery.number, app_id, error.code)
             if isinstance(error, Unavailable) and delivery.attempt_count < ATTEMPTS_MAX:

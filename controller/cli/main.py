@@ -64,6 +64,7 @@ COMMANDS = {
     "problems": "controller.cli.alert:list_problems",
     "alert": "controller.cli.alert:group",
     "node": "controller.cli.node:group",
+    "audit": "controller.cli.audit:audit",
     "deployment": "controller.cli.deployment:group",
 }
 COMMAND_ALIASES = {

@@ -27,8 +27,9 @@ from controller.web.assets import StaticAssets
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
-from controller.web.viewer import Viewer, browser_address
+from controller.web.viewer import Viewer
 from discovery.wire.errors import DeadlineExceeded, Internal, Invalid, NotFound, ServiceError, Unauthorized
+from discovery.wire.http.forwarded import client_address
 from discovery.wire.http.server import (
     BODY_TIMEOUT_S,
     RESPONSE_SENT,
@@ -113,7 +114,7 @@ class WebFrontend:
             return await page.handler(request)
 
     def _api(self, connection: HTTPConnection) -> SessionApi:
-        headers = {"X-Dashboard-Key": self._key, "X-Client-Address": browser_address(connection)}
+        headers = {"X-Dashboard-Key": self._key, "X-Client-Address": client_address(connection)}
         if token := security.read_cookie(connection, security.SESSION_COOKIE):
             headers["Authorization"] = "Basic " + base64.b64encode(f":{token}".encode()).decode()
         return SessionApi(self._pool, headers)

@@ -4,16 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from starlette.requests import HTTPConnection
-
 from controller.auth.permissions import Permission
 from controller.types import App, ClusterInfo
 from controller.web.api import SessionApi
 from discovery.wire.errors import Forbidden
-
-
-def browser_address(connection: HTTPConnection) -> str:
-    return connection.client.host if connection.client else ""
 
 
 @dataclass(frozen=True)

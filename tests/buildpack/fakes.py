@@ -24,6 +24,7 @@ from controller.types import (
     ClusterInfo,
     Deployment,
     DeploymentEvent,
+    GitAccess,
     JobState,
     NewArtifact,
     NewDeployment,
@@ -67,6 +68,7 @@ class FakeController:
         self.current_releases: dict[str, Release] = {}
         self.jobs: dict[str, FakeJob] = {}
         self.stopped_jobs: list[str] = []
+        self.git_accesses: list[GitAccess] = []
         self.deployment_error = ""
         self.is_unavailable = False
         self.member_count = 2
@@ -76,6 +78,7 @@ class FakeController:
     def application(self) -> Application:
         table: list[tuple[str, str, Any, Any]] = [
             ("GET", "/cluster", self._cluster, None),
+            ("POST", "/audit/git", self._report_git_access, GitAccess),
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/apps/{app}", self._app, None),
             ("GET", "/apps/{app}/probe", self._probe, None),
@@ -114,6 +117,9 @@ class FakeController:
 
     async def _cluster(self, _: RequestContext) -> ClusterInfo:
         return ClusterInfo(version="1", domain="test", git_address="", member_count=self.member_count)
+
+    async def _report_git_access(self, call: RequestContext) -> None:
+        self.git_accesses.append(call.body)
 
     async def _probe(self, _: RequestContext) -> AppProbe:
         return AppProbe(url=RouteUrl(route_id="1", url="http://a.test"), path="/", status=200)

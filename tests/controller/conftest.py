@@ -27,6 +27,7 @@ from tests.support.waiting import async_wait_until
 
 KEY = "0123456789abcdef0123456789abcdef"
 PUSH_KEY = "fedcba9876543210fedcba9876543210"
+DASHBOARD_KEY = "d" * 32
 DOMAIN = "cluster.test"
 
 
@@ -105,6 +106,7 @@ async def running_controller(
     settings = ControllerSettings(
         keys=(KEY,),
         push_keys=(PUSH_KEY,),
+        dashboard_keys=(DASHBOARD_KEY,),
         discoverd=discovery.address,
         port=0,
         domain=DOMAIN,

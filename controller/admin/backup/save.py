@@ -100,6 +100,8 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     """
 
     def contains_any_id(ids: Collection[str], item: KeyValue) -> bool:
+        if item.key.startswith(keyspace.AUDIT_PREFIX):  # The audit log outlives the apps that it names.
+            return False
         return any(id in item.key or id.encode() in item.value for id in ids)
 
     def with_prefix(prefix: str) -> list[KeyValue]:

@@ -41,6 +41,7 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
             hint=f"use up to {DEPLOY_TIMEOUT_MAX_S:g} seconds, or 0 for the app's deploy timeout",
         )
     release = await prepare_release(backend, app, new)
+    request.audit.details |= {"release": f"v{release.number}", "reason": release.reason}
     if release.id != new.release_id:
         # A rollback copies settings from the current release, so it is valid only while that release is current.
         new = replace(new, release_id=release.id, base_id=app.release_id)

@@ -47,6 +47,8 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     current = await current_release(store, app) if app.release_id else None
     validation.check_env_size(release.env, current.env if current else {})
     reason = release_history.creation_reason(release, current)
+    variables = release_history.changed_variables(current or replace(release, env={}), release)
+    request.audit.details["changes"] = ", ".join(variables) or reason
     return await store.create_release(replace(release, reason=reason))
 
 

@@ -25,6 +25,7 @@ from tests.controller.fake_host import FakeHost
 REQUEST_BODIES = {
     "AccessLogSetting": {"is_enabled": False},
     "AppRename": {"name": "shop"},
+    "GitAccess": {"fingerprint": "", "address": ""},
     "GitBranch": {"url": ""},
     "NewAlertChannel": {"name": "", "url": ""},
     "Maintenance": {"is_enabled": False},
@@ -56,6 +57,7 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /apps/{app}",
     "GET /apps/{app}/urls",
     "GET /artifacts",
+    "POST /audit/git",
     "GET /keys/{fingerprint}",
 }
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing
+from typing import Any
 
 import msgspec
 from starlette.responses import Response
@@ -11,8 +12,8 @@ from starlette.responses import Response
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.types import BuildEvent, NewBuild, UploadInfo
-from discovery.wire.errors import Invalid
-from discovery.wire.http.server import RequestContext, iter_body, send_events
+from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.http.server import iter_body, send_events
 
 _UPLOAD_QUERY = {
     "commit": "the commit that the files come from",
@@ -27,7 +28,7 @@ endpoints = EndpointGroup()
 @endpoints.add("POST", "/apps/{app}/builds", Permission.BUILD_CREATE, event_type=BuildEvent)
 async def create_build(request: ApiRequest[NewBuild]) -> Response:
     """Deploy an image, or build and deploy a branch of a git repository."""
-    return await _relay(request.http, request.backend.builds.build(request.app, request.body, request.principal.name))
+    return await _relay(request, request.backend.builds.build(request.app, request.body, request.principal.name))
 
 
 @endpoints.add("POST", "/apps/{app}/builds/upload", Permission.BUILD_CREATE, query=_UPLOAD_QUERY, event_type=BuildEvent)
@@ -38,16 +39,26 @@ async def upload_build(request: ApiRequest[None]) -> Response:
         info = msgspec.convert(http.query, UploadInfo, strict=False)
     except msgspec.ValidationError as error:
         raise Invalid(f"query parameters: {error}", hint="see /openapi.json") from error
-    return await _relay(http, request.backend.builds.upload(request.app, info, iter_body(http), request.principal.name))
+    return await _relay(
+        request, request.backend.builds.upload(request.app, info, iter_body(http), request.principal.name)
+    )
 
 
-async def _relay(http: RequestContext, events: AsyncGenerator[BuildEvent, None]) -> Response:
+async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, None]) -> Response:
     """Start the response only with the first event, so that a refused request gets an error status."""
 
     async def all_events(first: BuildEvent) -> AsyncIterator[BuildEvent]:
         yield first
-        async for event in events:
-            yield event
+        try:
+            async for event in events:
+                if outcome := event.outcome:
+                    release = f"v{outcome.release_number}" if outcome.release_number else ""
+                    request.audit.details |= {"commit": outcome.commit[:12], "release": release}
+                    request.audit.outcome = "ok"
+                yield event
+        except ServiceError as error:
+            request.audit.fail(error)
+            raise
 
     async with aclosing(events):
-        return await send_events(http, all_events(await anext(events)))
+        return await send_events(request.http, all_events(await anext(events)))

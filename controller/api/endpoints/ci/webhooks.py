@@ -46,8 +46,12 @@ async def get_delivery(request: ApiRequest[None]) -> DeliveryLog:
 @endpoints.add("POST", "/webhooks/{app_id}", Permission.PUBLIC)
 async def receive_delivery(request: ApiRequest[None]) -> Delivery:
     """Queue an event from GitHub, GitLab or Forgejo, which is authenticated by the webhook's secret."""
-    http = request.http
-    return await request.backend.webhooks.receive(http.path["app_id"], http.raw.headers, partial(read_body, http.raw))
+    backend, http, audit = request.backend, request.http, request.audit
+    await backend.webhooks.get(http.path["app_id"])  # The error must not reveal whether the app exists.
+    app = audit.app = await backend.store.app(audit.details.pop("app_id"))
+    delivery = await backend.webhooks.receive(app.id, http.raw.headers, partial(read_body, http.raw))
+    audit.actor = f"webhook:{app.name}"
+    return delivery
 
 
 async def _describe(backend: ApiBackend, app: App, webhook: Webhook) -> WebhookInfo:

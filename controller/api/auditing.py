@@ -1,0 +1,76 @@
+"""Describe API requests for the audit log. An action is named after its handler."""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Sequence
+from typing import Any
+
+from controller.api.routing import ApiEndpoint, ApiRequest
+from controller.audit.draft import AuditDraft
+from controller.auth.permissions import Permission
+from controller.ci.types import Delivery
+from controller.resources.types import ResourceInfo
+from controller.types import App, AppJob, Formation, Release, SshKey
+from discovery.wire.http import forwarded
+from discovery.wire.http.server import RequestContext
+
+_SECRET_PERMISSIONS = frozenset({Permission.BACKUP_KEY_READ, Permission.RESOURCE_ENV_READ})
+
+
+def client_address(http: RequestContext, dashboard_keys: Sequence[str]) -> str:
+    """Return the IP address of a request's client. The dashboard states that of its browser."""
+    key = http.raw.headers.get("X-Dashboard-Key", "").encode()
+    is_dashboard = any(hmac.compare_digest(key, valid_key.encode()) for valid_key in dashboard_keys)
+    stated_address = forwarded.normalize_address(http.raw.headers.get("X-Client-Address", "")) if is_dashboard else ""
+    return stated_address or forwarded.client_address(http.raw)
+
+
+def new_draft(endpoint: ApiEndpoint, http: RequestContext, dashboard_keys: Sequence[str]) -> AuditDraft:
+    """Describe a request that has not been authenticated yet."""
+    return AuditDraft(
+        action=endpoint.handler.__name__,
+        kind="read" if endpoint.method == "GET" and endpoint.kind != "websocket" else "change",
+        address=client_address(http, dashboard_keys),
+        details=dict(http.path),
+    )
+
+
+async def call_handler(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
+    """Call the handler of an authorized request, and add its result to the audit entry."""
+    audit = request.audit
+    if audit.kind == "change" and endpoint.kind != "json":  # A terminal or a build can outlast the controller.
+        await request.backend.audit.record(audit.entry("started"))
+    result = await endpoint.handler(request)
+    if audit.kind == "change":
+        _describe_result(audit, result)
+    elif _has_variables(result) or (endpoint.permission in _SECRET_PERMISSIONS and result):
+        audit.kind = "secret_read"
+        audit.action, audit.details = "read_secrets", {"request": audit.action}
+    return result
+
+
+def _has_variables(result: object) -> bool:
+    return any(
+        release.env or any(process.env or process.files for process in release.processes.values())
+        for release in (result if isinstance(result, list) else [result])
+        if isinstance(release, Release)
+    )
+
+
+def _describe_result(audit: AuditDraft, result: object) -> None:
+    match result:
+        case App():
+            audit.app = result
+        case Release():
+            audit.details["release"] = f"v{result.number}"
+        case Formation():
+            audit.details["scale"] = ",".join(f"{type}={count}" for type, count in result.processes.items()) or "0"
+        case AppJob():
+            audit.details["job"] = result.id
+        case ResourceInfo():
+            audit.details["resource"] = result.name
+        case SshKey():
+            audit.details["fingerprint"] = result.sha256
+        case Delivery():
+            audit.details |= {"delivery": str(result.number), "event": result.event, "branch": result.branch}

@@ -1,0 +1,161 @@
+"""Write audit entries, without letting a flood of requests evict the history or overload the store.
+
+An entry for the partition `history` is written before its request is answered. Each actor has a daily quota of such
+entries, and the remainder goes to `excess`. The entries of all other partitions are buffered, merged if they are
+identical, and written every `FLUSH_INTERVAL_S`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import Counter
+
+import msgspec
+from msgspec.structs import replace
+
+from controller.audit import storage
+from controller.audit.types import ANONYMOUS_ACTOR, AuditEntry
+from discovery.client import Store
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError
+
+log = logging.getLogger(__name__)
+
+FLUSH_INTERVAL_S = 5.0
+WRITE_TIMEOUT_S = 2.0
+BUFFER_ENTRIES_MAX = {"history": 500, "unsuccessful": 200, "anonymous": 50, "excess": 500}
+QUOTA_PERIOD_S = 86400.0
+ACTOR_QUOTA_BYTES, ACTION_QUOTA_BYTES = 384 * 1024, 64 * 1024
+"""The uncompressed size of an actor's entries per period, partition and controller: in total, and for one action."""
+READ_PERIOD_S = 300.0
+"""Identical reads are recorded once in this period, because pages and commands repeat them."""
+RECENT_READS_MAX = 1000
+NAME_CHARS_MAX, DETAILS_CHARS_MAX = 128, 600
+
+
+def _printable(text: str, chars_max: int) -> str:
+    return re.sub(r"[^ -~]", "?", text[:chars_max]) + ("..." if len(text) > chars_max else "")
+
+
+def _sanitized(entry: AuditEntry) -> AuditEntry:
+    """Limit the text that a client chose in length, and to printable ASCII."""
+    details = {name: value for name, value in entry.details.items() if value}
+    return replace(
+        entry,
+        actor=_printable(entry.actor, NAME_CHARS_MAX),
+        credential=_printable(entry.credential, NAME_CHARS_MAX),
+        error=_printable(entry.error, NAME_CHARS_MAX),
+        app=_printable(entry.app, NAME_CHARS_MAX),
+        details={name: _printable(value, DETAILS_CHARS_MAX // len(details)) for name, value in details.items()},
+    )
+
+
+def _identity(entry: AuditEntry) -> bytes:
+    return msgspec.json.encode(replace(entry, timestamp=0, count=1))
+
+
+class _PeriodCounter:
+    """Counts that are reset after each period."""
+
+    def __init__(self, period_s: float) -> None:
+        self._period_s = period_s
+        self._reset_s = 0.0
+        self._counts: Counter[object] = Counter()
+
+    def current(self) -> Counter[object]:
+        if clock.monotonic_s() >= self._reset_s:
+            self._counts, self._reset_s = Counter(), clock.monotonic_s() + self._period_s
+        return self._counts
+
+
+class AuditRecorder:
+    """The audit log's writer in one controller."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._buffers: dict[str, dict[bytes, AuditEntry]] = {partition: {} for partition in BUFFER_ENTRIES_MAX}
+        self._unconfirmed_batches: dict[str, list[AuditEntry]] = {}
+        self._uncompacted_partitions: set[str] = set()
+        self._used_bytes, self._recent_reads = _PeriodCounter(QUOTA_PERIOD_S), _PeriodCounter(READ_PERIOD_S)
+        self._has_work = asyncio.Event()
+        self._write_lock = asyncio.Lock()
+
+    async def record(self, entry: AuditEntry, *, is_read: bool = False) -> None:
+        """Add an entry, and wait until it is durable if it belongs to the history.
+
+        If the store does not accept it in time, it is written later. The action is not refused, because operators
+        must be able to repair a cluster whose disks are full.
+        """
+        if is_read:
+            reads, key = self._recent_reads.current(), _identity(_sanitized(entry))
+            if key in reads:
+                return
+            if len(reads) < RECENT_READS_MAX:
+                reads[key] = 1
+        if self.add(entry) == "history":
+            await self.flush("history")
+
+    def add(self, entry: AuditEntry) -> str:
+        """Buffer an entry, and return its partition."""
+        entry = _sanitized(entry)
+        partition = self._choose_partition(entry)
+        buffer = self._buffers[partition]
+        if _identity(entry) not in buffer and len(buffer) >= BUFFER_ENTRIES_MAX[partition]:
+            entry = AuditEntry(timestamp=entry.timestamp, actor=entry.actor, action="omitted", outcome=entry.outcome)
+        first = buffer.get(key := _identity(entry))
+        buffer[key] = replace(first, count=first.count + 1) if first else entry
+        self._has_work.set()
+        return partition
+
+    def _choose_partition(self, entry: AuditEntry) -> str:
+        if entry.actor == ANONYMOUS_ACTOR:
+            return "anonymous"
+        partition = "unsuccessful" if entry.outcome in ("refused", "failed") else "history"
+        quotas = {
+            (partition, entry.actor): ACTOR_QUOTA_BYTES,
+            (partition, entry.actor, entry.action): ACTION_QUOTA_BYTES,
+        }
+        used_bytes = self._used_bytes.current()
+        if any(used_bytes[key] >= quota_bytes for key, quota_bytes in quotas.items()):
+            # An anonymous client can fail to sign in as any user, which must not evict changes from `excess`.
+            return "excess" if partition == "history" else "anonymous"
+        for key in quotas:
+            used_bytes[key] += len(_identity(entry))
+        return partition
+
+    async def flush(self, *partitions: str) -> None:
+        """Write the buffered entries of the given partitions, or of all. After a failure, `run` retries."""
+        try:
+            async with asyncio.timeout(WRITE_TIMEOUT_S), self._write_lock:
+                for partition in partitions or self._buffers:
+                    await self._write_unconfirmed(partition)
+                    self._unconfirmed_batches[partition] = list(self._buffers[partition].values())
+                    self._buffers[partition].clear()
+                    await self._write_unconfirmed(partition)
+        except (ServiceError, TimeoutError) as error:
+            log.warning("failed to write the audit log, will retry: %s", str(error) or "timed out")
+            self._has_work.set()
+
+    async def _write_unconfirmed(self, partition: str) -> None:
+        if entries := self._unconfirmed_batches.get(partition):
+            await storage.write_batch(self._store, partition, entries)
+            del self._unconfirmed_batches[partition]
+            self._uncompacted_partitions.add(partition)
+
+    async def run(self) -> None:
+        """Write buffered entries and compact the log until cancelled."""
+        try:
+            while True:
+                await self._has_work.wait()
+                await asyncio.sleep(FLUSH_INTERVAL_S)
+                self._has_work.clear()
+                await self.flush()
+                try:
+                    while self._uncompacted_partitions:
+                        await storage.compact(self._store, self._uncompacted_partitions.pop())
+                except ServiceError as error:
+                    log.warning("failed to compact the audit log: %s", error.message)
+        finally:
+            await self.flush()

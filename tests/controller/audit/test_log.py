@@ -1,0 +1,97 @@
+"""The audit log stays complete and bounded under floods, outages and concurrent writers."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from typing import Any
+
+import pytest
+
+from controller.admin.backup.save import portable_records
+from controller.audit import recorder as recorder_module
+from controller.audit import storage
+from controller.audit.draft import AuditDraft
+from controller.audit.recorder import AuditRecorder
+from controller.audit.types import AuditEntry
+from controller.state import keyspace
+from discovery.client import Store
+from tests.controller.conftest import DiscoveryDaemon
+
+
+def entry(timestamp: float, **fields: Any) -> AuditEntry:
+    return AuditEntry(timestamp=timestamp, **{"actor": "alice", "action": "scale_app", "outcome": "ok"} | fields)
+
+
+async def read_all(store: Store, limit: int = 1000) -> list[AuditEntry]:
+    entries: list[AuditEntry] = []
+    cursor = str(math.inf)
+    while cursor:
+        page = await storage.read_page(store, lambda _: True, limit, before=float(cursor))
+        entries, cursor = entries + page.entries, page.next_cursor
+    return entries
+
+
+async def test_pages_have_every_entry_once_despite_skewed_clocks_and_concurrent_compaction(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage, "SEGMENT_BATCHES_MAX", 7)
+    entries = [entry(number * 7 % 20, actor=f"user{number}") for number in range(40)]
+    for item in [*entries, entries[0]]:
+        await storage.write_batch(raw_store, "history", [item])
+    await asyncio.gather(*(storage.compact(raw_store, "history") for _ in range(3)))
+    assert len((await raw_store.range(keyspace.AUDIT_PREFIX + "segments/")).items) == 5
+    for limit in (1, 3, 40):
+        found = await read_all(raw_store, limit)
+        assert sorted(item.actor for item in found) == sorted(item.actor for item in entries)
+        assert found == sorted(found, key=lambda item: -item.timestamp)
+
+
+@pytest.mark.parametrize(("actor", "outcome"), [("anonymous", "refused"), ("eve", "refused"), ("eve", "ok")])
+async def test_flood_keeps_the_history_and_causes_few_writes(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch, actor: str, outcome: str
+) -> None:
+    monkeypatch.setattr(storage, "PARTITION_MAX_BYTES", dict.fromkeys(storage.PARTITION_MAX_BYTES, 60_000))
+    monkeypatch.setattr(storage, "SEGMENT_INPUT_BYTES", 100)
+    monkeypatch.setattr(recorder_module, "ACTION_QUOTA_BYTES", 2000)
+    recorder = AuditRecorder(raw_store)
+    history = [entry(1), entry(2, outcome="refused"), entry(3, actor="eve", action="delete_app")]
+    for item in history:
+        await recorder.record(item)
+    for number in range(10, 15_001):
+        await recorder.record(entry(number, actor=actor, outcome=outcome, details={"job": secrets.token_hex(90)}))
+        if number % 1000 == 0:
+            await recorder.flush()
+            for partition in storage.PARTITION_MAX_BYTES:
+                await storage.compact(raw_store, partition)
+    stored, found = await raw_store.range(keyspace.AUDIT_PREFIX), await read_all(raw_store)
+    assert found[-3:] == history[::-1]
+    assert found[0].action == "omitted"
+    assert sum(item.count for item in found if item.timestamp > 14_000) == 1000
+    assert stored.revision < 100
+    assert sum(len(item.value) for item in stored.items) < 70_000
+
+
+async def test_entry_is_written_after_an_outage_and_is_part_of_backups(
+    discovery: DiscoveryDaemon, raw_store: Store
+) -> None:
+    recorder = AuditRecorder(raw_store)
+    await raw_store.put(keyspace.tombstone("history"), b"0")  # This ID is part of the entry's key.
+    discovery.kill()
+    await recorder.record(entry(1))
+    await discovery.start()
+    await raw_store.get("/ready")
+    await recorder.flush()
+    assert await read_all(raw_store) == [entry(1)]
+    records = portable_records((await raw_store.range("")).items)
+    assert any(record.key.startswith(keyspace.AUDIT_PREFIX) for record in records)
+
+
+async def test_client_cannot_avoid_the_entry_by_disconnecting(raw_store: Store) -> None:
+    recorder = AuditRecorder(raw_store)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0), AuditDraft(actor="eve", action="delete_app").recorded(recorder):
+            await asyncio.Event().wait()
+    await recorder.flush()
+    assert [item.outcome for item in await read_all(raw_store)] == ["interrupted"]
