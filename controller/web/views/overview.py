@@ -28,12 +28,14 @@ async def show_overview(request: PageRequest) -> Response:
     async with asyncio.TaskGroup() as group:
         problems = group.create_task(_if_available(request.api.get("/problems", into=list[Problem])))
         statuses = await request.api.get("/app-statuses", into=list[AppStatus])
-    statuses.sort(key=lambda app: app.state not in _UNHEALTHY_STATES)
+    problem_apps = {problem.app for problem in problems.result() or ()}
+    statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
     apps = [app for app in statuses if not is_system(app)]
     usage = {}
     return request.render(
         "overview.html",
         problems=problems.result(),
+        problem_apps=problem_apps,
         apps=apps,
         system_apps=[app for app in statuses if is_system(app)],
         states=", ".join(f"{count} {state}" for state, count in Counter(app.state for app in apps).most_common()),
