@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from controller.alerts.types import Problem
 from controller.ci.types import Delivery
+from controller.state.validation import is_system
 from controller.types import App, Deployment, Schedule
 from hostd.types import Condition, Job
 
@@ -91,7 +92,9 @@ def failed_deploys(
     latest = {item.app_id: item for item in sorted(deployments, key=lambda item: item.created_at) if item.finished_at}
     for app in apps.values():
         deployment, delivery, command = latest.get(app.id), deliveries.get(app.id), f"flynn -a {app.name}"
-        hint = f"Fix the cause and deploy again. To keep the current release instead, run `{command} restart`."
+        hint = "Fix the cause and run `make up` again." if is_system(app) else "Fix the cause and deploy again."
+        if deployment and deployment.old_processes and not is_system(app):
+            hint += f" To keep the current release instead, run `{command} restart`."
         if (
             delivery
             and delivery.state == "failed"
@@ -102,7 +105,8 @@ def failed_deploys(
             yield from_condition(Condition("deploy-failed", message, hint, app=app.name), app.id)
         elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
             reason = deployment.error.partition("\n")[0].removesuffix("; its last lines:").removesuffix(".")
-            message = f"The last deploy of app {app.name} failed: {reason}."
+            action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
+            message = f"The last {action} of app {app.name} failed: {reason}."
             condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)
             job = _last_job(failed_jobs, app=app.id, release=deployment.new_release_id)
             yield from_condition(condition, app.id, job_id=job.spec.id if job else "", log_at=deployment.finished_at)
