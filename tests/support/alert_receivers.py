@@ -83,7 +83,7 @@ class HookReceiver:
     refused_ids: list[str] = field(default_factory=list)
 
     async def receive(self, request: RequestContext) -> Response:
-        body = await request.raw.body()  # type: ignore[attr-defined]
+        body = await request.raw.body()  # type: ignore[union-attr]
         if self.status == 200:
             self.requests.append((dict(request.raw.headers), body))
         else:
