@@ -902,7 +902,11 @@ class NewSshKey(StrictStruct, frozen=True, kw_only=True):
 
 
 class ChangeNotice(msgspec.Struct, frozen=True, kw_only=True):
-    """A prompt to read again. `state` means that records, jobs or nodes changed, and `usage` that metrics advanced."""
+    """A prompt to read again.
+
+    `state` means that records, jobs or nodes changed. `sample` announces each sample of the metrics, and `usage` is
+    sent once a minute, for readers that are costly to update.
+    """
 
     topic: str
 

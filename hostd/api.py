@@ -62,6 +62,8 @@ from hostd.types import (
     RemovedObject,
     SignalRequest,
     Stats,
+    UsageReport,
+    UsageSums,
     Volume,
     VolumeSnapshot,
     VolumeSource,
@@ -260,6 +262,13 @@ class HostApi:
             )
         return await self._host.stats(include_pressure=request.query_flag("pressure"))
 
+    async def usage(self, _: RequestContext) -> UsageReport:
+        return self._host.recorder.report()
+
+    async def usage_history(self, request: RequestContext) -> list[UsageSums | None]:
+        step_s, count, now_ms = (request.query_int(name, 0) for name in ("step_s", "count", "now_ms"))
+        return await self._host.recorder.history(request.query.get("app", ""), step_s, count, now_ms / 1000)
+
     async def metrics(self, _: RequestContext) -> Response:
         return Response(await self._host.metrics(), headers={"Content-Type": metrics.CONTENT_TYPE})
 
@@ -384,6 +393,16 @@ class HostApi:
                     "follow": "stream samples as Server-Sent Events",
                     "interval_s": "seconds between samples, 1 to 60 (default 2)",
                     "pressure": "include pressure stall information (PSI) for each job",
+                },
+            ),
+            Endpoint("GET", "/usage", self.usage, "Get the latest usage of the node and each app", UsageReport),
+            Endpoint(
+                "GET", "/usage/history", self.usage_history, "Get recorded usage", list[UsageSums | None],
+                query={
+                    "app": "an app's ID; the default is the whole node",
+                    "step_s": "the length of a period: 10, 300 or 3600",
+                    "count": "the number of periods",
+                    "now_ms": "the caller's Unix time",
                 },
             ),
             Endpoint("GET", "/metrics", self.metrics, "Get metrics in the Prometheus text format", bytes, kind="bytes"),

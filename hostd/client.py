@@ -44,6 +44,8 @@ from hostd.types import (
     NodeStatus,
     Roster,
     Stats,
+    UsageReport,
+    UsageSums,
     Volume,
     VolumeRecord,
     VolumeSource,
@@ -192,6 +194,15 @@ class HostClient:
     async def stats(self, *, timeout_s: float) -> Stats:
         """Measure the resource usage of the host and of each active job."""
         return await self._http.request("GET", "/stats", into=Stats, timeout_s=timeout_s)
+
+    async def usage(self) -> UsageReport:
+        """Return the latest recorded usage of the host and of each app."""
+        return await self._http.request("GET", "/usage", into=UsageReport)
+
+    async def usage_history(self, series: str, *, step_s: int, count: int, now_s: float) -> list[UsageSums | None]:
+        """Return the last `count` periods of a series, oldest first, with `None` where nothing was recorded."""
+        query = {"app": series, "step_s": str(step_s), "count": str(count), "now_ms": str(int(now_s * 1000))}
+        return await self._http.request("GET", "/usage/history", query=query, into=list[UsageSums | None])
 
     async def time_s(self, *, timeout_s: float) -> float:
         """Return the host's wall-clock time, in seconds since the epoch."""

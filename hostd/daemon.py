@@ -117,6 +117,7 @@ class HostDaemon:
             return
         group.create_task(context.conditions.publish(self._instance, context.registry.register_nowait))
         group.create_task(self.host.counters.follow(context.records))
+        group.create_task(self.host.recorder.run())
         group.create_task(context.network.run())
         group.create_task(context.network.link_forwarder.run())
         group.create_task(dirs.rotate_logs(context.config))

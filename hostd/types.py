@@ -6,6 +6,7 @@ filters by them and returns them. The label `app` also selects a job's network p
 
 from __future__ import annotations
 
+import operator
 import posixpath
 import re
 import signal
@@ -653,6 +654,44 @@ class RouteStats(msgspec.Struct, frozen=True, kw_only=True):
     received_bytes: int
     sent_bytes: int
     response_time_s: float | None
+    app_id: str = ""
+    route_id: str = ""
+
+
+SAMPLE_INTERVAL_S = 10
+HISTORY_POINT_COUNTS = {SAMPLE_INTERVAL_S: 366, 300: 289, 3600: 721}
+"""The periods that a node keeps, by their length in seconds: a little more than an hour, a day and 30 days."""
+HISTORY_DELAY_S = SAMPLE_INTERVAL_S + 2
+"""The time until a moment has been sampled and stored."""
+NODE_SERIES = ""
+"""The series of the node as a whole. Every other series is named by an app's ID."""
+
+
+class UsageSums(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What an app or a node used during `duration_ms`. The sums of consecutive periods can be added.
+
+    `error_count` counts 5xx responses. `latency_ms` is the total of `timed_request_count` requests, estimated from
+    `RouteStats.response_time_s`. `memory_byte_s` is memory multiplied by time.
+    """
+
+    duration_ms: int = 0
+    request_count: int = 0
+    error_count: int = 0
+    timed_request_count: int = 0
+    latency_ms: int = 0
+    cpu_us: int = 0
+    memory_byte_s: int = 0
+
+    def __add__(self, other: UsageSums) -> UsageSums:
+        return UsageSums(*map(operator.add, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+
+
+class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A node's last sample and running totals, by series. A total lasts while hostd runs the app's jobs or routes."""
+
+    node: NodeStats
+    latest: dict[str, UsageSums]
+    totals: dict[str, UsageSums]
 
 
 class Stats(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Report each route's traffic to hostd, which includes it in its Prometheus metrics.
+"""Report each route's traffic to hostd, which includes it in its metrics.
 
 HAProxy's counters are read only when hostd asks. They start from zero in each new process, and a backend that is reused
 for another route keeps them. This module therefore adds the differences between readings to totals for each route.
@@ -115,6 +115,8 @@ class RouteMetrics:
         has_average = route.kind == "http" and reading["stot"] - inherited_requests >= requests_needed
         return RouteStats(
             app=app_name(route.service),
+            app_id=route.owner,
+            route_id=route.id,
             route=route_name(route),
             request_count=totals["stot"],
             active_count=reading["scur"],

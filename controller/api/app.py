@@ -36,7 +36,7 @@ from controller.api.endpoints.edge import (
     routes,
     sleep,
 )
-from controller.api.endpoints.operations import alerts, nodes
+from controller.api.endpoints.operations import alerts, metrics, nodes
 from controller.api.endpoints.operations import audit as audit_log
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.audit.draft import AuditDraft
@@ -64,6 +64,7 @@ async def get_openapi_document(request: ApiRequest[None]) -> Response:
 _RESOURCE_ENDPOINTS = (
     *cluster.endpoints,
     *nodes.endpoints,
+    *metrics.endpoints,
     *alerts.endpoints,
     *apps.endpoints,
     *volumes.endpoints,

@@ -18,14 +18,14 @@ from controller.types import ChangeNotice
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import NODES_PREFIX, PROBLEMS_PREFIX
+from hostd.types import NODES_PREFIX, PROBLEMS_PREFIX, SAMPLE_INTERVAL_S
 from router.client import LOAD_PREFIX, POLICIES_PREFIX
 
 log = logging.getLogger(__name__)
 
 NOTICE_INTERVAL_S = 0.5
 """Changes within this time after a notice are merged into the next one."""
-USAGE_INTERVAL_S = 60.0
+TOPIC_INTERVALS_S = {"sample": SAMPLE_INTERVAL_S, "usage": 6 * SAMPLE_INTERVAL_S}
 _IDLE_WAIT_S = 3600.0
 _WATCHED_PREFIXES = (keyspace.ROOT_PREFIX, "/router/", PROBLEMS_PREFIX, NODES_PREFIX)
 _IGNORED_PREFIXES = (
@@ -65,18 +65,19 @@ class ChangeFeed:
         changed.set()
         self._app_ids[changed] = app_id
         self._subscriptions.notify()
-        usage_period = clock.monotonic_s() // USAGE_INTERVAL_S
+        due_s = {topic: clock.monotonic_s() + interval_s for topic, interval_s in TOPIC_INTERVALS_S.items()}
         try:
             while True:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout((usage_period + 1) * USAGE_INTERVAL_S - clock.monotonic_s()):
+                    async with asyncio.timeout(min(due_s.values()) - clock.monotonic_s()):
                         await changed.wait()
                 if changed.is_set():
                     changed.clear()
                     yield ChangeNotice(topic="state")
-                if (period := clock.monotonic_s() // USAGE_INTERVAL_S) != usage_period:
-                    usage_period = period
-                    yield ChangeNotice(topic="usage")
+                for topic, interval_s in TOPIC_INTERVALS_S.items():
+                    if clock.monotonic_s() >= due_s[topic]:
+                        due_s[topic] = (clock.monotonic_s() // interval_s + 1) * interval_s
+                        yield ChangeNotice(topic=topic)
                 await asyncio.sleep(NOTICE_INTERVAL_S)
         finally:
             del self._app_ids[changed]

@@ -31,6 +31,7 @@ from controller.auth.permissions import Permission, Principal
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
 from controller.edge.certificates.service import CertificateService
+from controller.metrics.service import MetricsService
 from controller.resources.service import ResourceService
 from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
@@ -70,6 +71,7 @@ class ApiBackend:
         self.certificates = CertificateService(store.raw)
         self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
+        self.metrics = MetricsService(store, hosts)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)

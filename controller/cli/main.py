@@ -39,6 +39,7 @@ COMMANDS = {
     "cp": "controller.cli.copy:copy",
     "cron": "controller.cli.cron:group",
     "log": "controller.cli.log:log",
+    "metrics": "controller.cli.metrics:metrics",
     "drain": "controller.cli.drain:group",
     "access-log": "controller.cli.edge.access_log:group",
     "env": "controller.cli.env:group",

@@ -16,15 +16,20 @@ TIMEOUT_S = 5.0
 """Half of Prometheus' default scrape timeout, so that a router that hangs does not cost the other metrics."""
 
 
+def find_router(jobs: Iterable[Job]) -> Job | None:
+    """Return the newest router that is up."""
+    # An app can have any name in a cluster that is not bootstrapped, but never the host's network.
+    routers = [job for job in jobs if job.spec.labels.get("app_name") == "router" and job.spec.has_host_network]
+    return max((job for job in routers if job.is_up), key=lambda job: job.started_at, default=None)
+
+
 async def fetch_route_stats(jobs: Iterable[Job]) -> list[RouteStats] | None:
     """Ask the router among the host's jobs. Returns `None` if there is none, or if it does not respond.
 
     The socket is in the job's own file system, which other jobs and unprivileged users cannot reach. While one router
     replaces another, only the newer one is asked.
     """
-    # An app can have any name in a cluster that is not bootstrapped, but never the host's network.
-    routers = [job for job in jobs if job.spec.labels.get("app_name") == "router" and job.spec.has_host_network]
-    router = max((job for job in routers if job.is_up), key=lambda job: job.started_at, default=None)
+    router = find_router(jobs)
     if router is None:
         return None
     try:

@@ -9,6 +9,7 @@ from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
 from hostd.host.drains.manager import LogDrainManager
 from hostd.host.gc import DiskCollector
+from hostd.host.history.recorder import UsageRecorder
 from hostd.host.images import ImageService
 from hostd.host.route_stats import fetch_route_stats
 from hostd.host.volumes import VolumeService
@@ -29,6 +30,7 @@ class HostService:
         self.volumes = VolumeService(context.storage, context.cgroups)
         self.gc = DiskCollector(context.config, context.storage, jobs)
         self.log_drains = LogDrainManager(context)
+        self.recorder = UsageRecorder(context)
         self.counters = metrics.JobCounters()
         self.conditions = context.conditions
         self.is_ready = False

@@ -1,7 +1,7 @@
 """Measure the resource usage of the host and its jobs from the kernel's files.
 
-Measuring 500 jobs takes about 30 ms of CPU, so the task yields to the event loop between batches. No history is kept,
-and clients compute rates from two samples. Values that the kernel does not provide are 0.
+Measuring 500 jobs takes about 30 ms of CPU, so the task yields to the event loop between batches. Clients
+compute rates from two samples. Values that the kernel does not provide are 0.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ async def collect_stats(
         )
         if job_count % _JOBS_PER_BATCH == 0:
             await asyncio.sleep(0)
-    return Stats(timestamp=clock.now_s(), node=_node_stats(context), jobs=tuple(jobs))
+    return Stats(timestamp=clock.now_s(), node=node_stats(context), jobs=tuple(jobs))
 
 
 def _job_stats(
@@ -71,7 +71,8 @@ def _job_stats(
     )
 
 
-def _node_stats(context: HostContext) -> NodeStats:
+def node_stats(context: HostContext) -> NodeStats:
+    """Measure the host as a whole."""
     memory = read_file("/proc/meminfo").replace(":", " ").replace("kB", "")
     disk = os.statvfs(context.config.state_dir)
     hostd_memory_bytes, hostd_cpu_s = process_usage(os.getpid())

@@ -66,6 +66,8 @@ from hostd.types import (
     Port,
     Stats,
     Usage,
+    UsageReport,
+    UsageSums,
     Volume,
     VolumeSource,
     parse_volume_name,
@@ -97,6 +99,8 @@ class FakeHost:
         self.pull_can_finish = asyncio.Event()
         self.pull_can_finish.set()
         self.cpu_cores_per_job = 0.0
+        self.usage: dict[str, UsageSums] = {}
+        self.history_lock = asyncio.Lock()
         self.stop_delay_s = 0.0
         self.start_delay_s = 0.0
         self.is_disk_full = False
@@ -243,6 +247,8 @@ class FakeHost:
             ("GET", "/log", self.log, None),
             ("GET", "/events", self.events, None),
             ("GET", "/stats", self.stats, None),
+            ("GET", "/usage", self.usage_report, None),
+            ("GET", "/usage/history", self.usage_history, None),
             ("GET", "/time", self.time, None),
             ("DELETE", "/jobs/{id}", self.delete_job, None),
             ("GET", "/status", self.status, None),
@@ -299,6 +305,13 @@ class FakeHost:
         jobs = (JobStats(id=job.spec.id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job in self.up_jobs())
         node = NodeStats(**{field.name: 0 for field in msgspec.structs.fields(NodeStats) if field.required})  # type: ignore[arg-type]
         return Stats(timestamp=clock.now_s(), node=node, jobs=tuple(jobs))
+
+    async def usage_report(self, request: RequestContext) -> UsageReport:
+        return UsageReport(node=(await self.stats(request)).node, latest=self.usage, totals=self.usage)
+
+    async def usage_history(self, request: RequestContext) -> list[UsageSums | None]:
+        async with self.history_lock:
+            return [self.usage.get(request.query.get("app", ""))] * request.query_int("count", 0)
 
     async def get_job(self, request: RequestContext) -> Job:
         return self._job(request)

@@ -116,7 +116,7 @@
   if (document.body.dataset.changes) {
     dashboard.stream(document.body.dataset.changes, ({ topic }) => {
       document.dispatchEvent(new Event(`dashboard:${topic}`));
-      if (document.querySelector(topic === "usage" ? "[data-live=usage]" : "[data-live]")) dashboard.refresh();
+      if (document.querySelector(topic === "state" ? "[data-live]" : `[data-live=${topic}]`)) dashboard.refresh();
     });
   }
 }

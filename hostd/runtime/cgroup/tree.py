@@ -228,6 +228,10 @@ class CgroupStep(ABC):
         """Return the job's limit event counts."""
 
     @abstractmethod
+    def cpu_s(self, job_id: str) -> float:
+        """Return the job's CPU time, which costs a fraction of `usage`."""
+
+    @abstractmethod
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Return the job's current resource usage, without the counters of `limit_events`.
 

@@ -247,7 +247,7 @@ class CgroupV1(CgroupStep):
         read_count, write_count = _io_totals(read_file(blkio + "blkio.throttle.io_serviced"))
         return Usage(
             memory_bytes=max(0, used_bytes - stat_value(read_file(memory + "memory.stat"), "total_inactive_file")),
-            cpu_s=self._cpu_s(job_id),
+            cpu_s=self.cpu_s(job_id),
             cpu_throttled_s=stat_value(read_file(cpu + "cpu.stat"), "throttled_time") / 1e9 if has_quota else 0.0,
             pids=read_int(pids + "pids.current"),
             io_read_bytes=read_bytes,
@@ -256,7 +256,7 @@ class CgroupV1(CgroupStep):
             io_write_ops=write_count,
         )
 
-    def _cpu_s(self, job_id: str) -> float:
+    def cpu_s(self, job_id: str) -> float:
         if self._v2_prefix != _MISSING_PATH:
             return stat_value(read_file(f"{self._v2_prefix}{job_id}/cpu.stat"), "usage_usec") / 1e6
         return read_int(self._path("cpuacct", job_id) + "cpuacct.usage") / 1e9

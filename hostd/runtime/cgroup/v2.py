@@ -142,6 +142,9 @@ class CgroupV2(CgroupStep):
                 )
                 yield MemoryCapacity(int(limit), max(0, int(limit) - used_bytes))
 
+    def cpu_s(self, job_id: str) -> float:
+        return stat_value(read_file(self._path(job_id) + "cpu.stat"), "usage_usec") / 1e6
+
     def usage(self, job_id: str, *, has_quota: bool = True) -> Usage:
         """Read the job's current resource usage."""
         path = self._path(job_id)

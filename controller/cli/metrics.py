@@ -1,0 +1,59 @@
+"""`flynn metrics`: show traffic, CPU and memory over time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from urllib.parse import quote
+
+import click
+
+from controller.cli import output
+from controller.cli.options import json_option, with_app
+from controller.cli.session import Session
+from controller.metrics.summary import summarize
+from controller.metrics.types import DEFAULT_RANGE, RANGES_S, MetricSeries
+from discovery.wire.cli import CliCommand
+
+_BARS = "▁▂▃▄▅▆▇█"
+_SPARKLINE_WIDTH_MAX = 36
+
+
+def sparkline(values: Sequence[float | None]) -> str:
+    """Draw the peak of each group of values. The lowest bar is zero, and a dot is a group without data."""
+    size = math.ceil(len(values) / _SPARKLINE_WIDTH_MAX)
+    groups = [values[start : start + size] for start in range(0, len(values), size)]
+    peaks = [max((value for value in group if value is not None), default=None) for group in groups]
+    top = max(peak or 0 for peak in peaks) or 1
+    return "".join("·" if peak is None else _BARS[math.ceil(peak / top * (len(_BARS) - 1))] for peak in peaks)
+
+
+@click.command("metrics", cls=CliCommand, example="flynn metrics --range 24h")
+@click.option(
+    "--range", "range_name", type=click.Choice(list(RANGES_S)), default=DEFAULT_RANGE, help="How far back to look."
+)
+@click.option("--node", "node_id", metavar="NODE", help="Show a node instead of an app.")
+@json_option
+@with_app
+def metrics(session: Session, range_name: str, node_id: str | None, is_json: bool) -> None:
+    """Show requests, errors, latency, CPU and memory over time.
+
+    Errors are responses with a 5xx status. 100% CPU is one core.
+    """
+    path = f"/nodes/{quote(node_id, safe='')}/metrics" if node_id else session.app_path("metrics")
+    series = session.request("GET", path, MetricSeries, query={"range": range_name})
+    if series.missing_nodes:
+        nodes = ", ".join(series.missing_nodes)
+        output.print_notice(f"The figures are incomplete, because {nodes} did not report. See `flynn problems`.")
+    if is_json:
+        output.print_json(series)
+        return
+    rows = [(each.title, each.latest, each.average, each.peak, sparkline(each.values)) for each in summarize(series)]
+    output.print_table(("METRIC", "LATEST", "AVERAGE", "PEAK", f"LAST {range_name}"), rows)
+    if series.deploys:
+        print()
+        deploys = [
+            (output.format_age(mark.timestamp), f"v{mark.release_number or '?'}", mark.status, mark.reason)
+            for mark in series.deploys
+        ]
+        output.print_table(("DEPLOYED", "RELEASE", "STATUS", "REASON"), deploys)

@@ -1,0 +1,44 @@
+"""The charts of an app and of a node."""
+
+from __future__ import annotations
+
+import msgspec
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.metrics.summary import summarize
+from controller.metrics.types import DEFAULT_RANGE, RANGES_S, MetricSeries
+from controller.web.pages import PageGroup, PageRequest
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/metrics", Permission.APP_READ)
+async def show_app_metrics(request: PageRequest) -> Response:
+    return await _render_charts(request, "/apps/{}/metrics", request.app.id)
+
+
+@pages.add("GET", "/cluster/nodes/{node}/metrics", Permission.NODE_READ)
+async def show_node_metrics(request: PageRequest) -> Response:
+    return await _render_charts(request, "/nodes/{}/metrics", request.http.path["node"])
+
+
+async def _render_charts(request: PageRequest, path: str, id: str) -> Response:
+    range_name = request.http.query.get("range", DEFAULT_RANGE)
+    series = await request.api.get(path, id, into=MetricSeries, query={"range": range_name})
+    charts = summarize(series)
+    data = {
+        "startAt": series.start_at,
+        "stepS": series.step_s,
+        "deploys": series.deploys,
+        "charts": [{"unit": chart.unit, "values": chart.values} for chart in charts],
+    }
+    return request.render(
+        "metrics.html",
+        node_id=request.http.path.get("node"),
+        series=series,
+        charts=charts,
+        chart_json=msgspec.json.encode(data).decode(),
+        range_name=range_name,
+        range_names=RANGES_S,
+    )
