@@ -136,15 +136,15 @@ class ControllerClient:
         """Check that an app's processes are up, and request its URL."""
         return await self._request("GET", f"/apps/{_quote_segment(app)}/probe", AppProbe)
 
-    async def delete_app(self, app: str, *, with_volumes: bool = False) -> AppDeleted:
-        """Stop an app and delete everything that belongs to it.
+    async def delete_app(self, app: str, *, with_volumes: bool = False, purges: bool = False) -> AppDeleted:
+        """Stop and delete an app. It can be restored, unless it is a review app or `purges` is set.
 
         Raises:
             AppProtected: It is a system app.
             AppHasVolumes: It has volumes with data, and `with_volumes` is not set.
         """
-        query = "?volumes" if with_volumes else ""
-        return await self._request("DELETE", f"/apps/{_quote_segment(app)}{query}", AppDeleted)
+        query = {"volumes": str(with_volumes), "purge": str(purges)}
+        return await self._request("DELETE", f"/apps/{_quote_segment(app)}", AppDeleted, **query)
 
     async def report_git_access(self, access: GitAccess) -> None:
         """Add an entry to the audit log."""

@@ -202,6 +202,7 @@ class ControllerDaemon:
                 group.create_task(load.run(), name="load"),
                 group.create_task(log_drains.report_failures(self.store, self.hosts), name="log drains"),
                 group.create_task(sleep.run(), name="sleep"),
+                group.create_task(self.backend.trash.run(self.desired, self.backend.audit), name="deleted apps"),
                 group.create_task(self._deliveries.run(), name="webhook deliveries"),
                 group.create_task(problems.run(), name="app problems"),
                 group.create_task(monitor.run(), name="problem monitor"),

@@ -49,6 +49,9 @@ PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_L
 """The only variables that a client may set for a job that gets the registry passwords."""
 IMAGE_REFERENCE_META_KEY, IMAGE_DIGEST_META_KEY = "image.reference", "image.digest"
 """Metadata keys of a release from a registry: the reference as it was given, and the digest that it resolved to."""
+DELETED_APP_RETENTION_S = 7 * 86400.0
+PLACEHOLDER_PROCESS = "not_started"
+"""The only process type of an app whose code is fetched. No compose service's type has an underscore."""
 RELEASE_PROCESS = "release"
 """The process type that runs once before a release is deployed."""
 RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
@@ -244,12 +247,35 @@ class AppChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class AppDeleted(StrictStruct, frozen=True, kw_only=True):
-    """The number of objects that were deleted with an app. Its volumes are removed after its last job has ended."""
+    """The number of objects that were deleted with an app."""
 
     app_id: str
     route_count: int
     release_count: int
     volume_count: int = 0
+
+
+class DeletedApp(StrictStruct, frozen=True, kw_only=True):
+    """An app that can be restored. `expires_in_s` counts down only while the cluster runs."""
+
+    app: App
+    deleted_at: float
+    deleted_by: str
+    expires_in_s: float
+
+
+class NewAppRestore(StrictStruct, frozen=True, kw_only=True):
+    """A request to restore a deleted app, optionally under another name or without routes that are in use."""
+
+    name: str = ""
+    skips_conflicts: bool = False
+
+
+class AppRestored(StrictStruct, frozen=True, kw_only=True):
+    """A restored app, and the names of its former routes that other apps now use."""
+
+    app: App
+    skipped_routes: tuple[str, ...] = ()
 
 
 NodeState = Literal["up", "down", "removed"]
@@ -635,7 +661,7 @@ SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 """Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
 
 
-class GitAccess(StrictStruct, kw_only=True):
+class GitAccess(msgspec.Struct, kw_only=True):
     """git-receive's report for the audit log, which it completes while a command runs. `error` is an error code."""
 
     fingerprint: str

@@ -397,7 +397,9 @@ class GitServer:
             if is_local and not (chain and blobs.issuperset(bundle.digest for bundle in chain.bundles)):
                 async with self._bundles.push_lock(id, log.info):
                     await self._bundles.restore_from_copy(id, chain)
-        except AppNotFound:
+        except AppNotFound as error:
+            if error.detail.get("is_restorable"):
+                return
             log.info("app %s was deleted; removing its repository", id)
             await self._bundles.delete(id)
             if is_local:

@@ -36,7 +36,7 @@ from controller.api.endpoints.edge import (
     routes,
     sleep,
 )
-from controller.api.endpoints.operations import alerts, metrics, nodes
+from controller.api.endpoints.operations import alerts, deletion, metrics, nodes
 from controller.api.endpoints.operations import audit as audit_log
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.audit.draft import AuditDraft
@@ -90,6 +90,7 @@ _RESOURCE_ENDPOINTS = (
     *ssh_keys.endpoints,
     *events.endpoints,
     *audit_log.endpoints,
+    *deletion.endpoints,
 )
 ENDPOINTS = (*_meta_endpoints, *_RESOURCE_ENDPOINTS)
 
@@ -139,6 +140,9 @@ async def _resolve_app(backend: ApiBackend, endpoint: ApiEndpoint, http: Request
     """Return the app that a request refers to, if any. Raises `AppNotFound` or `DeploymentNotFound`."""
     if "app" in http.path:
         return await backend.store.app(http.path["app"])
+    if "deleted_app" in http.path:
+        deleted, _ = await backend.trash.get(http.path["deleted_app"])
+        return deleted.app
     if "deployment" in http.path:
         deployment = await backend.deployments.get(http.path["deployment"])
         return await backend.store.app(deployment.app_id)

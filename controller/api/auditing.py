@@ -32,7 +32,7 @@ def new_draft(endpoint: ApiEndpoint, http: RequestContext, dashboard_keys: Seque
         action=endpoint.handler.__name__,
         kind="read" if endpoint.method == "GET" and endpoint.kind != "websocket" else "change",
         address=client_address(http, dashboard_keys),
-        details=dict(http.path),
+        details={name.removeprefix("deleted_"): value for name, value in http.path.items()},
     )
 
 

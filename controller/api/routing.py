@@ -25,6 +25,7 @@ from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
+from controller.apps.trash import AppTrash
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
 from controller.auth.permissions import Permission, Principal
@@ -77,6 +78,7 @@ class ApiBackend:
         self.resources = ResourceService(store, hosts, jobs)
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
+        self.trash = AppTrash(store)
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)
         self.webhooks = WebhookService(store, routes, self.provisioner)

@@ -236,6 +236,8 @@ class Cron:
                 if is_recheck := now_s >= next_recheck_s:
                     next_recheck_s = now_s + RECHECK_INTERVAL_S
                 for id, schedule in self._desired.schedules.items():
+                    if schedule.app_id in self._desired.trashed_apps:
+                        continue
                     if id not in self._reconciling_ids and (
                         is_recheck or schedule.due_at <= clock.now_s() or _active_run(schedule)
                     ):

@@ -98,6 +98,7 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
     for key, error in {
         keyspace.app_name(name): name_error,
         keyspace.app(name): name_error,
+        keyspace.trashed_app(name): name_error,
         PUSH_KEY_PREFIX + app.id: busy_error,
         keyspace.restore_journal(app.id): busy_error,
     }.items():

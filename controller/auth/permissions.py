@@ -81,6 +81,8 @@ class Permission(StrEnum):
     APP_RENAME = auto()
     """Rename an app. This also updates and restarts the apps that link to it."""
     APP_DELETE = auto()
+    APP_RESTORE = auto()
+    APP_PURGE = auto()
     BUILD_CREATE = auto()
     """Build and deploy code, as `git push` does."""
     DEPLOYMENT_READ = auto()

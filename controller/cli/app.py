@@ -146,14 +146,15 @@ def info(session: Session, is_json: bool) -> None:
 @click.command("delete", cls=CliCommand, example="flynn -a example delete -y")
 @yes_option
 @click.option("--with-volumes", is_flag=True, help="Also delete volumes that contain data.")
+@click.option("--purge", is_flag=True, help="Delete it permanently now. This needs an admin.")
 @click.option("-r", "--remote", metavar="NAME", default=DEFAULT_REMOTE, show_default=True, help="Git remote to remove.")
 @with_app
-def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str) -> None:
+def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool, remote: str) -> None:
     """Stop and delete an app.
 
     This deletes its git repository, releases, routes, schedules, review apps, build cache and volumes, and removes
-    the local git remote. Resources that no other app uses are removed, and can be recovered for 7 days. Those of a
-    review app are deleted at once.
+    the local git remote. Resources that no other app uses are deleted too. For 7 days, `flynn trash restore` brings
+    back everything except review apps.
     """
     app = session.request("GET", session.app_path(), App)
     volumes = session.request("GET", session.app_path("volumes"), list[AppVolume])
@@ -169,20 +170,20 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, remote: str
         contents += f", and its review apps {', '.join(review.name for review in review_apps)}"
     resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
     resource_names = ", ".join(item.name for item in resources if item.attachments.keys() == {app.name})
-    is_recoverable = REVIEW_PARENT_META_KEY not in app.meta
+    is_recoverable = REVIEW_PARENT_META_KEY not in app.meta and not purge
     if resource_names:
-        contents += f", and its resources {resource_names}{' (recoverable for 7 days)' if is_recoverable else ''}"
+        contents += f", and its resources {resource_names}"
+    contents += " (recoverable for 7 days)" if is_recoverable else " (permanently)"
     if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
         raise CommandFailed("cancelled; the app was not deleted")
-    deletion = session.request(
-        "DELETE", session.app_path(), AppDeleted, query={"volumes": ""} if with_volumes else None
-    )
+    query = {name: "" for name, is_set in (("volumes", with_volumes), ("purge", purge)) if is_set}
+    deletion = session.request("DELETE", session.app_path(), AppDeleted, query=query)
     if git.remotes().get(remote) == git.app_url(session.cluster.git_address, app.name):
         git.remove_remote(remote)
     volumes_text = f", volumes: {deletion.volume_count}" if deletion.volume_count else ""
     print(f"Deleted {app.name} (releases: {deletion.release_count}, routes: {deletion.route_count}{volumes_text})")
-    if resource_names and is_recoverable:
-        print(f"Removed {resource_names}. To recover one within 7 days, run: flynn -a APP resource attach NAME")
+    if is_recoverable:
+        output.print_notice(f"To restore it within 7 days: flynn trash restore {app.name}")
 
 
 def release_label(releases: list[Release], release_id: str) -> str:

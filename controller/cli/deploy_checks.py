@@ -10,19 +10,17 @@ from contextlib import redirect_stdout
 from controller.appconfig.types import AppConfig, ProcessConfig
 from controller.cli.apply import apply_plan, plan_config
 from controller.cli.session import Session
-from controller.types import App, AppProbe, NewApp
+from controller.types import PLACEHOLDER_PROCESS, App, AppProbe, NewApp
 from discovery.wire import clock
 from discovery.wire.cli import CommandFailed
 from discovery.wire.errors import ServiceError
 
 WARM_UP_S = 15.0
-_PLACEHOLDER_TYPE = "not_started"
-"""The only process type of an app whose code is fetched. No compose service's type has an underscore."""
 
 
 def fetch_only(config: AppConfig) -> AppConfig:
     """Return a configuration that pulls or builds the same source, but starts nothing."""
-    processes = {_PLACEHOLDER_TYPE: ProcessConfig(count=0, command=("true",))}
+    processes = {PLACEHOLDER_PROCESS: ProcessConfig(count=0, command=("true",))}
     return AppConfig(name=config.name, source=config.source, env=config.env, processes=processes)
 
 
@@ -40,7 +38,7 @@ def check_image(session: Session, config: AppConfig) -> None:
         print(pull_output.getvalue(), end="", flush=True)
         raise
     finally:
-        session.request("DELETE", f"/apps/{app.id}")
+        session.request("DELETE", f"/apps/{app.id}", query={"temporary": ""})
 
 
 def probe_app(session: Session) -> AppProbe:

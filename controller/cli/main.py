@@ -25,6 +25,7 @@ COMMANDS = {
     "dashboard": "controller.cli.edge.urls:open_dashboard",
     "rename": "controller.cli.rename:rename",
     "delete": "controller.cli.app:delete",
+    "trash": "controller.cli.trash:group",
     "export": "controller.cli.app_file:export",
     "apply": "controller.cli.app_file:apply",
     "compose": "controller.cli.compose.commands:group",

@@ -33,7 +33,6 @@ from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import UNKNOWN_HOST_TIMEOUT_S
 from controller.scheduler.notifier import ChangeNotifier
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import BucketAccess
 from discovery.client import compare_value
@@ -144,6 +143,7 @@ class ResourceManager:
             {id: desired.counts(id) for id in self._appliance_ids},
             dict(desired.volumes),
             set(desired.deleted_apps),
+            set(desired.trashed_apps),
         )
 
     async def _plan(
@@ -204,9 +204,7 @@ class ResourceManager:
         app_ids = {id for resource in inventory.resources.values() for id in resource.attachments}
         app_ids |= {policy.app_id for policy in inventory.volume_policies.values()}
         # The watch may lag, so read the store to confirm that an app is deleted.
-        deleted_app_ids = [
-            id for id in app_ids - self._desired.apps.keys() if await self._store.raw.get(keyspace.app(id)) is None
-        ]
+        deleted_app_ids = [id for id in app_ids - self._desired.apps.keys() if await self._store.is_purged(id)]
         reachable_hosts = [host for host in self._hosts.fleet.hosts_by_load() if host.info.is_reachable]
         usable_hosts = [host for host in reachable_hosts if not host.info.is_draining and not host.info.is_unhealthy]
         # Cap the elapsed time, so that a long outage does not expire a resource that was just removed.
@@ -222,6 +220,7 @@ class ResourceManager:
                 if volume.state == "ready" and self._hosts.node_state(volume.host_id) == "up"
             },
             deleted_app_ids=deleted_app_ids,
+            trashed_app_ids=set(self._desired.trashed_apps),
             retained_repositories=await self._retained_repositories(inventory),
             has_bucket=bucket is not None and not bucket.is_draining,
             elapsed_s=elapsed_s if elapsed_s >= EXPIRY_INTERVAL_S else 0,

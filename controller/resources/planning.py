@@ -44,6 +44,7 @@ class PlanningInput:
     abandoned_hosts: Collection[str] = ()
     volume_hosts: Mapping[str, str] = field(default_factory=dict)
     deleted_app_ids: Collection[str] = ()
+    trashed_app_ids: Collection[str] = ()
     retained_repositories: Collection[str] = ()
     has_bucket: bool = False
     elapsed_s: float = 0
@@ -52,6 +53,7 @@ class PlanningInput:
 def plan(inventory: Inventory, observed: PlanningInput) -> None:
     """Change the inventory by one step toward its desired state."""
     _detach_deleted_apps(inventory, observed.deleted_app_ids)
+    _suspend_for_trashed_apps(inventory, observed.trashed_app_ids)
     for name, members in observed.members.items():
         if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
             inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
@@ -180,6 +182,16 @@ def _detach_deleted_apps(inventory: Inventory, app_ids: Collection[str]) -> None
     }
 
 
+def _suspend_for_trashed_apps(inventory: Inventory, app_ids: Collection[str]) -> None:
+    """Disable a resource while all its apps are in the trash. It stays attached, which keeps it from expiring."""
+    for name, resource in inventory.resources.items():
+        if resource.attachments and all(id in app_ids for id in resource.attachments):
+            inventory.resources[name] = records.disabled(resource)
+        elif resource.attachments and resource.database.state == "disabled":
+            database = replace(resource.database, state="active")
+            inventory.resources[name] = replace(resource, database=database, expires_in_s=0)
+
+
 def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
     """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
     for name, members in observed.members.items():
@@ -256,9 +268,10 @@ def _expire(inventory: Inventory, observed: PlanningInput) -> None:
         state = resource.database.state
         if state == "active" and resource.provider == BACKUP_PROVIDER and name not in used_repositories:
             inventory.resources[name] = records.disabled(resource)
-        elif state == "disabled" and resource.expires_in_s <= observed.elapsed_s:
+        elif state == "disabled" and resource.expires_in_s <= observed.elapsed_s and not resource.attachments:
             inventory.resources[name] = records.deleted(resource)
         elif state == "disabled":
-            inventory.resources[name] = replace(resource, expires_in_s=resource.expires_in_s - observed.elapsed_s)
+            expires_in_s = max(0.0, resource.expires_in_s - observed.elapsed_s)
+            inventory.resources[name] = replace(resource, expires_in_s=expires_in_s)
         elif state == "deleted" and is_applied(resource, observed.statuses.get(resource.appliance, ApplianceStatus())):
             del inventory.resources[name]

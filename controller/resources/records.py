@@ -159,6 +159,8 @@ def is_obsolete(inventory: Inventory, appliance: Appliance) -> bool:
 
 def disabled(resource: Resource) -> Resource:
     """Return a resource that refuses logins, and is deleted after `RETENTION_S`."""
+    if resource.database.state == "disabled":
+        return resource
     return replace(resource, database=replace(resource.database, state="disabled"), expires_in_s=RETENTION_S)
 
 

@@ -224,10 +224,21 @@ class ResourceService:
 
         def purge(resource: Resource) -> Resource:
             if resource.attachments:
-                raise Conflict(f"resource {name} is still attached", hint="remove it from all its apps first")
+                hint = "remove it from all its apps first, and purge those that `flynn trash` lists"
+                raise Conflict(f"resource {name} is still attached", hint=hint)
             return records.deleted(resource)
 
         await self._change(name, purge)
+
+    async def purge_unshared(self, app_id: str) -> None:
+        """Delete the resources of a purged app that no other app uses, including those that it had removed."""
+
+        def purge(inventory: Inventory) -> None:
+            for name, resource in inventory.resources.items():
+                if list(resource.attachments or [resource.last_app_id]) == [app_id]:
+                    inventory.resources[name] = records.deleted(resource)
+
+        await self.inventory.update(purge)
 
     async def _change(self, name: str, change: Callable[[Resource], Resource]) -> None:
         def apply(inventory: Inventory) -> None:

@@ -17,7 +17,7 @@ from msgspec.json import Decoder
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace, ownership
-from controller.types import App, AutoscaleRule, Deployment, Formation, Schedule, is_web
+from controller.types import App, AutoscaleRule, DeletedApp, Deployment, Formation, Schedule, is_web
 from discovery.client import Store
 from discovery.types import WatchEvent
 from discovery.wire.errors import ServiceError
@@ -39,6 +39,9 @@ class DesiredState:
         self.schedules: dict[str, Schedule] = {}
         self.autoscale_rules: dict[str, AutoscaleRule] = {}
         self.deleted_apps: dict[str, float] = {}
+        """The tombstones of purged apps."""
+        self.trashed_apps: dict[str, DeletedApp] = {}
+        self.route_moves: dict[str, bytes] = {}
         self.volumes: dict[str, VolumeRecord] = {}
         self.resource_env: dict[str, dict[str, str]] = {}
         self.sleep_states: dict[str, SleepState] = {}
@@ -58,6 +61,8 @@ class DesiredState:
             keyspace.SCHEDULES_PREFIX: (self.schedules, Decoder(Schedule).decode),
             keyspace.AUTOSCALE_RULES_PREFIX: (self.autoscale_rules, Decoder(AutoscaleRule).decode),
             keyspace.TOMBSTONES_PREFIX: (self.deleted_apps, Decoder(float).decode),
+            keyspace.TRASH_PREFIX: (self.trashed_apps, Decoder(DeletedApp).decode),
+            keyspace.ROUTE_MOVES_PREFIX: (self.route_moves, bytes),
             keyspace.VOLUMES_PREFIX: (self.volumes, Decoder(VolumeRecord).decode),
             keyspace.RESOURCE_ENV_PREFIX: (self.resource_env, Decoder(dict[str, str]).decode),
             keyspace.SLEEP_STATES_PREFIX: (self.sleep_states, Decoder(SleepState).decode),

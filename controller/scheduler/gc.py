@@ -1,6 +1,6 @@
 """Garbage-collect old releases, unused slugs, and the volumes, logs and SSH keys of deleted apps.
 
-A deleted app keeps a tombstone in the store until its last job has ended and its volumes are removed. A later pass
+A purged app keeps a tombstone in the store until its last job has ended and its volumes are removed. A later pass
 therefore finishes work that a crash or an unreachable host interrupted. For slugs, only the artifact record is removed
 here. git-receive holds the blob store's key and deletes the blobs afterwards.
 """
@@ -97,7 +97,8 @@ class GarbageCollector:
                 if not is_app_job or job.status not in TERMINAL_JOB_STATUSES or labels["app"] in self._desired.apps:
                     continue
                 try:
-                    if await self._store.raw.get(keyspace.app(labels["app"])) is None:  # the watch may lag
+                    # The watch may lag, so the store decides.
+                    if labels["app"] not in self._desired.trashed_apps and await self._store.is_purged(labels["app"]):
                         await host.client.remove_job(job.spec.id)
                 except ServiceError as error:
                     log.warning("failed to remove the log of %s from %s: %s", job.spec.id, host.id, error.message)

@@ -232,7 +232,8 @@ class Scheduler:
         global_hosts = await self._global_hosts(counts)
 
         def make_plan() -> ReconcilePlan:
-            jobs, deleted_apps = self._fleet.jobs_of(app_id), self._desired.deleted_apps
+            is_deleted = app_id in self._desired.deleted_apps or app_id in self._desired.trashed_apps
+            jobs, deleted_apps = self._fleet.jobs_of(app_id), [app_id] if is_deleted else []
             evicted = self._fleet.evicted_job_ids(jobs) | self._moving_job_ids
             return diff(
                 counts,
@@ -573,15 +574,15 @@ class Scheduler:
         for group in [group for group in self._tags_if_global if group.app_id not in self._desired.apps]:
             del self._tags_if_global[group]
         await self._gc.sweep()
-        orphans = [
-            route.id for route in await self._routes.list() if route.owner and route.owner not in self._desired.apps
-        ]
+        desired, routes = self._desired, await self._routes.list()
+        owners = {"", *desired.apps, *desired.route_moves}
+        orphans = [route.id for route in routes if route.owner not in owners]
         for route_id in self._orphan_route_ages.older_than(SWEEP_INTERVAL_S, orphans):
             log.info("removing route %s because its app no longer exists", route_id)
             await self._routes.remove(route_id)
         addresses = [node.address for node in await NodeRecords(self._store.raw).list()]
         if self._desired.is_current:
-            await self._ports.release_unused({*self._desired.apps, *self._desired.deleted_apps}, addresses)
+            await self._ports.release_unused({*desired.apps, *desired.trashed_apps, *desired.deleted_apps}, addresses)
 
 
 def constraints_of(

@@ -15,6 +15,8 @@ APPS_PREFIX = DESIRED_PREFIX + "apps/"
 FORMATIONS_PREFIX = DESIRED_PREFIX + "formations/"
 DEPLOYMENTS_PREFIX = DESIRED_PREFIX + "deployments/"
 TOMBSTONES_PREFIX = DESIRED_PREFIX + "deleted/"
+TRASH_PREFIX = DESIRED_PREFIX + "trash/"
+ROUTE_MOVES_PREFIX = DESIRED_PREFIX + "route_moves/"
 VOLUMES_PREFIX = APP_VOLUMES_PREFIX
 SCHEDULES_PREFIX = DESIRED_PREFIX + "schedules/"
 AUTOSCALE_RULES_PREFIX = DESIRED_PREFIX + "autoscaling/"
@@ -32,6 +34,7 @@ SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
 TEAMS_PREFIX = ROOT_PREFIX + "teams/"
 REGISTRIES_KEY = ROOT_PREFIX + "registries"
 EVENTS_PREFIX = ROOT_PREFIX + "events/"
+PARKED_PREFIX = ROOT_PREFIX + "parked/"
 AUDIT_PREFIX = ROOT_PREFIX + "audit/"
 RESTORE_JOURNALS_PREFIX = ROOT_PREFIX + "restoring/"
 WEBHOOKS_PREFIX = ROOT_PREFIX + "webhooks/"
@@ -128,8 +131,23 @@ def deployment_events(deployment_id: str) -> str:
     return f"{DEPLOYMENT_EVENTS_PREFIX}{deployment_id}/"
 
 
+def trashed_app(app_id: str) -> str:
+    """Return the key of a deleted app that can be restored."""
+    return TRASH_PREFIX + app_id
+
+
+def route_move(app_id: str) -> str:
+    """Return the key that exists until the routes of a deleted or restored app have been moved."""
+    return ROUTE_MOVES_PREFIX + app_id
+
+
+def parked(app_id: str, key: str) -> str:
+    """Return where a deleted app's route or certificate with this key is kept."""
+    return PARKED_PREFIX + app_id + key
+
+
 def tombstone(app_id: str) -> str:
-    """Return the key of a deleted app's tombstone, which is kept until the app has been cleaned up."""
+    """Return the key of a purged app's tombstone, which is kept until the app has been cleaned up."""
     return TOMBSTONES_PREFIX + app_id
 
 

@@ -27,6 +27,7 @@ from controller.types import (
     REPOSITORY_KEY_PREFIX,
     App,
     Artifact,
+    DeletedApp,
     Deployment,
     Event,
     Formation,
@@ -143,6 +144,9 @@ class ControllerStore:
         name_entry = await self.raw.get(keyspace.app_name(app))
         stored = await self.get(keyspace.app(name_entry.value.decode() if name_entry else app), App)
         if stored is None:
+            if name_entry is None and not await self.is_purged(app):
+                # git-receive keeps the repository if it sees this detail.
+                raise AppNotFound("the app has been deleted", hint="run `flynn trash` to list it", is_restorable=True)
             label = app if len(app) <= 60 else app[:57] + "..."
             raise AppNotFound(
                 f"app {label!r} not found", hint="run `flynn apps` to list apps, or `flynn create NAME` to create one"
@@ -156,13 +160,26 @@ class ControllerStore:
             raise AppNotFound("the app has been deleted")
         return stored
 
+    async def trashed_apps(self) -> list[DeletedApp]:
+        """List the deleted apps that can be restored, newest first."""
+        return sorted(await self.list_of(keyspace.TRASH_PREFIX, DeletedApp), key=lambda deleted: -deleted.deleted_at)
+
+    async def is_purged(self, app_id: str) -> bool:
+        """Return whether an app neither exists nor can be restored, so that its data may be removed."""
+        # A concurrent deletion or restore moves the record from one key to the other, so one key is read twice.
+        for key in (keyspace.trashed_app, keyspace.app, keyspace.trashed_app):
+            if await self.raw.get(key(app_id)):
+                return False
+        return True
+
     async def create_app(self, app: App) -> App:
         """Create an app. Repeating the call with the same ID and name returns the existing app.
 
         Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
         """
+        keys = keyspace.app, keyspace.app_name, keyspace.trashed_app
         result = await self.raw.txn(
-            [compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)],
+            [compare_missing(key(text)) for key in keys for text in (app.id, app.name)],
             [
                 Put(keyspace.app(app.id), encode(app)),
                 Put(keyspace.app_name(app.name), app.id.encode()),
@@ -195,11 +212,13 @@ class ControllerStore:
                 await self.raise_guard_failure(app_id, "")
         raise Conflict(f"app {app_id} is being modified concurrently", retry=True)
 
-    async def delete_app(self, app: App) -> int:
-        """Delete an app's records, except its routes, and return its number of releases. Its jobs stop later."""
-        app, revision = await self.app_with_revision(app.id)
+    async def delete_app(self, app: App, *, is_trashed: bool = False) -> None:
+        """Permanently delete an app's records, except its routes. Its jobs stop later. Raises `AppNotFound`."""
+        key = (keyspace.trashed_app if is_trashed else keyspace.app)(app.id)
+        if (record := await self.raw.get(key)) is None:
+            raise AppNotFound(f"{app.name} has just been {'restored or purged' if is_trashed else 'deleted'}")
+        names = set() if is_trashed else {msgspec.json.decode(record.value, type=App).name}
         lock = await self.raw.get(keyspace.deployment_lock(app.id))
-        releases = await self.releases(app.id)
         deployments = [
             deployment
             for deployment in await self.list_of(keyspace.DEPLOYMENTS_PREFIX, Deployment)
@@ -207,12 +226,14 @@ class ControllerStore:
         ]
         result = await self.raw.txn(
             [
-                compare_revision(keyspace.app(app.id), revision),
+                compare_revision(key, record.mod_revision),
                 compare_revision(keyspace.deployment_lock(app.id), lock.mod_revision if lock else 0),
             ],
             [
-                Delete(keyspace.app(app.id)),
-                *(Delete(keyspace.app_name(name)) for name in {app.name}.union(*map(reserved_names, deployments))),
+                Delete(key),
+                Delete(keyspace.route_move(app.id)),
+                Delete(keyspace.parked(app.id, "/"), is_prefix=True),
+                *(Delete(keyspace.app_name(name)) for name in names.union(*map(reserved_names, deployments))),
                 Delete(keyspace.releases(app.id), is_prefix=True),
                 Delete(keyspace.outcomes(app.id), is_prefix=True),
                 Delete(keyspace.release_number(app.id)),
@@ -232,8 +253,7 @@ class ControllerStore:
             ],
         )
         if not result.succeeded:  # A concurrent rename may have changed the names to delete.
-            return await self.delete_app(app)
-        return len(releases)
+            await self.delete_app(app, is_trashed=is_trashed)
 
     async def reset_repository(self, app: App) -> None:
         """Record the app's git repository as empty. Raises `Conflict` during a push."""

@@ -68,6 +68,7 @@ class FakeController:
         self.current_releases: dict[str, Release] = {}
         self.jobs: dict[str, FakeJob] = {}
         self.stopped_jobs: list[str] = []
+        self.trashed_ids: set[str] = set()
         self.git_accesses: list[GitAccess] = []
         self.deployment_error = ""
         self.is_unavailable = False
@@ -133,7 +134,7 @@ class FakeController:
     async def _app(self, call: RequestContext) -> App:
         app = self.apps.get(call.path["app"])
         if app is None:
-            raise AppNotFound(f"no app {call.path['app']}")
+            raise AppNotFound(f"no app {call.path['app']}", is_restorable=call.path["app"] in self.trashed_ids)
         return app
 
     async def _current_release(self, call: RequestContext) -> Release:

@@ -149,7 +149,7 @@ class SampleApp:
 
     def remove(self) -> None:
         if self.directory.exists():
-            self.sandbox.try_run("flynn", "delete", "-y", "--with-volumes", cwd=self.directory)
+            self.sandbox.try_run("flynn", "delete", "--purge", "-y", "--with-volumes", cwd=self.directory)
         for path in (self.directory, self.sandbox.directory / f"{self.name}-source"):
             sh("rm", "-rf", str(path))
 

@@ -82,7 +82,7 @@ def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox,
         assert flynn("export") == exported
         assert flynn("scale").split() == ["server=2"]
     finally:
-        sandbox.try_run("flynn", "-a", "queue", "delete", "-y", "--with-volumes")
+        sandbox.try_run("flynn", "-a", "queue", "delete", "--purge", "-y", "--with-volumes")
         sandbox.try_run("flynn", "registry", "remove", registry.address)
 
 
@@ -105,5 +105,5 @@ def test_failed_apply_creates_no_app_or_fails_again(sandbox: Sandbox, registry: 
         for _ in range(2):
             assert "answered 500" in failed_apply(image)
     finally:
-        sandbox.try_run("flynn", "-a", "broken", "delete", "-y")
+        sandbox.try_run("flynn", "-a", "broken", "delete", "--purge", "-y")
         sandbox.try_run("flynn", "registry", "remove", registry.address)

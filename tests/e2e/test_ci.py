@@ -30,7 +30,7 @@ def ci_environment(sandbox: Sandbox, tmp_path: Path) -> Iterator[dict[str, str]]
     environment = {f"FLYNN_{name.upper()}": cluster[name] for name in ("key", "pin", "address")}
     sandbox.run("flynn", "create", "ci")
     yield environment | {"FLYNN_DOMAIN": "flynn.test", "HOME": str(tmp_path)}
-    sandbox.run(*FLYNN, "delete", "-y")
+    sandbox.run(*FLYNN, "delete", "--purge", "-y")
 
 
 @dataclass

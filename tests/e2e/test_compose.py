@@ -65,9 +65,10 @@ def project(sandbox: Sandbox, registry: LabRegistry, tmp_path: Path) -> Iterator
     environment = {"PATH": f"{tmp_path}:{sandbox.environment['PATH']}", "REGISTRY": f"{registry.address}/library"}
     directory = ComposeDirectory(sandbox, tmp_path / "shop", environment)
     yield directory
-    directory.try_compose("down", "-p", "shop", "--volumes")
+    directory.try_compose("down", "-p", "shop", "--purge")
     sandbox.run("flynn", "registry", "remove", registry.address)
     assert not directory.releases()
+    assert "-check-" not in sandbox.run("flynn", "trash").out
 
 
 def test_single_service_keeps_its_data_and_domain(project: ComposeDirectory) -> None:
@@ -137,7 +138,7 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
     output = project.fail()
     assert [part for part in ("a: privileged", "the app shop-b exists") if part not in output] == []
     assert "has no apps" in project.try_compose("down", "--volumes").text
-    project.sandbox.run("flynn", "-a", "shop-b", "delete", "-y")
+    project.sandbox.run("flynn", "-a", "shop-b", "delete", "--purge", "-y")
 
 
 @pytest.mark.scenario

@@ -88,4 +88,4 @@ def test_dockerfile_app_runs_with_its_image_configuration(sandbox: Sandbox) -> N
     assert "migrated as 1001" in second_push.text
     assert sandbox.run("flynn", "run", "id", "-un", cwd=directory).out == "app\n"
     assert sandbox.curl("dockerized.flynn.test").out == page
-    sandbox.run("flynn", "delete", "-y", cwd=directory)
+    sandbox.run("flynn", "delete", "--purge", "-y", cwd=directory)

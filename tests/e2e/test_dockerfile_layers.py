@@ -65,7 +65,7 @@ def repository(sandbox: Sandbox, registry: LabRegistry, registered_key: None) ->
     sandbox.run("flynn", "registry", "add", registry.address, "--insecure")
     sandbox.run("flynn", "env", "set", f"BASE={registry.address}/library/tiny", cwd=directory)
     yield directory
-    sandbox.run("flynn", "delete", "-y", cwd=directory)
+    sandbox.run("flynn", "delete", "--purge", "-y", cwd=directory)
     sandbox.run("rm", "-r", str(directory))
 
 

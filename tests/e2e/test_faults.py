@@ -63,7 +63,7 @@ class VersionedApp:
         self.sandbox.run("flynn", "scale", "web=2", cwd=self.directory)
 
     def remove(self) -> None:
-        self.sandbox.run("flynn", "delete", "-y", cwd=self.directory)
+        self.sandbox.run("flynn", "delete", "--purge", "-y", cwd=self.directory)
         fingerprint = sh("ssh-keygen", "-l", "-E", "md5", "-f", f"{self.key_file}.pub").split()[1].removeprefix("MD5:")
         self.sandbox.run("flynn", "key", "remove", fingerprint)
         shutil.rmtree(self.directory)
@@ -545,7 +545,7 @@ def test_build_that_fills_its_cache_and_slug_does_not_affect_other_apps(
     assert sum(client.codes.values()) > 100
     assert client.codes["200"] >= 0.99 * sum(client.codes.values()), client.codes
     assert "greedy.build-cache" in sandbox.run("hostd", "volume", "list").out
-    sandbox.run("flynn", "delete", "-y", cwd=directory)
+    sandbox.run("flynn", "delete", "--purge", "-y", cwd=directory)
     wait_until("the build cache is deleted", lambda: "greedy" not in sandbox.run("hostd", "volume", "list").out, 60)
     shutil.rmtree(directory)
     check_no_leftovers(sandbox)

@@ -62,7 +62,7 @@ def private_registry(sandbox: Sandbox) -> Iterator[LabRegistry]:
 def app(sandbox: Sandbox) -> Iterator[None]:
     sandbox.run("flynn", "create", APP, cwd=sandbox.home)
     yield
-    sandbox.run("flynn", "-a", APP, "delete", "--yes", "--with-volumes")
+    sandbox.run("flynn", "-a", APP, "delete", "--purge", "--yes", "--with-volumes")
 
 
 def push_multi_platform_image(registry: LabRegistry, layout: Path) -> tuple[str, str]:

@@ -96,7 +96,7 @@ def test_slow_builds_of_one_key_do_not_block_other_keys(sandbox: Sandbox, other_
         10,
     )
     for number in range(len(pushes)):
-        sandbox.run("flynn", "-a", f"slow{number}", "delete", "-y")
+        sandbox.run("flynn", "-a", f"slow{number}", "delete", "--purge", "-y")
     shutil.rmtree(directory)
 
 

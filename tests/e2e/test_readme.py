@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)
 def test_every_readme_command_succeeds(sandbox: Sandbox) -> None:
     result = sandbox.try_run("bash", "-c", shell_script(README_PATH.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
     sandbox.make("up")  # the README ends with make down
-    sandbox.try_run("flynn", "-a", "hello", "delete", "-y", "--with-volumes")
+    sandbox.try_run("flynn", "-a", "hello", "delete", "--purge", "-y", "--with-volumes")
     if key := re.search(r"^Key (\S+) added$", result.out, re.MULTILINE):
         sandbox.run("flynn", "key", "remove", key[1])
     assert result.status == 0, result.text

@@ -432,7 +432,7 @@ def test_unbuildable_push_reports_reason_and_deploys_nothing(sandbox: Sandbox) -
     assert bad_procfile_push.status != 0
     assert "Procfile" in bad_procfile_push.err, bad_procfile_push.err
     assert "v1" not in sandbox.run("flynn", "release", cwd=directory).out
-    sandbox.run("flynn", "delete", "-y", cwd=directory)
+    sandbox.run("flynn", "delete", "--purge", "-y", cwd=directory)
 
 
 def test_app_can_be_configured_rolled_back_and_deleted(sandbox: Sandbox) -> None:

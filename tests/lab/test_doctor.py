@@ -132,7 +132,7 @@ def test_logs_on_a_down_node_are_reported_missing_and_removed_with_their_app(clu
         assert "node c" in a.try_run("flynn", "-a", "hello", "log").err
         expect_finding(a, "c", "node-down")
         assert job_id in a.run("flynn", "-a", "hello", "ps", "--all")
-        a.run("flynn", "-a", "hello", "delete", "-y")
+        a.run("flynn", "-a", "hello", "delete", "--purge", "-y")
         wait_until("the other nodes have no logs of the app", lambda: not jobs_on(a) + jobs_on(cluster["b"]), 60)
     finally:
         c.power_on()

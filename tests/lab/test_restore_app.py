@@ -128,7 +128,7 @@ def test_overwriting_needs_the_flag_and_survives_interruptions(node: Machine, sa
 
 @pytest.mark.usefixtures("other_jobs_unaffected")
 def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Machine, saved_state: object) -> None:
-    node.run(*FLYNN_COMMAND, "delete", "-y", "--with-volumes", cwd="/")
+    node.run(*FLYNN_COMMAND, "delete", "--purge", "-y", "--with-volumes", cwd="/")
     for route_args, message in ((("http", "www.hello.test"), "www.hello.test"), (("tcp", "-p", "3306"), "port 3306")):
         node.run("flynn", "-a", "other", "route", "add", *route_args)
         refusal = node.try_run(*RESTORE_COMMAND)
@@ -137,7 +137,7 @@ def test_deleted_app_is_restored_once_its_name_domain_and_port_are_free(node: Ma
     node.run("flynn", "create", "hello", cwd="/")
     refusal = node.try_run(*RESTORE_COMMAND, "--overwrite")
     assert (refusal.status, "belongs to another app" in refusal.text) == (75, True), refusal.text
-    node.run(*FLYNN_COMMAND, "delete", "-y", cwd="/")
+    node.run(*FLYNN_COMMAND, "delete", "--purge", "-y", cwd="/")
     node.run(*RESTORE_COMMAND)
     check_restored(node, saved_state)
 

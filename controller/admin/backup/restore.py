@@ -82,8 +82,10 @@ class ClusterRestore:
         marker = await self._store.get(IN_PROGRESS_KEY)
         apps = [app for app in await self._records.apps() if not is_system(app)]
         is_protected = not may_remove_apps and (marker is None or marker.value.decode() != backup_id)
+        trashed_apps = [deleted.app for deleted in await self._records.trashed_apps()]
+        apps += trashed_apps
         if apps and is_protected:
-            names = ", ".join(app.name for app in apps[:5])
+            names = ", ".join(app.name + (" (deleted)" if app in trashed_apps else "") for app in apps[:5])
             raise Conflict(
                 f"this cluster already has apps, including {names}",
                 hint="use a new cluster, restore one app with --app, or delete the apps and data with --remove-apps",
@@ -93,7 +95,7 @@ class ClusterRestore:
         if not may_remove_apps:
             await self._preserve_original_volumes(records)
         for app in apps:
-            await self._records.delete_app(app)
+            await self._records.delete_app(app, is_trashed=app in trashed_apps)
             await self._routes.remove_owned(app.id)
         await remove_appliances(self._clients)
         if apps:

@@ -251,6 +251,11 @@ class AppRestore:
         app = self._app
         current_app, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
         names = {other.id: other.name for other in await self._records.apps()}
+        if await self._store.get(keyspace.trashed_app(app.id)):
+            raise Conflict(
+                f"app {app.name} was deleted, but still has its data",
+                hint=f"run `flynn trash restore {app.id[:8]}`, or `flynn trash purge {app.id[:8]}` to use the backup",
+            )
         if current_app and current_app.name != app.name:
             hint = f"run `flynn -a {current_app.name} rename {app.name}` first, or restore on another cluster"
             raise Conflict(f"app {app.name} was renamed to {current_app.name} after this backup", hint=hint)
@@ -264,9 +269,8 @@ class AppRestore:
         await self._check_routes(names)
         await self._check_fixed_ports(names)
         if current_app is None:
-            return [
-                compare_missing(key(text)) for key in (keyspace.app, keyspace.app_name) for text in (app.id, app.name)
-            ]
+            keys = keyspace.app, keyspace.app_name, keyspace.trashed_app
+            return [compare_missing(key(text)) for key in keys for text in (app.id, app.name)]
         if not self._may_overwrite:
             raise Conflict(
                 f"app {app.name} exists",

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import sys
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
 from contextlib import AsyncExitStack
@@ -39,12 +40,15 @@ from controller.scheduler import ports
 from controller.scheduler.volumes import problem_of
 from controller.state import keyspace
 from controller.state.missing_blobs import find_missing
+from controller.state.store import ControllerStore
 from controller.state.validation import SYSTEM_META_KEY
+from controller.types import REPOSITORY_KEY_PREFIX
 from discovery.types import KeyValue
 from discovery.wire.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
 from hostd.types import (
+    LOG_DRAINS_PREFIX,
     MIB,
     NODES_PREFIX,
     PROBLEMS_PREFIX,
@@ -53,7 +57,15 @@ from hostd.types import (
     StrictStruct,
     VolumeRecord,
 )
-from router.client import ACME_WORK_PREFIX, INTERNAL_PREFIX, PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY
+from router.client import (
+    ACME_WORK_PREFIX,
+    CERTIFICATES_PREFIX,
+    INTERNAL_PREFIX,
+    POLICIES_PREFIX,
+    PORTS_REPLIES_PREFIX,
+    PORTS_REQUEST_KEY,
+    ROUTES_PREFIX,
+)
 
 _EXCLUDED_PREFIXES = (
     NODES_PREFIX.removesuffix("nodes/"),
@@ -83,6 +95,24 @@ _EXCLUDED_PREFIXES = (
     VOLUME_BACKUP_PROBLEMS_KEY,
     BOOTSTRAP_PREFIX + BUCKET_OUTPUT,  # two clusters that share a bucket prefix would delete each other's blobs
 )
+_ID_PREFIXES = (
+    keyspace.TRASH_PREFIX,
+    keyspace.ROUTE_MOVES_PREFIX,
+    keyspace.PARKED_PREFIX,
+    keyspace.FORMATIONS_PREFIX,
+    keyspace.VOLUMES_PREFIX,
+    keyspace.SCHEDULES_PREFIX,
+    keyspace.AUTOSCALE_RULES_PREFIX,
+    keyspace.RELEASES_PREFIX,
+    keyspace.RELEASE_NUMBERS_PREFIX,
+    keyspace.OUTCOMES_PREFIX,
+    keyspace.DEPLOYMENT_EVENTS_PREFIX,
+    keyspace.WEBHOOKS_PREFIX,
+    LOG_DRAINS_PREFIX,
+    POLICIES_PREFIX,
+    REPOSITORY_KEY_PREFIX,
+)
+"""The prefixes of the records that a deleted app keeps. Each is followed by the ID of the app or of a deployment."""
 
 
 class BackupRecord(StrictStruct, frozen=True):
@@ -90,6 +120,25 @@ class BackupRecord(StrictStruct, frozen=True):
 
     key: str
     value: bytes
+
+
+def _without_deleted_apps(items: Sequence[KeyValue]) -> list[KeyValue]:
+    """Omit the records of deleted apps. Users, keys and other apps that only refer to such an app remain."""
+    prefixes = keyspace.TRASH_PREFIX, keyspace.TOMBSTONES_PREFIX
+    ids = {item.key.rpartition("/")[2] for item in items if item.key.startswith(prefixes)}
+
+    def is_owned(item: KeyValue) -> bool:
+        if item.key.startswith((keyspace.DEPLOYMENTS_PREFIX, ROUTES_PREFIX, CERTIFICATES_PREFIX)):
+            return any(f'"{field}":"{id}"'.encode() in item.value for id in ids for field in ("app_id", "owner"))
+        suffixes = (item.key.removeprefix(prefix) for prefix in _ID_PREFIXES if item.key.startswith(prefix))
+        return any(re.split(r"[/.]", suffix)[0] in ids for suffix in suffixes)
+
+    ids |= {
+        item.key.rpartition("/")[2]
+        for item in items
+        if item.key.startswith(keyspace.DEPLOYMENTS_PREFIX) and is_owned(item)
+    }
+    return [item for item in items if not is_owned(item)]
 
 
 def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
@@ -107,11 +156,9 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
     def with_prefix(prefix: str) -> list[KeyValue]:
         return [item for item in items if item.key.startswith(prefix)]
 
+    items = _without_deleted_apps(items)
     excluded_ids = {
         msgspec.json.decode(item.value, type=dict[str, str])["id"] for item in with_prefix(f"{BOOTSTRAP_PREFIX}app-")
-    }
-    excluded_ids |= {
-        item.key.removeprefix(keyspace.TOMBSTONES_PREFIX) for item in with_prefix(keyspace.TOMBSTONES_PREFIX)
     }
     inventory = decode_inventory((item.key, item.value) for item in items)
     excluded_ids |= {appliance.id for appliance in inventory.appliances.values()}
@@ -198,6 +245,8 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         records = portable_records(items)
         inventory = decode_inventory((record.key, record.value) for record in records)
         _print_omitted_resources(decode_inventory((item.key, item.value) for item in items))
+        if names := [deleted.app.name for deleted in await ControllerStore(clients.store).trashed_apps()]:
+            click.echo(f"Deleted apps are not included: {', '.join(names)}.", err=True)
         await archive.add("store", _encode_lines(records))
         await _save_databases(clients, inventory, archive)
         await _save_volumes(clients, records, archive)

@@ -11,14 +11,12 @@ from controller.appconfig import setup
 from controller.apps.rename import begin_rename
 from controller.apps.status import app_statuses
 from controller.auth.permissions import Permission
-from controller.errors import AppHasVolumes
 from controller.state import validation
 from controller.state.network_access import check_new_links
 from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
     App,
     AppChange,
-    AppDeleted,
     AppRename,
     AppSetup,
     AppSetupResult,
@@ -27,8 +25,6 @@ from controller.types import (
     NewApp,
 )
 from discovery.wire.errors import Invalid
-
-_DELETE_QUERY = {"volumes": "also delete the app's volumes; required if any of them holds data"}
 
 endpoints = EndpointGroup()
 
@@ -105,25 +101,6 @@ async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
 async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
     """Start the deployment that renames an app."""
     return await begin_rename(request.backend.store, request.app, request.body.name)
-
-
-@endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)
-async def delete_app(request: ApiRequest[None]) -> AppDeleted:
-    """Delete an app and everything that belongs to it."""
-    backend, app = request.backend, request.app
-    volumes = [volume for volume in (await backend.store.volumes(app.id)).values() if volume.has_data]
-    if volumes and not request.http.query_flag("volumes"):
-        raise AppHasVolumes(
-            f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
-            hint="run `flynn delete --with-volumes` to delete the app and its data",
-        )
-    # Delete the review apps first, so that an interruption does not orphan them.
-    for review in await backend.review_apps.list_review_apps(app):
-        await backend.store.delete_app(review)
-        await backend.routes.remove_owned(review.id)
-    release_count = await backend.store.delete_app(app)
-    route_count = await backend.routes.remove_owned(app.id)
-    return AppDeleted(app_id=app.id, route_count=route_count, release_count=release_count, volume_count=len(volumes))
 
 
 @endpoints.add("DELETE", "/apps/{app}/repository", Permission.REPOSITORY_RESET)

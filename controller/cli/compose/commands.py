@@ -102,6 +102,7 @@ def up(
 @group.command("down", example="flynn compose down -p shop")
 @_project_options
 @click.option("-v", "--volumes", "deletes", is_flag=True, help="Delete the apps, with their volumes and resources.")
+@click.option("--purge", is_flag=True, help="Like --volumes, but permanently. This needs an admin.")
 @yes_option
 @with_cluster
 def down(
@@ -111,6 +112,7 @@ def down(
     name: str | None,
     env_files: tuple[str, ...],
     deletes: bool,
+    purge: bool,
     is_confirmed: bool,
 ) -> None:
     """Stop all apps of a project.
@@ -131,15 +133,18 @@ def down(
         data = [f"volume {volume.name}" for volume in volumes]
         data += [f"resource {resource.name}" for resource in read_config(app_session).resources.values()]
         print(f"  {app.name}" + (f" ({', '.join(data)})" if data else ""), flush=True)
-    question = "Delete these apps with their data?" if deletes else "Stop these apps?"
+    deletes |= purge
+    question = f"Delete these apps with their data{' permanently' if purge else ''}?" if deletes else "Stop these apps?"
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed("cancelled; nothing was changed")
     for app in apps:
         app_session = session.for_app(app.id)
         if deletes:
-            app_session.request("DELETE", app_session.app_path(), query={"volumes": ""})
+            app_session.request("DELETE", app_session.app_path(), query={"volumes": "", "purge": str(purge)})
         else:
             stop_types(app_session, read_config(app_session).processes)
         print(f"{'Deleted' if deletes else 'Stopped'} {app.name}", flush=True)
-    if not deletes:
+    if deletes and not purge:
+        print("To restore an app within 7 days: flynn trash restore NAME")
+    elif not deletes:
         print(f"The apps and their data are kept. To delete them: flynn compose down -p {name} --volumes")

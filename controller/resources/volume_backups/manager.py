@@ -153,6 +153,8 @@ class VolumeBackupManager:
             before = self._states.get(app_id, VolumeBackupState())
             if before.run is not None:
                 await self._advance(app_id, observed, before, before.run)
+            elif app_id in self._desired.trashed_apps:
+                return
             elif (after := await self._clean_up(app_id, observed, before)) != before:
                 await self._commit(app_id, before, after)
             else:
@@ -268,7 +270,7 @@ class VolumeBackupManager:
     ) -> VolumeBackupState:
         """Delete garbage. Return the state without it, and without the replaced copies that no longer exist."""
         if app_id not in self._desired.apps:
-            if await self._store.raw.get(keyspace.app(app_id)):  # the watch may lag
+            if not await self._store.is_purged(app_id):  # the watch may lag
                 return state
             kept = {name: host for status in state.volumes.values() for name, host in status.replaced_copies.items()}
             state = VolumeBackupState(garbage=state.garbage | kept)

@@ -69,14 +69,18 @@ async def test_slug_and_repository_are_deleted_with_their_app(server: GitTestSer
     await git.commit(STATIC_SITE_FILES, "master")
     result = await git("push", server.url("example"), "master")
     assert result.status == 0, result.text
+    assert [access.outcome for access in server.controller.git_accesses] == ["started", "ok"]
     blobs = list((server.blobs_dir / "sha256").glob("*/*"))
     assert len(blobs) == 2  # the slug and the bundle
     for blob in blobs:
         os.utime(blob, (0, 0))  # old enough to be cleaned up
     await asyncio.sleep(0.5)  # several cleanups run, and must not delete the blobs
+    server.controller.trashed_ids.add(app.id)
+    del server.controller.apps[app.id]
+    await asyncio.sleep(0.5)  # nor while the app can be restored
     assert all(blob.exists() for blob in blobs)
     server.controller.artifacts.clear()
-    del server.controller.apps[app.id]
+    server.controller.trashed_ids.clear()
     await async_wait_until("the blobs are deleted", lambda: not any(blob.exists() for blob in blobs))
     await async_wait_until("the repository is deleted", lambda: not list(server.data_dir.glob("*.git")))
 

@@ -186,7 +186,7 @@ async def test_schedule_names_are_unique_and_schedules_are_deleted_with_their_ap
         await schedules.add(app, HOURLY_SCHEDULE)
     with pytest.raises(ScheduleNotFound):
         await schedules.remove(app, "other")
-    await client.delete_app(app.id)
+    await client.delete_app(app.id, purges=True)
     assert not (await store.raw.range(keyspace.SCHEDULES_PREFIX)).items
 
 

@@ -43,5 +43,5 @@ async def test_drains_hide_secrets_and_end_with_their_app(controller: Controller
         assert b"hunter2" not in await http.request("GET", "/apps/shop/drains")
         items = (await controller.store.raw.range("/")).items
         assert all(item.key.startswith(LOG_DRAINS_PREFIX) for item in items if b"hunter2" in item.value)
-        await http.request("DELETE", "/apps/shop")
+        await http.request("DELETE", "/apps/shop?purge")
         assert not (await controller.store.raw.range(LOG_DRAINS_PREFIX)).items

@@ -65,7 +65,7 @@ async def test_secrets_are_not_shown_and_survive_an_update(http: HttpClient, sec
     assert (await http.request("PUT", "/apps/shop/webhook", body=GIT, into=WebhookInfo)).secret == secret
 
 
-@pytest.mark.parametrize("deleted_path", ["/apps/shop", "/apps/shop/webhook"])
+@pytest.mark.parametrize("deleted_path", ["/apps/shop?purge", "/apps/shop/webhook"])
 async def test_burst_is_accepted_and_an_outage_is_reported(
     controller: ControllerDaemon, http: HttpClient, secret: str, monkeypatch: pytest.MonkeyPatch, deleted_path: str
 ) -> None:

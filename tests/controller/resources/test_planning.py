@@ -179,6 +179,17 @@ def test_resource_of_a_deleted_app_is_kept_for_the_retention_time() -> None:
     assert records.is_obsolete(inventory, appliance)
 
 
+@pytest.mark.parametrize(("purged_ids", "state"), [([], "active"), (["shop"], "deleted")])
+def test_resource_of_a_deleted_app_is_stopped_until_its_restore_or_expiry(purged_ids: list[str], state: str) -> None:
+    inventory = Inventory()
+    appliance = add_appliance(inventory)
+    add_resource(inventory, appliance)
+    plan(inventory, PlanningInput(trashed_app_ids=["shop"], elapsed_s=2 * RETENTION_S))
+    assert not should_run(inventory, appliance)
+    plan(inventory, PlanningInput(deleted_app_ids=purged_ids))
+    assert inventory.resources["db"].database.state == state
+
+
 def test_attached_resource_never_expires() -> None:
     inventory = Inventory()
     add_resource(inventory, add_appliance(inventory), attachments={"shop": "A_URL", "blog": "B_URL"})

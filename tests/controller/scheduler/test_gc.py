@@ -61,8 +61,8 @@ async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
     assert sizes["example.build-cache"] == 64 * MIB
     assert [volume.name for volume in await client.volumes("example")] == ["data"]
     with pytest.raises(AppHasVolumes, match="volumes with data: data"):
-        await client.delete_app("example")
-    assert (await client.delete_app("example", with_volumes=True)).volume_count == 1
+        await client.delete_app("example", purges=True)
+    assert (await client.delete_app("example", with_volumes=True, purges=True)).volume_count == 1
     assert len(other_volumes) == 2
     await async_wait_until("the app's volumes are deleted", lambda: host.volumes == other_volumes)
 
@@ -72,7 +72,7 @@ async def test_next_controller_finishes_an_interrupted_cleanup(discovery: Discov
         async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             app = await app_with_volume(client, host)
             host.has_stuck_volumes = True
-            await client.delete_app("example", with_volumes=True)
+            await client.delete_app("example", with_volumes=True, purges=True)
             await async_wait_until("the app's job has ended", lambda: not host.running_jobs())
             await asyncio.sleep(0.3)
             assert len(host.volumes) == 2
@@ -88,7 +88,7 @@ async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: Ful
     for apps in ((example.id,), (example.id, other.id), ()):
         public_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
         await client.add_key(NewSshKey(public_key=public_key, apps=apps))
-    await client.delete_app("example")
+    await client.delete_app("example", purges=True)
 
     async def are_keys_updated() -> bool:
         return [key.apps for key in await client.keys() if key.apps] == [(other.id,)]
@@ -108,7 +108,7 @@ async def test_unused_slugs_are_deleted(client: FullControllerClient, controller
     assert {artifact.id for artifact in await client.artifacts()} == {used_slug.id, image.id}
     with pytest.raises(ArtifactNotFound):
         await client.create_release(app.id, NewRelease(artifact_ids=(unused_slug.id,)))
-    await client.delete_app("example")
+    await client.delete_app("example", purges=True)
     assert await controller.store.delete_unused_slugs({used_slug.id, unused_slug.id, image.id}) == 1
     assert {artifact.id for artifact in await client.artifacts()} == {image.id}
 

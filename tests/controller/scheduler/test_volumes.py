@@ -244,7 +244,7 @@ async def test_deleting_an_app_does_not_wait_for_a_removed_node(
 ) -> None:
     await cluster.stop_node_two()
     await cluster.nodes.remove("two")
-    await client.delete_app("shop", with_volumes=True)
+    await client.delete_app("shop", with_volumes=True, purges=True)
 
     async def are_records_deleted() -> bool:
         return not await store.volumes(shop.id)

@@ -197,7 +197,7 @@ async def test_deleting_the_app_removes_its_rules(
     http: HttpClient, client: FullControllerClient, app: App, raw_store: Store
 ) -> None:
     await autoscale(http, metric="requests", target=5)
-    await client.delete_app(app.id)
+    await client.delete_app(app.id, purges=True)
     assert not (await raw_store.range(keyspace.AUTOSCALE_RULES_PREFIX)).items
 
 

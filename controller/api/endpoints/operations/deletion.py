@@ -1,0 +1,87 @@
+"""Endpoints that delete, restore and purge apps."""
+
+from __future__ import annotations
+
+from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission, check_permission
+from controller.errors import AppHasVolumes
+from controller.types import (
+    PLACEHOLDER_PROCESS,
+    REPOSITORY_KEY_PREFIX,
+    REVIEW_PARENT_META_KEY,
+    App,
+    AppDeleted,
+    AppRestored,
+    DeletedApp,
+    NewAppRestore,
+)
+
+_DELETE_QUERY = {
+    "volumes": "also delete the app's volumes; required if any of them holds data",
+    "purge": "delete the app and its data permanently, which needs an admin",
+    "temporary": "purge the app if it has no data and has only fetched an image",
+}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)
+async def delete_app(request: ApiRequest[None]) -> AppDeleted:
+    """Delete an app. Unless it is a review app, it can be restored for seven days."""
+    backend, app, has_flag = request.backend, request.app, request.http.query_flag
+    is_disposable = REVIEW_PARENT_META_KEY in app.meta or (has_flag("temporary") and await _is_temporary(backend, app))
+    if has_flag("purge") or is_disposable:
+        request.audit.details["purge"] = "true"
+    if has_flag("purge") and not is_disposable:
+        check_permission(request.principal, Permission.APP_PURGE, app)
+    volumes = [volume for volume in (await backend.store.volumes(app.id)).values() if volume.has_data]
+    if volumes and not has_flag("volumes"):
+        raise AppHasVolumes(
+            f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
+            hint="run `flynn delete --with-volumes` to delete the app and its data",
+        )
+    routes, releases = await backend.routes.list(app.id), await backend.store.releases(app.id)
+    # Delete the review apps first, so that an interruption does not orphan them.
+    for disposable_app in [*await backend.review_apps.list_review_apps(app), *([app] if is_disposable else [])]:
+        await backend.store.delete_app(disposable_app)
+        await backend.routes.remove_owned(disposable_app.id)
+    if not is_disposable:
+        await backend.trash.delete(app.id, request.audit.actor)
+        if has_flag("purge"):
+            await _purge(backend, app)
+    return AppDeleted(app_id=app.id, route_count=len(routes), release_count=len(releases), volume_count=len(volumes))
+
+
+async def _is_temporary(backend: ApiBackend, app: App) -> bool:
+    """Return whether an app has nothing worth restoring. This ignores metadata, which a non-admin could change."""
+    releases = await backend.store.releases(app.id)
+    return not (
+        any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
+        or await backend.store.volumes(app.id)
+        or await backend.store.resource_env(app.id)
+        or await backend.store.raw.get(REPOSITORY_KEY_PREFIX + app.id)
+    )
+
+
+@endpoints.add("GET", "/deleted-apps", Permission.APP_LIST)
+async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
+    """List the deleted apps that can be restored, newest first."""
+    return await request.backend.store.trashed_apps()
+
+
+@endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE)
+async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
+    """Restore a deleted app by its ID."""
+    new = request.body
+    return await request.backend.trash.restore(request.app.id, new.name, skips_conflicts=new.skips_conflicts)
+
+
+@endpoints.add("DELETE", "/deleted-apps/{deleted_app}", Permission.APP_PURGE)
+async def purge_app(request: ApiRequest[None]) -> None:
+    """Permanently delete a deleted app by its ID, with the resources that no other app uses."""
+    await _purge(request.backend, request.app)
+
+
+async def _purge(backend: ApiBackend, app: App) -> None:
+    await backend.trash.purge(app)
+    await backend.resources.purge_unshared(app.id)  # After a crash before this step, they expire by themselves.

@@ -1,0 +1,159 @@
+"""A deleted app runs nothing, keeps its data, and is restored or purged completely."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from controller.admin.backup.save import portable_records
+from controller.apps import trash
+from controller.apps.trash import AppTrash
+from controller.daemon import ControllerDaemon
+from controller.errors import AppExists, AppNotFound
+from controller.scheduler import gc
+from controller.state import keyspace
+from controller.state.store import ControllerStore
+from controller.types import PLACEHOLDER_PROCESS, App, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
+from discovery.wire import clock
+from discovery.wire.errors import Unavailable
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls import certificates
+from router.client import Certificates, Routes, certificate_record
+from router.errors import RouteExists
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_gc import app_with_volume
+from tests.support.waiting import async_wait_until
+
+
+@pytest.fixture(autouse=True)
+def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.05)
+    monkeypatch.setattr(trash, "POLL_INTERVAL_S", 0.05)
+
+
+async def test_deleted_app_stops_and_is_restored_with_everything(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app, backend, raw = await app_with_volume(client, host), controller.backend, controller.store.raw
+    await client.add_route(app.id, NewRoute(domain="www.example.test"))
+    pair = certificates.create_self_signed("www", ["www.example.test"], [certificates.SERVER_AUTH])
+    pems = pair.certificate_pem.decode(), pair.key_pem.decode()
+    certificate = certificate_record("www.example.test", "custom", *pems, now_s=None, owner=app.id)
+    await Certificates(raw).put(certificate)
+    await backend.schedules.add(app, NewSchedule(name="yearly", cron_expression="0 0 1 7 *", args=("exit",)))
+    other = await client.create_app(NewApp(name="other", meta={"note": app.id}))
+
+    async def state() -> object:
+        schedules = await backend.schedules.list_schedules(app)
+        return await client.routes(app.id), await client.releases(app.id), schedules, set(host.volumes)
+
+    before = await state()
+    await client.delete_app(app.id, with_volumes=True)
+    await async_wait_until("its jobs have ended", lambda: not host.running_jobs())
+    assert not await controller.routes.list(app.id)
+    assert await Certificates(raw).get(certificate.name) != certificate
+    with pytest.raises(AppNotFound) as error:
+        await client.app(app.id)
+    assert error.value.detail["is_restorable"]
+    with pytest.raises(AppExists):
+        await client.create_app(NewApp(name="thief", id=app.id))
+    backup = portable_records((await raw.range("")).items)
+    assert [record.key for record in backup if app.id in f"{record.key}{record.value!r}"] == [keyspace.app(other.id)]
+    await asyncio.sleep(0.3)  # Several garbage collections run.
+
+    await backend.trash.restore(app.id)
+    await async_wait_until("it runs again", host.up_jobs)
+    assert await state() == before
+    assert await Certificates(raw).get(certificate.name) == certificate
+    assert not (await raw.range(keyspace.PARKED_PREFIX)).items
+
+
+async def test_name_and_routes_can_be_reused(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    old, restore = await app_with_volume(client, host), controller.backend.trash.restore
+    mounts = host.up_jobs()[0].spec.volumes
+    await client.add_route(old.id, NewRoute(domain="www.example.test"))
+    await client.delete_app(old.id, with_volumes=True)
+    await async_wait_until("its jobs have ended", lambda: not host.running_jobs())
+    new = await client.create_app(NewApp(name=old.name))
+    await client.add_route(new.id, NewRoute(domain="www.example.test"))
+    with pytest.raises(AppExists):
+        await restore(old.id)
+    with pytest.raises(RouteExists, match=r"www\.example\.test"):
+        await restore(old.id, "old")
+    assert len((await restore(old.id, "old", skips_conflicts=True)).skipped_routes) == 1
+    assert [(route.domain, route.service) for route in await client.routes("old")] == [(f"old.{DOMAIN}", "old-web")]
+    (job,) = await async_wait_until("it runs again", host.up_jobs)
+    assert ([port.service for port in job.spec.ports], job.spec.volumes) == (["old-web"], mounts)
+
+    await client.delete_app("old", with_volumes=True)
+    successor = await client.create_app(NewApp(name="old"))
+    await controller.backend.trash.purge((await controller.store.trashed_apps())[0].app)
+    await async_wait_until("its volumes are removed", lambda: not host.volumes)
+    assert await client.app("old") == successor
+
+
+async def test_deletion_cancels_a_deployment(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host, 3)
+    release = await new_release(client, app, "serve", "v2")
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await async_wait_until("a new job starts", lambda: len(host.starts) > 3)
+    await client.delete_app(app.id)
+    restored = await controller.backend.trash.restore(app.id)
+    formations = {formation.release_id: formation.processes for formation in await client.formations(app.id)}
+    assert formations == {restored.app.release_id: {"web": 3}}
+    assert await controller.store.raw.get(keyspace.deployment_lock(app.id)) is None
+
+
+async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
+    discovery: DiscoveryDaemon, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def crash(*_: object) -> None:
+        raise Unavailable("the controller stopped after its transaction")
+
+    async def is_finished() -> bool:
+        return not (await store.raw.range(keyspace.ROUTE_MOVES_PREFIX)).items
+
+    async with running_controller(discovery) as first:
+        app = await first.backend.provisioner.create_app(NewApp(name="example"))
+    routes, crashing = await Routes(store.raw).list(), AppTrash(store)
+    monkeypatch.setattr(crashing, "_park", crash)
+    monkeypatch.setattr(crashing, "_unpark", crash)
+    for expected_routes in ([], routes):
+        with pytest.raises(Unavailable):
+            await (crashing.restore(app.id) if expected_routes else crashing.delete(app.id, "alice"))
+        async with running_controller(discovery, "successor"):
+            await async_wait_until("the move has finished", is_finished)
+        assert await Routes(store.raw).list() == expected_routes
+
+
+async def test_expiry_depends_only_on_the_time_that_has_passed(
+    controller: ControllerDaemon, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trash, "COUNTDOWN_STEP_S", 0.1)
+    for name in ("kept", "expired"):
+        await store.create_app(App(id=f"id-{name}", name=name))
+    with monkeypatch.context() as patch:
+        patch.setattr(clock, "now_s", lambda: 1e9)  # 2001
+        await AppTrash(store).delete("id-kept", "alice")
+    monkeypatch.setattr(trash, "DELETED_APP_RETENTION_S", 0.5)
+    await AppTrash(store).delete("id-expired", "alice")
+    await async_wait_until("one app is purged", lambda: store.is_purged("id-expired"))
+    assert not await store.is_purged("id-kept")
+
+
+async def test_only_an_app_that_merely_fetched_an_image_counts_as_temporary(
+    controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    async with HttpClient(client.address, key=KEY) as http:
+        for name, type in (("check", PLACEHOLDER_PROCESS), ("real", "web")):
+            app = await client.create_app(NewApp(name=name))
+            await new_release(client, app, processes={type: ProcessType(args=("serve",))})
+            await http.request("DELETE", f"/apps/{name}?temporary")
+    assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["real"]
