@@ -11,6 +11,7 @@ from starlette.responses import Response
 
 from controller.alerts.types import Problem
 from controller.auth.permissions import Permission
+from controller.metrics.types import ClusterUsage
 from controller.state.validation import is_system
 from controller.types import AppStatus, ChangeNotice
 from controller.web.pages import PageGroup, PageRequest
@@ -27,11 +28,12 @@ pages = PageGroup()
 async def show_overview(request: PageRequest) -> Response:
     async with asyncio.TaskGroup() as group:
         problems = group.create_task(_if_available(request.api.get("/problems", into=list[Problem])))
+        sample = group.create_task(_if_available(request.api.get("/usage", into=ClusterUsage)))
         statuses = await request.api.get("/app-statuses", into=list[AppStatus])
     problem_apps = {problem.app for problem in problems.result() or ()}
     statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
     apps = [app for app in statuses if not is_system(app)]
-    usage = {}
+    usage = sample.result() or ClusterUsage()
     return request.render(
         "overview.html",
         problems=problems.result(),
@@ -40,8 +42,9 @@ async def show_overview(request: PageRequest) -> Response:
         system_apps=[app for app in statuses if is_system(app)],
         states=", ".join(f"{count} {state}" for state, count in Counter(app.state for app in apps).most_common()),
         unhealthy_count=sum(app.state in _UNHEALTHY_STATES for app in statuses),
-        usage=usage,
-        app_usage=[usage[app.id] for app in apps if app.id in usage],
+        usage=usage.apps,
+        missing_nodes=usage.missing_nodes,
+        app_usage=[usage.apps[app.id] for app in apps if app.id in usage.apps],
     )
 
 

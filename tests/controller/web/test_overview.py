@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 from playwright.async_api import Page, expect
 
 from controller.daemon import ControllerDaemon
 from controller.types import NewRoute
-from hostd.types import PROBLEMS_PREFIX, Condition
+from hostd.types import PROBLEMS_PREFIX, Condition, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
@@ -21,11 +22,19 @@ SET_HIDDEN = """value => {
 
 
 async def test_overview_follows_the_cluster(
-    page: Page, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+    page: Page,
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: FakeHost,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.setattr("controller.metrics.service.CACHE_TTL_S", 0)
     await page.goto("/")
     await expect(page.get_by_text("Deploy your first app")).to_be_visible()
-    await running_app(client, host, 1, "shop")
+    app = await running_app(client, host, 1, "shop")
+    host.usage = {
+        app.id: UsageSums(duration_ms=1000, request_count=20, error_count=1, cpu_us=250_000, memory_byte_s=2**26)
+    }
     await expect(page.locator("#app-shop .state")).to_have_text("Up")
 
     streams = controller.application.unbounded_streams
@@ -40,6 +49,7 @@ async def test_overview_follows_the_cluster(
     await controller.store.raw.put(PROBLEMS_PREFIX + "test", msgspec.json.encode([condition]))
     await page.evaluate(SET_HIDDEN, False)
     await expect(page.locator("#problems")).to_contain_text("<script>It</script> fails.See flynn log.")
+    await expect(page.locator("#app-shop .num")).to_have_text(["1,200", "5%", "25%", "64 MiB"])
     await page.set_viewport_size({"width": 390, "height": 844})
     await assert_accessible(page)
 
