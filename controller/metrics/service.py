@@ -77,10 +77,10 @@ class MetricsService:
                 self._expiry_s = clock.monotonic_s() + CACHE_TTL_S
             return self._snapshot
 
-    async def app_series(self, app_id: str, range_name: str) -> MetricSeries:
+    async def app_series(self, app: App, range_name: str) -> MetricSeries:
         """Return an app's history with its deployments. Raises `Invalid` for an unknown range."""
-        series = await self._series(await self._node_ids(), app_id, range_name)
-        return replace(series, deploys=await self._deploy_marks(app_id, series.start_at))
+        series = await self._series(await self._node_ids(), app.id, range_name, app.created_at)
+        return replace(series, deploys=await self._deploy_marks(app.id, series.start_at))
 
     async def node_series(self, node_id: str, range_name: str) -> MetricSeries:
         """Return a node's history. Raises `NotFound`, or `Invalid` for an unknown range."""
@@ -91,7 +91,9 @@ class MetricsService:
     async def _node_ids(self) -> set[str]:
         return {node.id for node in await NodeRecords(self._store.raw).list()} | self._hosts.by_id.keys()
 
-    async def _series(self, node_ids: Collection[str], series: str, range_name: str) -> MetricSeries:
+    async def _series(
+        self, node_ids: Collection[str], series: str, range_name: str, created_at: float = 0
+    ) -> MetricSeries:
         if (range_s := RANGES_S.get(range_name)) is None:
             raise Invalid(f"unknown range {range_name[:20]!r}", hint=f"use one of {', '.join(RANGES_S)}")
         step_s = min(step_s for step_s, count in HISTORY_POINT_COUNTS.items() if step_s * count >= range_s)
@@ -100,8 +102,12 @@ class MetricsService:
             node_ids, lambda client: client.usage_history(series, step_s=step_s, count=count, now_s=now_s)
         )
         points = [merge(history[index] for history in histories.values()) for index in range(count)]
+        start_at = (int((now_s - HISTORY_DELAY_S) // step_s) - count + 1) * step_s
+        for index in range(min(count, int((created_at - start_at) // step_s))):
+            if points[index] == CurrentUsage():  # Zeros from before the app existed would lower its averages.
+                points[index] = None
         return MetricSeries(
-            start_at=(int((now_s - HISTORY_DELAY_S) // step_s) - count + 1) * step_s,
+            start_at=start_at,
             step_s=step_s,
             requests_per_s=[point.requests_per_s if point else None for point in points],
             errors_per_s=[point.errors_per_s if point else None for point in points],

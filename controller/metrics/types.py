@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-RANGES_S = {"1h": 3600, "6h": 6 * 3600, "24h": 86400, "7d": 7 * 86400, "30d": 30 * 86400}
+RANGES_S = {"15m": 900, "1h": 3600, "6h": 6 * 3600, "24h": 86400, "7d": 7 * 86400, "30d": 30 * 86400}
 DEFAULT_RANGE = "1h"
 
 
@@ -38,7 +38,8 @@ class DeployMark(msgspec.Struct, frozen=True, kw_only=True):
 class MetricSeries(msgspec.Struct, frozen=True, kw_only=True):
     """The fields of `CurrentUsage` over time. Value `i` is for the `step_s` seconds from `start_at + i * step_s`.
 
-    A value is `None` if no node recorded the period. The share of `missing_nodes` is absent from all values.
+    A value is `None` if no node recorded the period, or the app did not exist yet. The share of `missing_nodes`
+    is absent from all values.
     """
 
     start_at: int

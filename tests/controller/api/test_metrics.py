@@ -68,6 +68,15 @@ async def test_nodes_are_merged_and_lost_or_frozen_ones_are_named(
     assert [mark.release_number for mark in series.deploys] == [1]
 
 
+async def test_app_has_no_values_before_its_creation(
+    api: HttpClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host, 1)
+    host.usage = {app.id: UsageSums(duration_ms=10_000)}
+    series = await api.request("GET", "/apps/example/metrics", into=MetricSeries)
+    assert (series.missing_nodes, series.memory_bytes[0]) == ((), None)
+
+
 async def test_each_range_is_covered_and_unknown_names_are_refused(api: HttpClient, store: ControllerStore) -> None:
     await NodeRecords(store.raw).add(Node(id="one", address="10.0.0.1"))
     for name, range_s in RANGES_S.items():

@@ -31,7 +31,7 @@ def _can(request: ApiRequest[None], permission: Permission, app: App | None) -> 
 @endpoints.add("GET", "/apps/{app}/metrics", Permission.APP_READ, query=_RANGE_QUERY)
 async def get_app_metrics(request: ApiRequest[None]) -> MetricSeries:
     """Get the history of an app's traffic, CPU and memory, with its deployments."""
-    return await request.backend.metrics.app_series(request.app.id, request.http.query.get("range", DEFAULT_RANGE))
+    return await request.backend.metrics.app_series(request.app, request.http.query.get("range", DEFAULT_RANGE))
 
 
 @endpoints.add("GET", "/nodes/{node}/metrics", Permission.NODE_READ, query=_RANGE_QUERY)
