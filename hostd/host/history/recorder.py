@@ -82,7 +82,7 @@ class UsageRecorder:
         jobs = [record.job for record in self._context.records.active()]
         router, routes = find_router(jobs), await fetch_route_stats(jobs)
         self._routed_app_ids = {route.app_id for route in routes or ()}
-        traffic = self._traffic.sample(router.spec.id if router else "", routes)
+        traffic = self._traffic.sample(router.started_at if router else 0, routes)
 
         now_s, node = clock.monotonic_s(), node_stats(self._context)
         empty = UsageSums(duration_ms=round(1000 * (now_s - self._sampled_s)))

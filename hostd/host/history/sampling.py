@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
@@ -44,21 +45,23 @@ class JobSampler:
 
 
 class TrafficSampler:
-    """Measures requests. The first report of each router is a baseline, because its counters' age is unknown."""
+    """Measures requests. A report whose counters have an unknown age only serves as a baseline."""
 
     def __init__(self) -> None:
-        self._router_id = ""
+        self._router_started_at = math.inf
         self._counts: dict[str, tuple[int, int]] = {}
 
-    def sample(self, router_id: str, routes: Iterable[RouteStats] | None) -> list[tuple[str, UsageSums]]:
+    def sample(self, router_started_at: float, routes: Iterable[RouteStats] | None) -> list[tuple[str, UsageSums]]:
         """Return the app ID and the usage of each route with traffic. `routes` is `None` without a report."""
+        if router_started_at > self._router_started_at:  # It took over since the last report, and counts from zero.
+            self._counts = {}
         counts, usages = {}, []
         for route in routes or ():
             if not route.app_id:
                 continue
             totals = counts[route.route_id] = (route.request_count, route.response_counts.get("5xx", 0))
             previous = self._counts.get(route.route_id, (0, 0))
-            if router_id == self._router_id and totals != previous:
+            if router_started_at >= self._router_started_at and totals != previous:
                 request_count = max(0, totals[0] - previous[0])
                 sums = UsageSums(
                     request_count=request_count,
@@ -67,5 +70,6 @@ class TrafficSampler:
                     latency_ms=round(1000 * (route.response_time_s or 0) * request_count),
                 )
                 usages.append((route.app_id, sums))
-        self._router_id, self._counts = "" if routes is None else router_id, counts
+        self._router_started_at = math.inf if routes is None else router_started_at
+        self._counts = counts
         return usages

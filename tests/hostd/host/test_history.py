@@ -108,9 +108,9 @@ def routes(count: int) -> list[RouteStats]:
 def test_replaced_or_silent_router_causes_no_spike() -> None:
     sampler = TrafficSampler()
     ten = [("id", UsageSums(request_count=10, error_count=1, timed_request_count=10, latency_ms=200))]
-    reports = [("a", 900), ("a", 910), ("b", 10), ("a", 950), ("a", 0), ("a", 5000), ("a", 5010)]
+    reports = [(1, 900), (1, 910), (2, 10), (1, 950), (1, 0), (1, 5000), (1, 5010)]
     samples = [sampler.sample(router, routes(count) if count else None) for router, count in reports]
-    assert samples == [[], ten, [], [], [], [], ten]
+    assert samples == [[], ten, ten, [], [], [], ten]
 
 
 @pytest.mark.needs_root
