@@ -73,7 +73,7 @@ async def test_down_node_is_reported_and_drops_deleted_app_logs_after_rejoining(
         assert states[job_id] == "lost"
         with pytest.raises(AppJobNotFound, match="node two"):
             await anext(client.log("example", job=job_id))
-        await client.delete_app("example")
+        await client.delete_app("example", purges=True)
         await async_wait_until("host one has removed the app's jobs", lambda: not host.jobs)
         await async_wait_until(
             "the record of the deleted app is removed", lambda: app.id not in controller.desired.deleted_apps
