@@ -15,6 +15,7 @@ from controller.state import validation
 from controller.state.network_access import check_new_links
 from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
+    REVIEW_PARENT_META_KEY,
     App,
     AppChange,
     AppRename,
@@ -72,6 +73,9 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
     await check_new_links(request.backend.store, request.app, change.links or ())
     if change.meta is not None:
         validation.check_app_meta(change.meta)
+        if change.meta.get(REVIEW_PARENT_META_KEY) not in (None, request.app.meta.get(REVIEW_PARENT_META_KEY)):
+            # Deleting a review app is permanent, and needs no admin.
+            raise Invalid(f"meta key {REVIEW_PARENT_META_KEY!r} is reserved for review apps", hint="remove it")
         if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(
             request.app.meta
         ):

@@ -14,7 +14,7 @@ from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import Permission, Principal
 from controller.daemon import ControllerDaemon
-from controller.types import App
+from controller.types import App, NewApp
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_tcp
@@ -82,7 +82,8 @@ async def path_params(client: FullControllerClient, host: FakeHost) -> dict[str,
     """Create an app with one deployment and one web job, and return their IDs."""
     app = await running_app(client, host, 1)
     (job,), (deployment,) = await client.jobs(app.id), await client.deployments(app.id)
-    return {"app": app.id, "job": job.id, "deployment": deployment.id}
+    deleted = await client.delete_app((await client.create_app(NewApp(name="deleted"))).id)
+    return {"app": app.id, "deleted_app": deleted.app_id, "job": job.id, "deployment": deployment.id}
 
 
 def fill_path(path: str, params: dict[str, str]) -> str:

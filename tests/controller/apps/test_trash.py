@@ -16,7 +16,7 @@ from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import PLACEHOLDER_PROCESS, App, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
 from discovery.wire import clock
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
 from router.client import Certificates, Routes, certificate_record
@@ -155,5 +155,7 @@ async def test_only_an_app_that_merely_fetched_an_image_counts_as_temporary(
         for name, type in (("check", PLACEHOLDER_PROCESS), ("real", "web")):
             app = await client.create_app(NewApp(name=name))
             await new_release(client, app, processes={type: ProcessType(args=("serve",))})
+            with pytest.raises(Invalid, match="reserved"):
+                await http.request("POST", f"/apps/{name}", body={"meta": {"review.of": "other"}})
             await http.request("DELETE", f"/apps/{name}?temporary")
     assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["real"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
+from functools import cache
 from typing import Annotated
 
 import msgspec
@@ -11,10 +12,10 @@ import msgspec
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.audit import storage
 from controller.audit.types import ANONYMOUS_ACTOR, PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
-from controller.auth.permissions import Permission
+from controller.auth.permissions import Permission, check_permission
 from controller.errors import AppNotFound, SshKeyNotFound
-from controller.types import GitAccess
-from discovery.wire.errors import Invalid
+from controller.types import App, GitAccess
+from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.forwarded import normalize_address
 
 _QUERY = {
@@ -55,6 +56,14 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     apps = await backend.store.apps()
     app_ids = {query.app_name, *(app.id for app in apps if app.name == query.app_name)}
 
+    apps_by_id = {app.id: app for app in apps}
+    sees_all = _administers(request, None)
+
+    @cache
+    def is_visible(app_id: str, team_id: str) -> bool:
+        former_app = App(id=app_id or "(none)", name="", team_id=team_id or msgspec.UNSET)
+        return sees_all or _administers(request, apps_by_id.get(app_id, former_app))
+
     def matches(entry: AuditEntry) -> bool:
         return (
             (query.app_name in ("", entry.app) or entry.app_id in app_ids)
@@ -62,10 +71,19 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
             and query.action in entry.action
             and query.outcome in (None, entry.outcome)
             and query.address in ("", entry.address)
+            and is_visible(entry.app_id, entry.team_id)
         )
 
     await backend.audit.flush()
     return await storage.read_page(backend.store.raw, matches, query.limit, since=query.since, before=query.before)
+
+
+def _administers(request: ApiRequest[None], app: App | None) -> bool:
+    """Return whether the caller is an admin of the app, or without one of the cluster."""
+    with suppress(Forbidden, AppNotFound):
+        check_permission(request.principal, Permission.APP_PURGE, app)
+        return True
+    return False
 
 
 @endpoints.add("POST", "/audit/git", Permission.AUDIT_REPORT)
