@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from hostd.types import Job
+from hostd.types import Job, NodeStatus
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
@@ -40,12 +40,13 @@ def two_teams(lab: Lab, node: Machine) -> None:
 def test_ports_on_both_nodes_follow_rules_and_teams(lab: Lab, node: Machine) -> None:
     jobs = json.loads(node.run("flynn", "-a", "hello", "ps", "--json"))
     assert {job["host_id"] for job in jobs} == {"a", "b"}
-    probe = ("--", *PROBE, *(f"{job['host_ip']}/{job['ports'][0]}" for job in jobs))
+    addresses = {item.id: item.address for item in node.request("api/hostd.sock", "/nodes", list[NodeStatus])}
+    probe = ("--", *PROBE, *(f"{addresses[job['host_id']]}/{job['ports'][0]}" for job in jobs))
     assert results(node, "hello", "run", *probe) == {"open"}
     assert results(node, "rival", "run", *probe) == {"closed"}
     node.run("flynn", "-a", "rival", "cron", "add", "probe", "@yearly", *probe)
     assert results(node, "rival", "cron", "run", "probe") == {"closed"}
-    assert results(node, "rival", "run", "--", *PROBE, *(f"{job['host_ip']}/80" for job in jobs)) == {"open"}
+    assert results(node, "rival", "run", "--", *PROBE, *(f"{address}/80" for address in addresses.values())) == {"open"}
     assert "network allow rival" in node.try_run("flynn", "-a", "rival", "link", "add", "api:80", "hello-web").err
 
     def expect_in_running_job(result: str) -> None:
