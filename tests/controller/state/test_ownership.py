@@ -139,7 +139,7 @@ async def test_cluster_key_cannot_change_system_apps(
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):
-                await http.request(method, path.format(app="router", **names), body=body)
+                await http.request(method, path.format(app="router", drain="x", **names), body=body)
 
 
 async def test_system_app_can_be_scaled_only_above_zero_and_in_its_current_release(
