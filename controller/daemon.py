@@ -145,7 +145,8 @@ class ControllerDaemon:
             routes=self.routes,
             audit=self.backend.audit,
         )
-        self.application = create_application(self.backend, Authenticator(settings.keys, settings.push_keys))
+        authenticator = Authenticator(self.backend.directory, settings.keys, settings.push_keys)
+        self.application = create_application(self.backend, authenticator)
         self.leadership = Leadership(
             store, settings.controller_id, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
         )

@@ -34,6 +34,14 @@ class DeploymentNotFound(NotFound):
     code = "deployment_not_found"
 
 
+class UserNotFound(NotFound):
+    code = "user_not_found"
+
+
+class TeamNotFound(NotFound):
+    code = "team_not_found"
+
+
 class SshKeyNotFound(NotFound):
     code = "ssh_key_not_found"
 

@@ -22,6 +22,8 @@ RELEASE_FILES_MAX_BYTES = 384 * 1024
 """The maximum size of all `ProcessType.files` of a release, as JSON. A release must fit into one value of the store."""
 RESOURCE_REFERENCE = re.compile(r"\$\{\{([A-Z][A-Z0-9_]*_URL)\.(user|password|host|port|database)\}\}")
 """In a variable's value, `${{DATABASE_URL.password}}` stands for that part of an attached resource's current URL."""
+HIDDEN_VALUE = "(hidden)"
+"""Replaces a secret in a response. In a new release, it stands for the value in the current release."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0
 BASIC_AUTH_PASSWORD_LENGTH_MIN = 16
 """Routers use a fast hash and do not limit attempts, so a password must be too long to guess."""
@@ -198,6 +200,8 @@ class NewApp(StrictStruct, frozen=True, kw_only=True):
     name: str = ""
     id: str = ""
     meta: dict[str, str] = {}
+    team: str | msgspec.UnsetType = msgspec.UNSET
+    """A team's name. The default is no team if the caller may deploy to the whole cluster, or else the only choice."""
 
 
 class NewReviewApp(StrictStruct, frozen=True, kw_only=True):
@@ -917,7 +921,16 @@ class SshKey(StrictStruct, frozen=True, kw_only=True):
     public_key: str
     comment: str = ""
     apps: tuple[str, ...] = ()
+    user_id: str | msgspec.UnsetType = msgspec.UNSET
+    """The owner, whose roles also limit the key."""
     created_at: float = 0
+
+
+class RepositoryAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """What the owner of an SSH key may do with an app's git repository."""
+
+    can_fetch: bool
+    can_push: bool
 
 
 class NewSshKey(StrictStruct, frozen=True, kw_only=True):

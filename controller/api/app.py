@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
 import msgspec
 from starlette.responses import PlainTextResponse, Response
 
-from controller.api import auditing, push_access
+from controller.api import auditing, push_access, revocation, tenancy
 from controller.api.endpoints import (
     apps,
     artifacts,
@@ -25,6 +26,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
+from controller.api.endpoints.auth import tokens, users
 from controller.api.endpoints.ci import builds, webhooks
 from controller.api.endpoints.edge import (
     access_log,
@@ -39,10 +41,11 @@ from controller.api.endpoints.edge import (
 from controller.api.endpoints.operations import alerts, deletion, metrics, nodes
 from controller.api.endpoints.operations import audit as audit_log
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
+from controller.api.targets import resolve_target
 from controller.audit.draft import AuditDraft
 from controller.auth.authenticator import Authenticator
-from controller.auth.permissions import ANONYMOUS, Permission, PrincipalKind, check_permission
-from controller.types import App
+from controller.auth.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
+from controller.auth.types import PrincipalKind
 from discovery.wire.http.server import Application, Endpoint, RequestContext, decode_body, openapi, routes_of
 from discovery.wire.version import VERSION
 
@@ -88,6 +91,8 @@ _RESOURCE_ENDPOINTS = (
     *maintenance.endpoints,
     *sleep.endpoints,
     *ssh_keys.endpoints,
+    *users.endpoints,
+    *tokens.endpoints,
     *events.endpoints,
     *audit_log.endpoints,
     *deletion.endpoints,
@@ -113,43 +118,32 @@ async def _dispatch(
     audit = auditing.new_draft(endpoint, http, backend.dashboard_keys)
     async with audit.recorded(backend.audit):
         request = await _authorize(backend, authenticator, endpoint, http, audit)
-        return await auditing.call_handler(endpoint, request)
+        handler = partial(auditing.call_handler, endpoint)
+        if endpoint.kind != "json" and request.principal.token_id:
+            return await revocation.call_while_allowed(handler, endpoint.permission, request)
+        return await handler(request)
 
 
 async def _authorize(
     backend: ApiBackend, authenticator: Authenticator, endpoint: ApiEndpoint, http: RequestContext, audit: AuditDraft
 ) -> ApiRequest[Any]:
     """Authenticate, decode and authorize a request."""
-    # Authenticate first, so that an unauthenticated client cannot make the controller read a body or query the store.
+    # Authenticate first, so that an unauthenticated client cannot make the controller read a body or look up an app.
     is_public = endpoint.permission is Permission.PUBLIC
-    principal = ANONYMOUS if is_public else authenticator.authenticate(http.raw.headers)
-    audit.actor = principal.name
+    principal = ANONYMOUS if is_public else await authenticator.authenticate(http.raw.headers)
+    audit.actor, audit.credential = principal.name.partition("/")[0], principal.token_id
     body = await decode_body(http.raw, endpoint.body_type) if endpoint.body_type else None
     if not is_public:  # A user may have typed a password into any field.
         audit.describe_body(body)
-    app = audit.app = await _resolve_app(backend, endpoint, http)
-    request = ApiRequest(principal=principal, target_app=app, body=body, http=http, backend=backend, audit=audit)
+    request = ApiRequest(principal=principal, target=None, body=body, http=http, backend=backend, audit=audit)
+    request = replace(request, target=await resolve_target(endpoint, request))
 
-    check_permission(principal, endpoint.permission, app)
+    check_permission(principal, endpoint.permission, request.target)
     if principal.kind is PrincipalKind.PUSH_KEY:
         await push_access.check_request(endpoint.permission, request)
+    elif not has_role(principal, ROOT_GRANT):
+        await tenancy.check_request(endpoint.permission, request)
     return request
-
-
-async def _resolve_app(backend: ApiBackend, endpoint: ApiEndpoint, http: RequestContext) -> App | None:
-    """Return the app that a request refers to, if any. Raises `AppNotFound` or `DeploymentNotFound`."""
-    if "app" in http.path:
-        return await backend.store.app(http.path["app"])
-    if "deleted_app" in http.path:
-        deleted, _ = await backend.trash.get(http.path["deleted_app"])
-        return deleted.app
-    if "deployment" in http.path:
-        deployment = await backend.deployments.get(http.path["deployment"])
-        return await backend.store.app(deployment.app_id)
-    # Only an endpoint that declares the parameter limits its response to that app.
-    if "app" in endpoint.query and http.query.get("app"):
-        return await backend.store.app(http.query["app"])
-    return None
 
 
 @cache  # Generating the document takes tens of milliseconds, and unauthenticated clients can request it.

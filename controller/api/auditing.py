@@ -8,14 +8,12 @@ from typing import Any
 
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.audit.draft import AuditDraft
-from controller.auth.permissions import Permission
+from controller.auth.types import TokenInfo, UserInfo
 from controller.ci.types import Delivery
 from controller.resources.types import ResourceInfo
 from controller.types import App, AppJob, Formation, Release, SshKey
 from discovery.wire.http import forwarded
 from discovery.wire.http.server import RequestContext
-
-_SECRET_PERMISSIONS = frozenset({Permission.BACKUP_KEY_READ, Permission.RESOURCE_ENV_READ})
 
 
 def client_address(http: RequestContext, dashboard_keys: Sequence[str]) -> str:
@@ -44,18 +42,12 @@ async def call_handler(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> objec
     result = await endpoint.handler(request)
     if audit.kind == "change":
         _describe_result(audit, result)
-    elif _has_variables(result) or (endpoint.permission in _SECRET_PERMISSIONS and result):
+        if audit.discloses_secrets:
+            audit.details["secrets"] = "read"
+    elif audit.discloses_secrets:
         audit.kind = "secret_read"
         audit.action, audit.details = "read_secrets", {"request": audit.action}
     return result
-
-
-def _has_variables(result: object) -> bool:
-    return any(
-        release.env or any(process.env or process.files for process in release.processes.values())
-        for release in (result if isinstance(result, list) else [result])
-        if isinstance(release, Release)
-    )
 
 
 def _describe_result(audit: AuditDraft, result: object) -> None:
@@ -70,6 +62,10 @@ def _describe_result(audit: AuditDraft, result: object) -> None:
             audit.details["job"] = result.id
         case ResourceInfo():
             audit.details["resource"] = result.name
+        case TokenInfo():
+            audit.details["token_id"] = result.id
+        case UserInfo() if result.grants:
+            audit.details["role"] = str(result.grants[0])
         case SshKey():
             audit.details["fingerprint"] = result.sha256
         case Delivery():

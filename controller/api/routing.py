@@ -11,7 +11,7 @@ A handler runs only after the request was authenticated, decoded and authorized.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from types import NoneType
 from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
@@ -28,7 +28,9 @@ from controller.apps.review_apps import ReviewApps
 from controller.apps.trash import AppTrash
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
-from controller.auth.permissions import Permission, Principal
+from controller.auth.directory import UserDirectory, team_not_found
+from controller.auth.permissions import AccessTarget, Permission, is_allowed
+from controller.auth.types import Principal, Team
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
 from controller.edge.certificates.service import CertificateService
@@ -38,12 +40,14 @@ from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
+from discovery.wire.errors import NotFound
 from discovery.wire.http.server import RequestContext
 from router.client import Routes
 
 BodyT = TypeVar("BodyT")
+REDACT_QUERY = {"redact": "hide secret values, even if the caller may read them"}
 
 
 class ApiBackend:
@@ -73,6 +77,7 @@ class ApiBackend:
         self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
         self.metrics = MetricsService(store, hosts)
+        self.directory = UserDirectory(store)
         self.provisioner = AppProvisioner(store, routes, domain)
         self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)
@@ -89,8 +94,8 @@ class ApiRequest(Generic[BodyT]):
     """An authenticated request with its decoded body."""
 
     principal: Principal
-    target_app: App | None
-    """The app that the permission is checked against, or `None` for a cluster-wide request."""
+    target: AccessTarget
+    """The app or team that the permission is checked against, or `None` for a cluster-wide request."""
     body: BodyT
     http: RequestContext
     backend: ApiBackend
@@ -107,6 +112,42 @@ class ApiRequest(Generic[BodyT]):
         """Return the target app of an endpoint that always has one."""
         assert self.target_app is not None
         return self.target_app
+
+    @property
+    def target_app(self) -> App | None:
+        return self.target if isinstance(self.target, App) else None
+
+    def can(self, permission: Permission, target: AccessTarget = None) -> bool:
+        """Return whether the caller holds a permission on an app, a team or the whole cluster."""
+        return is_allowed(self.principal, permission, target)
+
+    async def visible_apps(self) -> list[App]:
+        """Return the apps that the caller may see, sorted by name."""
+        return [app for app in await self.backend.store.apps() if self.can(Permission.APP_READ, app)]
+
+    async def find_app(self, name: str) -> App:
+        """Return an app by name or ID. Raises the same `AppNotFound` for a missing app and a hidden one."""
+        app = await self.backend.store.app(name)
+        self.check_visible([app], app_not_found(name))
+        return app
+
+    async def find_team(self, name: str) -> Team:
+        """Return a team by name or ID. Raises the same `TeamNotFound` for a missing team and a hidden one."""
+        team = (await self.backend.directory.read()).team(name)
+        self.check_visible([team], team_not_found(name))
+        return team
+
+    def check_visible(self, owners: Iterable[AccessTarget], not_found: NotFound) -> None:
+        """Raise the error for a missing object, unless the caller may see one of the object's owners."""
+        if not any(self.can(Permission.APP_READ, owner) for owner in owners):
+            self.audit.outcome = "refused"
+            raise not_found
+
+    def disclose_secrets(self) -> bool:
+        """Return whether the response may contain the app's secrets. If so, the audit log records that it does."""
+        is_disclosed = self.can(Permission.SECRET_READ, self.app) and not self.http.query_flag("redact")
+        self.audit.discloses_secrets |= is_disclosed
+        return is_disclosed
 
 
 ApiHandler = Callable[[ApiRequest[Any]], Awaitable[object]]

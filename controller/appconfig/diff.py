@@ -10,8 +10,7 @@ from msgspec.structs import asdict, replace
 
 from controller.appconfig.document import COMMAND_FIELDS, to_document
 from controller.appconfig.types import AppConfig, ConfigChange, ProcessConfig, ResourceConfig
-from controller.state.validation import HIDDEN_VALUE
-from controller.types import RELEASE_PROCESS, NewRoute, is_web, service_name
+from controller.types import HIDDEN_VALUE, RELEASE_PROCESS, NewRoute, is_web, service_name
 from discovery.wire.errors import Invalid
 from hostd.types import Port, SecretFile
 

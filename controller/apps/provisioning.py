@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.errors import AppNotFound
@@ -31,14 +32,15 @@ class AppProvisioner:
         settings = await read_settings(self._store.raw)
         return replace(settings, domain=settings.domain or self._initial_domain)
 
-    async def create_app(self, new: NewApp, parent: App | None = None) -> App:
-        """Create an app with its default route. That route gets the users and allowed networks of `parent`.
+    async def create_app(self, new: NewApp, parent: App | None = None, *, team_id: str = "") -> App:
+        """Create an app with its default route. It gets the team, route users and allowed networks of `parent`.
 
         Raises:
             AppExists: The name or ID is in use.
             RouteExists: Another app has a route for the default domain.
         """
         app = validation.validate_app(new, clock.now_s())
+        app = replace(app, team_id=parent.team_id if parent else team_id or UNSET)
         # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
         domain = (await self.edge_settings()).domain
         route = await self._add_default_route(app, domain, parent) if domain else None

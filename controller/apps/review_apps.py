@@ -95,7 +95,7 @@ class ReviewApps:
         """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.
 
         Raises:
-            Conflict: Review apps are disabled, the limit is reached, or the template was deleted.
+            Conflict: Review apps are disabled, the limit is reached, or the template is deleted or in another team.
             AppProtected: The template is a system app.
         """
         if REVIEW_TEMPLATE_META_KEY not in parent.meta:
@@ -128,6 +128,9 @@ class ReviewApps:
                 "the template for review apps was deleted", hint="choose another with `flynn review enable --from APP`"
             ) from error
         validation.check_changeable(app)  # The variables of a system app contain the cluster's keys.
+        if app.team_id != parent.team_id:
+            hint = "choose an app of the same team with `flynn review enable --from APP`"
+            raise Conflict("the template for review apps belongs to another team", hint=hint)
         return await self._store.release(app.id, app.release_id) if app.release_id else None
 
     async def _create_review(self, parent: App, branch: str) -> App:

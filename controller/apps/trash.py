@@ -68,6 +68,10 @@ def _is_default(route: Route, app_name: str, settings: EdgeSettings) -> bool:
     return router.canonical_name(route.domain, settings) == f"{app_name}.{settings.domain}"
 
 
+def deleted_app_not_found(app_id: str) -> AppNotFound:
+    return AppNotFound(f"no deleted app has the ID {app_id[:60]!r}", hint="run `flynn trash` to list them")
+
+
 class AppTrash:
     """The deleted apps that can be restored."""
 
@@ -79,7 +83,7 @@ class AppTrash:
         """Return a deleted app by its ID, with the revision of its record. Raises `AppNotFound`."""
         if stored := await self._store.get(keyspace.trashed_app(app_id), DeletedApp):
             return stored
-        raise AppNotFound(f"no deleted app has the ID {app_id[:60]!r}", hint="run `flynn trash` to list them")
+        raise deleted_app_not_found(app_id)
 
     async def delete(self, app_id: str, actor: str) -> None:
         """Stop an app, cancel its deployment, and free its name and routes. Raises `AppNotFound`."""

@@ -16,7 +16,7 @@ from discovery.wire.errors import Forbidden, Internal, ServiceError, Unauthorize
 
 _RECORDED_FIELDS = (
     *("name", "user", "team", "role", "app", "provider", "variable", "domain", "port", "service", "branch", "target"),
-    *("host_id", "process_type", "is_enabled", "min_count", "max_count", "after_s", "operation"),
+    *("host_id", "process_type", "is_enabled", "min_count", "max_count", "after_s", "operation", "can_read_secrets"),
 )
 """The only fields of request bodies that are recorded. A field that can hold a secret, a URL or a command is not."""
 _REFUSAL_STATUSES = (Unauthorized.http_status, Forbidden.http_status, 429)
@@ -40,6 +40,7 @@ class AuditDraft:
     outcome: AuditOutcome | None = None
     """Set once the outcome is known, so that a later disconnect does not change it."""
     error: str = ""
+    discloses_secrets: bool = False
 
     def describe_body(self, body: object) -> None:
         """Add the fields of a request body that are known to hold no secret."""

@@ -30,11 +30,15 @@ _NAME_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9]*(-[a-z0-9]+)+")
 _VARIABLE_PATTERN = re.compile(r"[A-Z][A-Z0-9_]{0,99}_URL")
 
 
+def resource_not_found(name: str) -> ResourceNotFound:
+    return ResourceNotFound(f"resource {name[:80]!r} not found", hint="run `flynn resource list --all`")
+
+
 def find_resource(inventory: Inventory, name: str) -> Resource:
     """Return a resource that users can manage. Raises `ResourceNotFound`."""
     resource = inventory.resources.get(name)
     if resource is None or not is_visible(resource):
-        raise ResourceNotFound(f"resource {name[:80]!r} not found", hint="run `flynn resource list --all`")
+        raise resource_not_found(name)
     return resource
 
 

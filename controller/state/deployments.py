@@ -31,6 +31,11 @@ from discovery.wire.errors import Conflict
 RETAINED_PER_APP_MAX = 20
 
 
+def deployment_not_found(deployment_id: str) -> DeploymentNotFound:
+    hint = "run `flynn deployment` to list deployments"
+    return DeploymentNotFound(f"deployment {deployment_id[:64]!r} not found", hint=hint)
+
+
 class DeploymentStore:
     """The deployment records of all apps."""
 
@@ -50,9 +55,7 @@ class DeploymentStore:
         """Return a deployment. Raises `DeploymentNotFound`."""
         record = await self._store.get(keyspace.deployment(deployment_id), Deployment)
         if record is None:
-            raise DeploymentNotFound(
-                f"deployment {deployment_id[:64]!r} not found", hint="run `flynn deployment` to list deployments"
-            )
+            raise deployment_not_found(deployment_id)
         return record[0]
 
     async def read_for_planning(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:

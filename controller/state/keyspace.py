@@ -31,7 +31,11 @@ OUTCOMES_PREFIX = ROOT_PREFIX + "release_outcomes/"
 DEPLOYMENT_LOCKS_PREFIX = ROOT_PREFIX + "deploying/"
 DEPLOYMENT_EVENTS_PREFIX = ROOT_PREFIX + "deployment_events/"
 SSH_KEYS_PREFIX = ROOT_PREFIX + "ssh_keys/"
-TEAMS_PREFIX = ROOT_PREFIX + "teams/"
+AUTH_PREFIX = ROOT_PREFIX + "auth/"
+AUTH_VERSION_KEY = AUTH_PREFIX + "version"
+USERS_PREFIX = AUTH_PREFIX + "users/"
+TEAMS_PREFIX = AUTH_PREFIX + "teams/"
+TOKENS_PREFIX = AUTH_PREFIX + "tokens/"
 REGISTRIES_KEY = ROOT_PREFIX + "registries"
 EVENTS_PREFIX = ROOT_PREFIX + "events/"
 PARKED_PREFIX = ROOT_PREFIX + "parked/"
@@ -183,6 +187,10 @@ def webhook_outputs(app_id: str) -> str:
 
 def webhook_output(app_id: str, number: int) -> str:
     return f"{webhook_outputs(app_id)}{number}"
+
+
+def tokens(user_id: str) -> str:
+    return f"{TOKENS_PREFIX}{user_id}/"
 
 
 def ssh_key(fingerprint: str) -> str:

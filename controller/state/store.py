@@ -100,6 +100,17 @@ def reserved_names(deployment: Deployment) -> set[str]:
     return {rename.old_name, rename.new_name} if rename and not deployment.finished_at else set()
 
 
+def app_not_found(app: str) -> AppNotFound:
+    label = app if len(app) <= 60 else app[:57] + "..."
+    hint = "run `flynn apps` to list apps, or `flynn create NAME` to create one"
+    return AppNotFound(f"app {label!r} not found", hint=hint)
+
+
+def ssh_key_not_found(fingerprint: str) -> SshKeyNotFound:
+    hint = "run `flynn key list` to list the registered keys"
+    return SshKeyNotFound(f"SSH key {fingerprint[:80]} not found", hint=hint)
+
+
 class ControllerStore:
     """Typed access to the controller's records of one cluster."""
 
@@ -147,10 +158,7 @@ class ControllerStore:
             if name_entry is None and not await self.is_purged(app):
                 # git-receive keeps the repository if it sees this detail.
                 raise AppNotFound("the app has been deleted", hint="run `flynn trash` to list it", is_restorable=True)
-            label = app if len(app) <= 60 else app[:57] + "..."
-            raise AppNotFound(
-                f"app {label!r} not found", hint="run `flynn apps` to list apps, or `flynn create NAME` to create one"
-            )
+            raise app_not_found(app)
         return stored[0]
 
     async def app_with_revision(self, app_id: str) -> tuple[App, int]:
@@ -503,9 +511,7 @@ class ControllerStore:
             stored = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
             if stored is not None:
                 return stored[0]
-        raise SshKeyNotFound(
-            f"SSH key {fingerprint[:80]} not found", hint="run `flynn key list` to list the registered keys"
-        )
+        raise ssh_key_not_found(fingerprint)
 
     async def add_ssh_key(self, key: SshKey) -> SshKey:
         """Register a key. Raises `SshKeyExists`."""

@@ -65,7 +65,6 @@ IMAGE_VOLUME_CHARS_MAX = 4096  # for all paths; a node starts no other job while
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
 SYSTEM_META_KEY = "system"
-HIDDEN_VALUE = "(hidden)"
 _ID_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
 _ENV_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
@@ -296,17 +295,6 @@ def check_base_release(ref: ReleaseRef, app: App) -> None:
     """Raise `ReleaseOutdated` if the release would undo a change that was made after its base."""
     if ref.base_id is not msgspec.UNSET and app.release_id not in (ref.base_id, ref.release_id):
         raise ReleaseOutdated(f"{app.name} was modified concurrently, so this change was not applied", hint="try again")
-
-
-def public_release(release: Release, owner: App) -> Release:
-    """Return the release for display. The environment values of system apps are hidden because they contain keys."""
-    if not is_system(owner):
-        return release
-    processes = {
-        type: msgspec.structs.replace(process, env=dict.fromkeys(process.env, HIDDEN_VALUE))
-        for type, process in release.processes.items()
-    }
-    return msgspec.structs.replace(release, env=dict.fromkeys(release.env, HIDDEN_VALUE), processes=processes)
 
 
 def build_route(new: NewRoute, owner: App, now_s: float) -> Route:

@@ -4,29 +4,29 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from controller.auth.permissions import Permission
-from controller.types import App, ClusterInfo
+from controller.auth.permissions import AccessTarget, Permission, check_permission, is_allowed
+from controller.auth.types import CallerInfo, PrincipalKind
 from controller.web.api import SessionApi
-from discovery.wire.errors import Forbidden
 
 
 @dataclass(frozen=True)
 class Viewer:
-    """The holder of a session. Until there are users, that is the holder of the cluster key."""
+    """The holder of a session. Its checks only decide what a page shows, because the controller checks again."""
 
-    me: ClusterInfo
-    name: str = "root"
+    me: CallerInfo
 
     @classmethod
     async def load(cls, api: SessionApi) -> Viewer:
         """Ask the controller about the session. Raises `Unauthorized`."""
-        return cls(await api.get("/cluster", into=ClusterInfo))
+        return cls(await api.get("/me", into=CallerInfo))
 
-    def can(self, permission: Permission, app: App | None) -> bool:
-        return True
+    @property
+    def name(self) -> str:
+        return "root" if self.me.principal.kind is PrincipalKind.CLUSTER_KEY else self.me.principal.name
 
-    def check(self, permission: Permission, app: App | None) -> None:
+    def can(self, permission: Permission, app: AccessTarget) -> bool:
+        return is_allowed(self.me.principal, permission, app)
+
+    def check(self, permission: Permission, app: AccessTarget) -> None:
         """Raise `Forbidden` unless the user has the permission."""
-        if not self.can(permission, app):
-            scope = f" on app {app.name}" if app else ""
-            raise Forbidden(f"{self.name} lacks the permission {permission}{scope}", hint="ask an administrator")
+        check_permission(self.me.principal, permission, app)

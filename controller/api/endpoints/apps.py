@@ -10,7 +10,8 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.appconfig import setup
 from controller.apps.rename import begin_rename
 from controller.apps.status import app_statuses
-from controller.auth.permissions import Permission
+from controller.auth.permissions import Permission, check_permission, has_role
+from controller.auth.types import RoleChoice, Team
 from controller.state import validation
 from controller.state.network_access import check_new_links
 from controller.types import (
@@ -33,7 +34,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps", Permission.APP_LIST)
 async def list_apps(request: ApiRequest[None]) -> list[App]:
     """List apps, sorted by name."""
-    return await request.backend.store.apps()
+    return await request.visible_apps()
 
 
 @endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY | {"host_names": "include all host names"})
@@ -45,6 +46,7 @@ async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     route_urls = await urls_of(request, routes)
     urls = {owners[url.route_id]: url.url for url in reversed(route_urls) if not url.is_wildcard}
     statuses = await app_statuses(request.backend.store, request.backend.hosts, urls)
+    statuses = [status for status in statuses if request.can(Permission.APP_READ, status)]
     if not request.http.query_flag("host_names"):
         return statuses
     host_names: dict[str, set[str]] = {}
@@ -56,7 +58,20 @@ async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
 @endpoints.add("POST", "/apps", Permission.APP_CREATE)
 async def create_app(request: ApiRequest[NewApp]) -> App:
     """Create an app."""
-    return await request.backend.provisioner.create_app(request.body)
+    team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
+    check_permission(request.principal, Permission.APP_CREATE, team)
+    return await request.backend.provisioner.create_app(request.body, team_id=team.id if team else "")
+
+
+async def _default_team(request: ApiRequest[NewApp]) -> Team | None:
+    if has_role(request.principal, RoleChoice(role="deployer")):
+        return None
+    all_teams = (await request.backend.directory.read()).teams.values()
+    teams = [team for team in all_teams if request.can(Permission.APP_CREATE, team)]
+    if len(teams) != 1:
+        names = ", ".join(sorted(team.name for team in teams))
+        raise Invalid(f"the new app needs one of your teams: {names}", hint="pass --team, or set FLYNN_TEAM")
+    return teams[0]
 
 
 @endpoints.add("GET", "/apps/{app}", Permission.APP_READ)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from msgspec.structs import replace
 
-from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.api.routing import REDACT_QUERY, ApiBackend, ApiRequest, EndpointGroup
+from controller.auth import redaction
 from controller.auth.permissions import Permission
 from controller.errors import NoRelease, ReleaseOutdated
 from controller.state import ownership, release_history, validation
@@ -19,23 +22,24 @@ from controller.types import (
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 
-_CURRENT_QUERY = {"staged": "the ID of a release that is staged on the current one, to get instead"}
+_CURRENT_QUERY = REDACT_QUERY | {"staged": "the ID of a release that is staged on the current one, to get instead"}
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ)
+@endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ, query=REDACT_QUERY)
 async def list_releases(request: ApiRequest[None]) -> list[Release]:
     """List an app's releases, newest first."""
     releases = await request.backend.store.history(request.app.id)
-    return [validation.public_release(release, request.app) for release in releases]
+    return [_for_caller(request, release) for release in releases]
 
 
-@endpoints.add("POST", "/apps/{app}/releases", Permission.RELEASE_CREATE)
+@endpoints.add("POST", "/apps/{app}/releases", Permission.RELEASE_CREATE, query=REDACT_QUERY)
 async def create_release(request: ApiRequest[NewRelease]) -> Release:
     """Create a release without deploying it."""
     store, app = request.backend.store, request.app
-    release = validation.validate_release(request.body, app, clock.now_s())
+    current = await current_release(store, app) if app.release_id else None
+    release = validation.validate_release(redaction.with_hidden_values(request.body, current), app, clock.now_s())
     await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
     await store.check_services(app, ownership.services_of([release]))
     processes = {
@@ -44,19 +48,18 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     }
     release = replace(release, processes=processes)
     await request.backend.volumes.check_release(app, release)
-    current = await current_release(store, app) if app.release_id else None
     validation.check_env_size(release.env, current.env if current else {})
     reason = release_history.creation_reason(release, current)
     variables = release_history.changed_variables(current or replace(release, env={}), release)
     request.audit.details["changes"] = ", ".join(variables) or reason
-    return await store.create_release(replace(release, reason=reason))
+    return _for_caller(request, await store.create_release(replace(release, reason=reason)))
 
 
-@endpoints.add("GET", "/apps/{app}/releases/{release}", Permission.RELEASE_READ)
+@endpoints.add("GET", "/apps/{app}/releases/{release}", Permission.RELEASE_READ, query=REDACT_QUERY)
 async def get_release(request: ApiRequest[None]) -> Release:
     """Get a release by ID or by number (`vN`)."""
     release = await request.backend.store.release(request.app.id, request.http.path["release"])
-    return validation.public_release(release, request.app)
+    return _for_caller(request, release)
 
 
 @endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT, query=_CURRENT_QUERY)
@@ -66,11 +69,11 @@ async def get_current_release(request: ApiRequest[None]) -> Release:
         staged = await request.backend.store.release(request.app.id, staged_id)
         if staged.meta.get(STAGED_ON_META_KEY) != request.app.release_id:
             raise ReleaseOutdated(f"{request.app.name} was modified during the build", hint="try again")
-        return validation.public_release(staged, request.app)
-    return validation.public_release(await current_release(request.backend.store, request.app), request.app)
+        return _for_caller(request, staged)
+    return _for_caller(request, await current_release(request.backend.store, request.app))
 
 
-@endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT)
+@endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT, query=REDACT_QUERY)
 async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
     """Set an app's current release without deploying it."""
     release = await prepare_release(request.backend, request.app, request.body)
@@ -80,7 +83,11 @@ async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
         return replace(app, release_id=release.id)
 
     await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
-    return release
+    return _for_caller(request, release)
+
+
+def _for_caller(request: ApiRequest[Any], release: Release) -> Release:
+    return release if redaction.has_secrets(release) and request.disclose_secrets() else redaction.redacted(release)
 
 
 async def current_release(store: ControllerStore, app: App) -> Release:

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from controller.api.routing import ApiRequest, EndpointGroup
+from typing import Any
+
+from msgspec.structs import replace
+
+from controller.api.routing import REDACT_QUERY, ApiRequest, EndpointGroup
+from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission
 from controller.resources.providers.registry import find_provider
 from controller.resources.types import (
@@ -15,7 +20,8 @@ from controller.resources.types import (
     NewResourceJob,
     ResourceInfo,
 )
-from controller.types import AppJob
+from controller.types import HIDDEN_VALUE, AppJob
+from discovery.wire.errors import Forbidden
 
 endpoints = EndpointGroup()
 
@@ -23,31 +29,36 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/resources", Permission.RESOURCE_LIST)
 async def list_app_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
     """List an app's resources, including removed ones that can still be recovered."""
-    return await request.backend.resources.list_resources(request.app)
+    return [await _for_caller(request, info) for info in await request.backend.resources.list_resources(request.app)]
 
 
-@endpoints.add("GET", "/apps/{app}/resource-env", Permission.RESOURCE_ENV_READ)
+@endpoints.add("GET", "/apps/{app}/resource-env", Permission.RESOURCE_ENV_READ, query=REDACT_QUERY)
 async def get_resource_env(request: ApiRequest[None]) -> dict[str, str]:
     """Get the variables that an app's resources set."""
-    return await request.backend.store.resource_env(request.app.id)
+    env = await request.backend.store.resource_env(request.app.id)
+    return env if env and request.disclose_secrets() else dict.fromkeys(env, HIDDEN_VALUE)
 
 
-@endpoints.add("POST", "/apps/{app}/resources", Permission.RESOURCE_ATTACH)
+@endpoints.add("POST", "/apps/{app}/resources", Permission.RESOURCE_CREATE)
 async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
     """Create a resource for an app."""
-    return await request.backend.resources.add(request.app, request.body)
+    return await _for_caller(request, await request.backend.resources.add(request.app, request.body))
 
 
 @endpoints.add("PUT", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
 async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     """Attach a resource to an app, or recover a removed one."""
-    return await request.backend.resources.attach(request.app, request.http.path["resource"], request.body)
+    return await _for_caller(
+        request, await request.backend.resources.attach(request.app, request.http.path["resource"], request.body)
+    )
 
 
 @endpoints.add("DELETE", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
 async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
     """Detach a resource from an app. A resource that no app uses is deleted after seven days."""
-    return await request.backend.resources.detach(request.app, request.http.path["resource"])
+    return await _for_caller(
+        request, await request.backend.resources.detach(request.app, request.http.path["resource"])
+    )
 
 
 @endpoints.add("POST", "/apps/{app}/resources/{resource}/jobs", Permission.RESOURCE_CONNECT)
@@ -58,14 +69,18 @@ async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
 
 @endpoints.add("GET", "/resources", Permission.RESOURCE_READ_ALL)
 async def list_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
-    """List all resources."""
-    return await request.backend.resources.list_resources()
+    """List the resources of all apps that the caller may see."""
+    backend, names = request.backend, set()
+    for resource in (await backend.resources.inventory.read()).resources.values():
+        if any(request.can(Permission.RESOURCE_LIST, app) for app in await resource_owners(backend.store, resource)):
+            names.add(resource.name)
+    return [await _for_caller(request, info) for info in await backend.resources.list_resources() if info.name in names]
 
 
-@endpoints.add("GET", "/resources/{resource}", Permission.RESOURCE_READ_ALL)
+@endpoints.add("GET", "/resources/{resource}", Permission.RESOURCE_LIST)
 async def get_resource(request: ApiRequest[None]) -> ResourceInfo:
     """Get a resource."""
-    return await request.backend.resources.get(request.http.path["resource"])
+    return await _for_caller(request, await request.backend.resources.get(request.http.path["resource"]))
 
 
 @endpoints.add("DELETE", "/resources/{resource}", Permission.RESOURCE_ADMINISTER)
@@ -77,28 +92,32 @@ async def purge_resource(request: ApiRequest[None]) -> None:
 @endpoints.add("POST", "/resources/{resource}/limits", Permission.RESOURCE_ADMINISTER)
 async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     """Change the memory limit or the volume size of a resource's server."""
-    return await request.backend.resources.resize(request.http.path["resource"], request.body)
+    await _check_server_access(request)
+    return await _for_caller(
+        request, await request.backend.resources.resize(request.http.path["resource"], request.body)
+    )
 
 
 @endpoints.add("POST", "/resources/{resource}/promotions", Permission.RESOURCE_ADMINISTER)
 async def promote_last_member(request: ApiRequest[None]) -> ResourceInfo:
     """Make the last member of a resource's server the primary, although it may lack the newest commits."""
-    return await request.backend.resources.promote(request.http.path["resource"])
+    await _check_server_access(request)
+    return await _for_caller(request, await request.backend.resources.promote(request.http.path["resource"]))
 
 
 @endpoints.add("POST", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
 async def add_login(request: ApiRequest[None]) -> ResourceInfo:
     """Add a second login and give it to the resource's apps."""
-    return await request.backend.resources.add_login(request.http.path["resource"])
+    return await _for_caller(request, await request.backend.resources.add_login(request.http.path["resource"]))
 
 
 @endpoints.add("DELETE", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
 async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
     """Revoke the older login and end its sessions."""
-    return await request.backend.resources.revoke_old_login(request.http.path["resource"])
+    return await _for_caller(request, await request.backend.resources.revoke_old_login(request.http.path["resource"]))
 
 
-@endpoints.add("GET", "/resources/{resource}/backups", Permission.RESOURCE_READ_ALL)
+@endpoints.add("GET", "/resources/{resource}/backups", Permission.RESOURCE_LIST)
 async def get_backups(request: ApiRequest[None]) -> BackupReport:
     """Get the backups of a resource's server."""
     return await request.backend.resources.backups(request.http.path["resource"])
@@ -119,6 +138,7 @@ async def request_verification(request: ApiRequest[None]) -> BackupReport:
 @endpoints.add("GET", "/backup-keys", Permission.BACKUP_KEY_READ)
 async def list_backup_keys(request: ApiRequest[None]) -> list[BackupKey]:
     """List the locations and passphrases of the database and volume backups in S3."""
+    request.audit.discloses_secrets = True
     return await request.backend.resources.backup_keys()
 
 
@@ -132,3 +152,19 @@ async def get_provider_image(request: ApiRequest[None]) -> ImageStatus:
 async def update_provider_image(request: ApiRequest[None]) -> ImageStatus:
     """Rebuild a provider's image with the newest packages, and then restart its servers."""
     return await request.backend.resources.request_image_update(request.http.path["provider"])
+
+
+async def _for_caller(request: ApiRequest[Any], info: ResourceInfo) -> ResourceInfo:
+    """Omit the attachments of apps that the caller may not see."""
+    if request.can(Permission.APP_READ):
+        return info
+    names = {app.name for app in await request.visible_apps()}
+    return replace(info, attachments={name: variable for name, variable in info.attachments.items() if name in names})
+
+
+async def _check_server_access(request: ApiRequest[Any]) -> None:
+    """Raise `Forbidden` unless the resource has its own server, or the caller administers the whole cluster."""
+    name = request.http.path["resource"]
+    if not request.can(Permission.RESOURCE_ADMINISTER) and not (await request.backend.resources.get(name)).is_dedicated:
+        hint = "ask a cluster admin, or fork the resource to a dedicated server"
+        raise Forbidden(f"the server of {name} is shared by all teams", hint=hint)

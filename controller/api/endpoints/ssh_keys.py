@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.api.routing import ApiRequest, EndpointGroup
-from controller.auth.permissions import Permission
+from controller.auth.authenticator import user_principal
+from controller.auth.permissions import ANONYMOUS, Permission, is_allowed
 from controller.state import validation
+from controller.state.store import ssh_key_not_found
 from controller.types import (
     NewSshKey,
+    RepositoryAccess,
     SshKey,
 )
 from discovery.wire import clock
@@ -18,16 +22,17 @@ endpoints = EndpointGroup()
 
 @endpoints.add("GET", "/keys", Permission.SSH_KEY_LIST)
 async def list_keys(request: ApiRequest[None]) -> list[SshKey]:
-    """List SSH keys."""
-    return await request.backend.store.ssh_keys()
+    """List the caller's SSH keys, or all keys for a caller who manages users."""
+    return [key for key in await request.backend.store.ssh_keys() if _can_manage(request, key)]
 
 
 @endpoints.add("POST", "/keys", Permission.SSH_KEY_WRITE)
 async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
-    """Register an SSH public key."""
+    """Register an SSH public key for the caller. The cluster key's SSH keys have no owner."""
     store = request.backend.store
-    app_ids = [(await store.app(app)).id for app in request.body.apps]
+    app_ids = [(await request.find_app(app)).id for app in request.body.apps]
     key = validation.parse_ssh_key(request.body.public_key, clock.now_s())
+    key = replace(key, user_id=request.principal.user_id or UNSET)
     return await store.add_ssh_key(replace(key, apps=tuple(dict.fromkeys(app_ids))))
 
 
@@ -40,4 +45,23 @@ async def get_key(request: ApiRequest[None]) -> SshKey:
 @endpoints.add("DELETE", "/keys/{fingerprint}", Permission.SSH_KEY_WRITE)
 async def remove_key(request: ApiRequest[None]) -> None:
     """Remove an SSH key."""
-    await request.backend.store.remove_ssh_key(request.http.path["fingerprint"])
+    store, fingerprint = request.backend.store, request.http.path["fingerprint"]
+    if not _can_manage(request, await store.ssh_key(fingerprint)):
+        raise ssh_key_not_found(fingerprint)
+    await store.remove_ssh_key(fingerprint)
+
+
+@endpoints.add("GET", "/keys/{fingerprint}/access/{app_id}", Permission.SSH_KEY_READ)
+async def get_repository_access(request: ApiRequest[None]) -> RepositoryAccess:
+    """Get what the roles of an SSH key's owner allow in an app's repository."""
+    key = await get_key(request)
+    app, _ = await request.backend.store.app_with_revision(request.http.path["app_id"])
+    user = (await request.backend.directory.read()).users.get(key.user_id or "")
+    owner = user_principal(user) if user else ANONYMOUS
+    return RepositoryAccess(
+        can_fetch=is_allowed(owner, Permission.APP_READ, app), can_push=is_allowed(owner, Permission.BUILD_CREATE, app)
+    )
+
+
+def _can_manage(request: ApiRequest[None], key: SshKey) -> bool:
+    return key.user_id == request.principal.user_id or request.can(Permission.USER_WRITE)

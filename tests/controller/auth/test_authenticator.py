@@ -7,21 +7,26 @@ import base64
 import pytest
 
 from controller.auth.authenticator import Authenticator, parse_keys
-from controller.auth.permissions import PrincipalKind
+from controller.auth.directory import UserDirectory
+from controller.auth.types import PrincipalKind
+from controller.state.store import ControllerStore
+from discovery.client import Store
 from discovery.wire.errors import Invalid, Unauthorized
 
 KEY, OTHER_KEY = "k" * 32, "l" * 32
+DIRECTORY = UserDirectory(ControllerStore(Store("unix:///nonexistent")))
+"""Keys must work without the store."""
 
 
 def basic_auth(password: str, user: str = "") -> dict[str, str]:
     return {"Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
 
 
-def test_each_key_has_its_own_principal_whose_name_hides_the_key() -> None:
-    authenticator = Authenticator(parse_keys(f"{KEY},{OTHER_KEY}"))
-    principal = authenticator.authenticate(basic_auth(KEY))
+async def test_each_key_has_its_own_principal_whose_name_hides_the_key() -> None:
+    authenticator = Authenticator(DIRECTORY, parse_keys(f"{KEY},{OTHER_KEY}"))
+    principal = await authenticator.authenticate(basic_auth(KEY))
     assert principal.kind is PrincipalKind.CLUSTER_KEY
-    assert principal != authenticator.authenticate(basic_auth(OTHER_KEY, user="any"))
+    assert principal != await authenticator.authenticate(basic_auth(OTHER_KEY, user="any"))
     assert KEY not in repr(principal)
 
 
@@ -32,19 +37,20 @@ def test_each_key_has_its_own_principal_whose_name_hides_the_key() -> None:
         {"Authorization": ""},
         {"Authorization": "Basic"},
         {"Authorization": "Basic !!!"},
-        {"Authorization": f"Bearer {KEY}"},
+        {"Authorization": f"Digest {KEY}"},
         basic_auth(""),
         basic_auth(KEY[:-1]),
         basic_auth(KEY + "x"),
     ],
 )
-def test_invalid_credentials_are_rejected(headers: dict[str, str]) -> None:
+async def test_invalid_credentials_are_rejected(headers: dict[str, str]) -> None:
     with pytest.raises(Unauthorized):
-        Authenticator([KEY]).authenticate(headers)
+        await Authenticator(DIRECTORY, [KEY]).authenticate(headers)
 
 
-def test_key_in_both_lists_gets_the_lesser_privilege() -> None:
-    assert Authenticator([KEY], push_keys=[KEY]).authenticate(basic_auth(KEY)).kind is PrincipalKind.PUSH_KEY
+async def test_key_in_both_lists_gets_the_lesser_privilege() -> None:
+    principal = await Authenticator(DIRECTORY, [KEY], push_keys=[KEY]).authenticate({"Authorization": f"Bearer {KEY}"})
+    assert principal.kind is PrincipalKind.PUSH_KEY
 
 
 @pytest.mark.parametrize("text", ["", ",", "short"])

@@ -28,6 +28,7 @@ async def get_webhook(request: ApiRequest[None]) -> WebhookInfo:
 async def put_webhook(request: ApiRequest[GitBranch]) -> WebhookInfo:
     """Add or update an app's webhook, and get its secret."""
     webhook = await request.backend.webhooks.put(request.app, request.body)
+    request.audit.discloses_secrets = True
     return replace(await _describe(request.backend, request.app, webhook), secret=webhook.secret)
 
 

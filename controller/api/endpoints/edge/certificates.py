@@ -37,8 +37,8 @@ async def remove_certificate(request: ApiRequest[None]) -> None:
 
 @endpoints.add("GET", "/certificates", Permission.ROUTE_LIST_ALL)
 async def list_all_certificates(request: ApiRequest[None]) -> list[CertificateInfo]:
-    """List the certificates of all apps, and of the cluster's domains."""
-    return await request.backend.certificates.describe(await request.backend.store.apps(), includes_shared=True)
+    """List the certificates of all apps that the caller may see, and of the cluster's domains."""
+    return await request.backend.certificates.describe(await request.visible_apps(), includes_shared=True)
 
 
 @endpoints.add("POST", "/certificates", Permission.SHARED_CERTIFICATE_WRITE)

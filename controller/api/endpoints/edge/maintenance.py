@@ -20,7 +20,7 @@ async def get_maintenance(request: ApiRequest[None]) -> Maintenance:
     return Maintenance(is_enabled=policy.is_in_maintenance)
 
 
-@endpoints.add("PUT", "/apps/{app}/maintenance", Permission.ROUTE_WRITE)
+@endpoints.add("PUT", "/apps/{app}/maintenance", Permission.MAINTENANCE_WRITE)
 async def set_maintenance(request: ApiRequest[Maintenance]) -> Maintenance:
     """Turn an app's maintenance mode on or off."""
     store, app, maintenance = request.backend.store, request.app, request.body

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET, Struct
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.state.keyspace import TEAMS_PREFIX
 from controller.state.network_access import app_client, team_client
 from controller.types import App, NetworkAccess, NetworkPeer
 from discovery.wire.errors import Conflict, NotFound
@@ -15,11 +14,6 @@ from discovery.wire.errors import Conflict, NotFound
 ALLOWED_CLIENTS_MAX = 100
 
 endpoints = EndpointGroup()
-
-
-class _TeamName(Struct):
-    id: str
-    name: str
 
 
 @endpoints.add("GET", "/apps/{app}/network", Permission.NETWORK_READ)
@@ -65,7 +59,7 @@ async def revoke_network_peer(request: ApiRequest[NetworkPeer]) -> NetworkAccess
 
 async def _peers_by_client(request: ApiRequest[None] | ApiRequest[NetworkPeer]) -> dict[str, NetworkPeer]:
     store = request.backend.store
-    teams = await store.list_of(TEAMS_PREFIX, _TeamName)
+    teams = (await request.backend.directory.read()).teams.values()
     peers = {team_client(team.id): NetworkPeer(kind="team", name=team.name) for team in teams}
     return peers | {app_client(app): NetworkPeer(kind="app", name=app.name) for app in await store.apps()}
 

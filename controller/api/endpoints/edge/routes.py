@@ -35,8 +35,10 @@ endpoints = EndpointGroup()
 
 @endpoints.add("GET", "/routes", Permission.ROUTE_LIST_ALL)
 async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
-    """List the routes of all apps."""
-    return [_redact(route) for route in await request.backend.routes.statuses("")]
+    """List the routes of all apps that the caller may see."""
+    apps = {app.id: app for app in await request.backend.store.apps()}
+    routes = await request.backend.routes.statuses("")
+    return [_redact(route) for route in routes if request.can(Permission.ROUTE_READ, apps.get(route.owner))]
 
 
 @endpoints.add("GET", "/apps/{app}/routes", Permission.ROUTE_READ)

@@ -5,9 +5,7 @@ from __future__ import annotations
 from controller.alerts.monitor import current_problems
 from controller.alerts.types import AlertChannelInfo, NewAlertChannel, Problem
 from controller.api.routing import ApiRequest, EndpointGroup
-from controller.auth.permissions import Permission, check_permission
-from controller.types import App
-from discovery.wire.errors import Forbidden
+from controller.auth.permissions import Permission
 
 endpoints = EndpointGroup()
 
@@ -16,18 +14,10 @@ endpoints = EndpointGroup()
 async def list_problems(request: ApiRequest[None]) -> list[Problem]:
     """List the current problems that the caller may see, the critical ones first."""
     problems = await current_problems(request.backend.store)
-    if not problems or _is_allowed(request, Permission.NODE_READ, None):
+    if not problems or request.can(Permission.NODE_READ, None):
         return problems
-    app_ids = {app.id for app in await request.backend.store.apps() if _is_allowed(request, Permission.EVENT_READ, app)}
+    app_ids = {app.id for app in await request.backend.store.apps() if request.can(Permission.EVENT_READ, app)}
     return [problem for problem in problems if problem.app_id in app_ids]
-
-
-def _is_allowed(request: ApiRequest[None], permission: Permission, app: App | None) -> bool:
-    try:
-        check_permission(request.principal, permission, app)
-    except Forbidden:
-        return False
-    return True
 
 
 @endpoints.add("GET", "/apps/{app}/problems", Permission.EVENT_READ)

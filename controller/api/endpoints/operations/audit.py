@@ -12,10 +12,11 @@ import msgspec
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.audit import storage
 from controller.audit.types import ANONYMOUS_ACTOR, PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
-from controller.auth.permissions import Permission, check_permission
+from controller.auth.permissions import Permission, has_role
+from controller.auth.types import RoleChoice
 from controller.errors import AppNotFound, SshKeyNotFound
 from controller.types import App, GitAccess
-from discovery.wire.errors import Forbidden, Invalid
+from discovery.wire.errors import Invalid
 from discovery.wire.http.forwarded import normalize_address
 
 _QUERY = {
@@ -57,12 +58,11 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     app_ids = {query.app_name, *(app.id for app in apps if app.name == query.app_name)}
 
     apps_by_id = {app.id: app for app in apps}
-    sees_all = _administers(request, None)
 
     @cache
     def is_visible(app_id: str, team_id: str) -> bool:
         former_app = App(id=app_id or "(none)", name="", team_id=team_id or msgspec.UNSET)
-        return sees_all or _administers(request, apps_by_id.get(app_id, former_app))
+        return has_role(request.principal, RoleChoice(role="admin"), apps_by_id.get(app_id, former_app))
 
     def matches(entry: AuditEntry) -> bool:
         return (
@@ -78,14 +78,6 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     return await storage.read_page(backend.store.raw, matches, query.limit, since=query.since, before=query.before)
 
 
-def _administers(request: ApiRequest[None], app: App | None) -> bool:
-    """Return whether the caller is an admin of the app, or without one of the cluster."""
-    with suppress(Forbidden, AppNotFound):
-        check_permission(request.principal, Permission.APP_PURGE, app)
-        return True
-    return False
-
-
 @endpoints.add("POST", "/audit/git", Permission.AUDIT_REPORT)
 async def report_git_access(request: ApiRequest[GitAccess]) -> None:
     """Record what an SSH client did in git-receive."""
@@ -94,7 +86,8 @@ async def report_git_access(request: ApiRequest[GitAccess]) -> None:
     with suppress(SshKeyNotFound):
         if access.action != "git_sign_in":  # Offering a public key proves nothing.
             key = await store.ssh_key(access.fingerprint)
-            actor = f"ssh:{key.comment or key.sha256}"
+            user = (await request.backend.directory.read()).users.get(key.user_id or "")
+            actor = user.name if user else f"ssh:{key.comment or key.sha256}"
     with suppress(AppNotFound):
         audit.app = await store.app(access.app)
     audit.actor, audit.credential, audit.address = actor, access.fingerprint, normalize_address(access.address)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission, check_permission
-from controller.errors import AppHasVolumes, AppNotFound
+from controller.errors import AppHasVolumes
 from controller.types import (
     PLACEHOLDER_PROCESS,
     REPOSITORY_KEY_PREFIX,
@@ -17,7 +15,6 @@ from controller.types import (
     DeletedApp,
     NewAppRestore,
 )
-from discovery.wire.errors import Forbidden
 
 _DELETE_QUERY = {
     "volumes": "also delete the app's volumes; required if any of them holds data",
@@ -69,12 +66,8 @@ async def _is_temporary(backend: ApiBackend, app: App) -> bool:
 @endpoints.add("GET", "/deleted-apps", Permission.APP_LIST)
 async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
     """List the deleted apps that can be restored, newest first."""
-    visible_apps = []
-    for deleted in await request.backend.store.trashed_apps():
-        with suppress(Forbidden, AppNotFound):
-            check_permission(request.principal, Permission.APP_READ, deleted.app)
-            visible_apps.append(deleted)
-    return visible_apps
+    deleted_apps = await request.backend.store.trashed_apps()
+    return [deleted for deleted in deleted_apps if request.can(Permission.APP_READ, deleted.app)]
 
 
 @endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE)

@@ -8,11 +8,9 @@ from starlette.responses import Response
 
 from controller.alerts.monitor import current_problems
 from controller.api.routing import ApiRequest, EndpointGroup
-from controller.auth.permissions import Permission, check_permission
+from controller.auth.permissions import Permission
 from controller.metrics.service import merge
 from controller.metrics.types import DEFAULT_RANGE, RANGES_S, ClusterUsage, MetricSeries
-from controller.types import App
-from discovery.wire.errors import Forbidden
 from hostd.types import NODE_SERIES
 
 _RANGE_QUERY = {"range": f"one of {', '.join(RANGES_S)}; the default is {DEFAULT_RANGE}"}
@@ -20,15 +18,7 @@ _RANGE_QUERY = {"range": f"one of {', '.join(RANGES_S)}; the default is {DEFAULT
 endpoints = EndpointGroup()
 
 
-def _can(request: ApiRequest[None], permission: Permission, app: App | None) -> bool:
-    try:
-        check_permission(request.principal, permission, app)
-    except Forbidden:
-        return False
-    return True
-
-
-@endpoints.add("GET", "/apps/{app}/metrics", Permission.APP_READ, query=_RANGE_QUERY)
+@endpoints.add("GET", "/apps/{app}/metrics", Permission.FORMATION_READ, query=_RANGE_QUERY)
 async def get_app_metrics(request: ApiRequest[None]) -> MetricSeries:
     """Get the history of an app's traffic, CPU and memory, with its deployments."""
     return await request.backend.metrics.app_series(request.app, request.http.query.get("range", DEFAULT_RANGE))
@@ -45,8 +35,8 @@ async def get_node_metrics(request: ApiRequest[None]) -> MetricSeries:
 async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
     """Get the current traffic, CPU and memory of the apps and nodes that the caller can see."""
     snapshot = await request.backend.metrics.snapshot()
-    app_ids = {app.id for app in snapshot.apps if _can(request, Permission.APP_READ, app)}
-    reports = snapshot.reports if _can(request, Permission.NODE_READ, None) else {}
+    app_ids = {app.id for app in snapshot.apps if request.can(Permission.APP_READ, app)}
+    reports = snapshot.reports if request.can(Permission.NODE_READ, None) else {}
     return ClusterUsage(
         apps={id: usage for id, usage in snapshot.app_usage.items() if id in app_ids},
         nodes={id: usage for id, report in reports.items() if (usage := merge([report.latest.get(NODE_SERIES)]))},
@@ -62,9 +52,9 @@ async def scrape_metrics(request: ApiRequest[None]) -> Response:
     snapshot = await request.backend.metrics.snapshot()
     collector = ClusterCollector(
         snapshot=snapshot,
-        apps=[app for app in snapshot.apps if _can(request, Permission.APP_READ, app)],
+        apps=[app for app in snapshot.apps if request.can(Permission.APP_READ, app)],
         jobs=list(request.backend.hosts.fleet.jobs.values()),
         problems=await current_problems(request.backend.store),
-        includes_nodes=_can(request, Permission.NODE_READ, None),
+        includes_nodes=request.can(Permission.NODE_READ, None),
     )
     return Response(await asyncio.to_thread(collector.render), media_type="text/plain; version=0.0.4")

@@ -1,0 +1,138 @@
+"""Check the other objects that a request refers to, so that a role on one app gives no access to another.
+
+These checks follow the endpoint's own permission. They do not apply to a cluster admin who may read secrets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from controller.api.routing import ApiRequest
+from controller.api.targets import app_by_id, resource_owners
+from controller.auth.permissions import Permission, check_permission
+from controller.errors import ArtifactNotFound
+from controller.resources.records import find_resource, resource_not_found
+from controller.resources.types import NewAttachment, NewResource
+from controller.state import keyspace
+from controller.state.store import app_not_found
+from controller.types import (
+    APPLIANCE_META_KEY,
+    BUILD_COMMAND,
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_COPY_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    AppChange,
+    NewApp,
+    NewJob,
+    NewRelease,
+    NewRoute,
+    Release,
+)
+from discovery.wire.errors import Forbidden
+from router.client import canonical_name, normalize_host
+from router.errors import RouteExists
+
+_PLATFORM_META_KEYS = {APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY}
+_REVIEW_SOURCE_META_KEYS = {REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY}
+
+
+async def check_request(permission: Permission, request: ApiRequest[Any]) -> None:
+    """Raise `Forbidden`, or `NotFound` for a hidden object, if a request reaches beyond the caller's roles."""
+    if name := request.http.path.get("resource"):
+        await _check_resource(permission, request, name)
+    if permission in (Permission.JOB_ATTACH, Permission.JOB_EXEC):
+        job = await request.backend.jobs.find(request.app, request.http.path["job"])
+        if job.spec.labels.get("purpose") == "build":  # It has signed blob URLs, and possibly registry passwords.
+            raise _reserved("enter a build job")
+    match body := request.body:
+        case NewApp():
+            if body.id:  # The data of a purged app is still stored under its ID for a while.
+                raise _reserved("choose an app's ID")
+            await _check_meta(request, {}, body.meta)
+        case AppChange() if body.meta is not None:
+            await _check_meta(request, request.app.meta, body.meta)
+        case NewRelease():
+            await _check_release(request, body)
+        case NewJob():
+            is_build = body.args == BUILD_COMMAND or body.can_bind_mount or body.inherits_proxy
+            if is_build or body.labels or body.artifact_ids:
+                raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
+        case NewResource() if body.source:
+            await _check_resource(permission, request, body.source.resource)
+        case NewRoute() if body.domain:
+            await _check_host_name(request, normalize_host(body.domain))
+
+
+def _reserved(action: str) -> Forbidden:
+    return Forbidden(f"only a cluster admin with access to secrets can {action}", hint="ask such an admin")
+
+
+async def _check_resource(permission: Permission, request: ApiRequest[Any], name: str) -> None:
+    backend = request.backend
+    owners = await resource_owners(backend.store, find_resource(await backend.resources.inventory.read(), name))
+    request.check_visible(owners, resource_not_found(name))
+    needed = [permission] if permission is Permission.RESOURCE_ADMINISTER else []
+    if isinstance(request.body, NewAttachment | NewResource) and all(not a or a.id != request.app.id for a in owners):
+        needed = [Permission.RESOURCE_ATTACH, Permission.SECRET_READ]  # A further app gets the data.
+    if not all(request.can(item, owner) for item in needed for owner in owners):
+        secrets = ", with access to its secrets" if Permission.SECRET_READ in needed else ""
+        hint = f"this needs the admin role on each app that uses it{secrets}"
+        raise Forbidden(f"resource {name} belongs to another app", hint=hint)
+
+
+async def _check_meta(request: ApiRequest[Any], old: Mapping[str, str], new: Mapping[str, str]) -> None:
+    changed_keys = {key for key, _ in old.items() ^ new.items()}
+    if keys := changed_keys & _PLATFORM_META_KEYS:
+        raise _reserved(f"change the meta key {min(keys)}")
+    if any(new.get(key) for key in changed_keys & _REVIEW_SOURCE_META_KEYS):
+        _check_can_share(request, request.target_app)
+    if REVIEW_TEMPLATE_META_KEY in changed_keys and (template_id := new.get(REVIEW_TEMPLATE_META_KEY)):
+        template = await request.find_app(template_id)
+        if template.id != template_id:  # A name can pass to another team's app.
+            raise app_not_found(template_id)
+        _check_can_share(request, template)
+
+
+def _check_can_share(request: ApiRequest[Any], app: App | None) -> None:
+    """Check that the caller may give an app's variables or data to review apps."""
+    for permission in (Permission.RESOURCE_ATTACH, Permission.SECRET_READ):
+        check_permission(request.principal, permission, app)
+
+
+async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
+    store = request.backend.store
+    releases = await store.releases(request.app.id)
+    if _host_ports([new]) - _host_ports(releases):  # It could take the traffic of another app's TCP route.
+        raise _reserved("give a process a fixed port on the nodes")
+    # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
+    for artifact_id in set(new.artifact_ids).difference(*(release.artifact_ids for release in releases)):
+        app_ids = {app.id for app in await store.apps() if request.can(Permission.RELEASE_CREATE, app)}
+        all_releases = await store.list_of(keyspace.RELEASES_PREFIX, Release)
+        if not any(release.app_id in app_ids and artifact_id in release.artifact_ids for release in all_releases):
+            raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
+
+
+def _host_ports(releases: Sequence[NewRelease]) -> set[tuple[str, int]]:
+    ports = (port for release in releases for process in release.processes.values() for port in process.ports)
+    return {(port.protocol, port.number) for port in ports if port.number}
+
+
+async def _check_host_name(request: ApiRequest[Any], domain: str) -> None:
+    """Refuse a host name that another app serves, directly or by a wildcard, unless the caller administers it."""
+    settings = await request.backend.provisioner.edge_settings()
+    name = canonical_name(domain, settings)
+    if name.startswith("*.") and f".{settings.domain}".endswith(name[1:]):
+        raise _reserved("route a wildcard that covers the cluster's domain")
+    owner_ids: dict[str, set[str]] = {}
+    for route in await request.backend.routes.list():
+        pattern = canonical_name(route.domain, settings)
+        if pattern == name or (pattern.startswith("*.") and name.endswith(pattern[1:])):
+            owner_ids.setdefault(pattern, set()).add(route.owner)
+    # The most specific pattern is the one whose traffic the new route would take.
+    for owner_id in owner_ids.get(name) or owner_ids.get(max(owner_ids, key=len, default=""), ()):
+        if not request.can(Permission.ROUTE_WRITE, await app_by_id(request.backend.store, owner_id)):
+            hint = "choose another name, or ask a cluster admin to add the route"
+            raise RouteExists(f"{domain} is routed to an app that you do not administer", hint=hint)
