@@ -168,3 +168,28 @@ class EngineFailed(Internal):
     """A database server, client or backup program reported an error."""
 
     code = "engine_failed"
+
+
+class SigninFailed(Forbidden):
+    """A password, code, passkey or provider's response was not accepted."""
+
+    code = "signin_failed"
+
+
+class SigninExpired(SigninFailed):
+    """A link or a step of a sign-in is unknown, already used or too old."""
+
+    code = "signin_expired"
+
+
+class TooManyAttempts(Forbidden):
+    code = "too_many_attempts"
+    http_status = 429
+
+
+class RecentSigninRequired(Forbidden):
+    code = "recent_signin_required"
+
+
+class WeakPassword(Invalid):
+    code = "weak_password"

@@ -37,7 +37,7 @@ test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lf
 vm_packages=(qemu-system-x86 qemu-utils)
 python_packages=(hostd netns discovery controller router buildpack rootfs)
 sources=("${python_packages[@]}" vagrant/provision.sh vagrant/hostd.service vagrant/{build,legacy}.lock requirements.lock pyproject.toml)
-commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-domain hostd-router hostd-acme flynn)
+commands=(hostd hostd-bootstrap hostd-backup hostd-restore hostd-rotate hostd-blobstore hostd-domain hostd-router hostd-acme hostd-signin flynn)
 
 log_step() { printf '%s\n' "----- $*"; }
 die() { printf 'provision: %s\n' "$*" >&2; exit 1; }
@@ -182,6 +182,7 @@ install_version() {
     install_command hostd-domain controller.admin.domain
     install_command hostd-router controller.admin.router_settings
     install_command hostd-acme controller.admin.acme
+    install_command hostd-signin controller.admin.signin
     install_command flynn controller.cli.main
     sync -f "$version_dir"
     printf '%s' "$libraries_dir" >"$version_dir/.program"
@@ -386,6 +387,9 @@ up() {
         exit "$status"
     fi
     print_next_steps
+    echo
+    # The link is a secret, so it is printed outside the logged steps. A cluster without a dashboard is still up.
+    "$boot_venv/bin/hostd-signin" link --if-first || true
 }
 
 # Download the libraries from the cluster, atomically. This does nothing if the cluster uses a different Python version.

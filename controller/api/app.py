@@ -26,7 +26,7 @@ from controller.api.endpoints import (
     ssh_keys,
     volumes,
 )
-from controller.api.endpoints.auth import tokens, users
+from controller.api.endpoints.auth import credentials, signin, tokens, users
 from controller.api.endpoints.ci import builds, webhooks
 from controller.api.endpoints.edge import (
     access_log,
@@ -90,6 +90,8 @@ _RESOURCE_ENDPOINTS = (
     *certificates.endpoints,
     *maintenance.endpoints,
     *sleep.endpoints,
+    *signin.endpoints,
+    *credentials.endpoints,
     *ssh_keys.endpoints,
     *users.endpoints,
     *tokens.endpoints,

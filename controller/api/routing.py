@@ -30,6 +30,7 @@ from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
 from controller.auth.directory import UserDirectory, team_not_found
 from controller.auth.permissions import AccessTarget, Permission, is_allowed
+from controller.auth.signin.service import SigninService
 from controller.auth.types import Principal, Team
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
@@ -84,6 +85,7 @@ class ApiBackend:
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
+        self.signin = SigninService(store, self.directory)
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)
         self.webhooks = WebhookService(store, routes, self.provisioner)

@@ -151,9 +151,12 @@ class UserDirectory:
         await self.change(plan, guards)
 
     async def remove_user(self, user: User) -> None:
-        """Remove a user with all tokens and SSH keys."""
+        """Remove a user with all credentials, tokens and SSH keys."""
         keys = [keyspace.ssh_key(key.fingerprint) for key in await self._store.ssh_keys() if key.user_id == user.id]
-        keys += [keyspace.USERS_PREFIX + user.id]
+        keys += [
+            prefix + user.id
+            for prefix in (keyspace.USERS_PREFIX, keyspace.CREDENTIALS_PREFIX, keyspace.SETUP_LINKS_PREFIX)
+        ]
         await self.change(lambda _: [*map(Delete, keys), Delete(keyspace.tokens(user.id), is_prefix=True)])
 
     async def change_grants(self, name: str, change: Callable[[User], Sequence[RoleGrant]]) -> None:

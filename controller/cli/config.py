@@ -26,7 +26,8 @@ class ClusterProfile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
 
     name: str
     url: str
-    key: str
+    key: str = ""
+    """The cluster key or a token. It is empty after `flynn logout`."""
     pin: str = ""
     """The base64 SHA-256 digest of the controller's certificate."""
     git_address: str = ""
@@ -58,7 +59,7 @@ class ClientConfig(
         if not self.clusters:
             raise NotFound(
                 "no cluster is configured",
-                hint="run the `flynn cluster add` command that `hostd bootstrap` printed",
+                hint="run `flynn login DOMAIN`, or the `flynn cluster add` command that `hostd bootstrap` printed",
             )
         names = ", ".join(cluster.name for cluster in self.clusters)
         if not selected_name:

@@ -17,6 +17,8 @@ from discovery.wire.version import VERSION
 COMMANDS = {
     "cluster": "controller.cli.cluster:group",
     "key": "controller.cli.key:group",
+    "login": "controller.cli.auth.login:login",
+    "logout": "controller.cli.auth.login:logout",
     "create": "controller.cli.app:create",
     "deploy": "controller.cli.deploy:deploy",
     "apps": "controller.cli.app:list_apps",

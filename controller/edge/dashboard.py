@@ -7,6 +7,7 @@ from controller.errors import AppNotFound
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
 from controller.types import App
+from discovery.wire.errors import NotFound
 from hostd.client import NodeRecords
 from router.client import host_names, read_settings, route_key
 from router.types import EdgeSettings, Route
@@ -36,6 +37,13 @@ async def dashboard_origins(store: ControllerStore, address: str = "") -> tuple[
         return ()
     first_name = domains.resolvable_name(route, settings, domains.choose_address(nodes, (), address))
     return tuple(f"https://{name}" for name in dict.fromkeys((first_name, *host_names(route, settings))))
+
+
+async def require_dashboard_origins(store: ControllerStore) -> tuple[str, ...]:
+    """Return at least one origin. Raises `NotFound` or `Unavailable`."""
+    if not (origins := await dashboard_origins(store)):
+        raise NotFound("this cluster has no dashboard", hint="run `hostd doctor` on a node to see why")
+    return origins
 
 
 async def _find_route(store: ControllerStore, settings: EdgeSettings) -> Route | None:

@@ -17,6 +17,7 @@ from controller.admin.bootstrap.command import bootstrap_command
 from controller.admin.domain import domain_command
 from controller.admin.rotate import rotate_command
 from controller.admin.router_settings import router_command
+from controller.admin.signin import signin_command
 from discovery.wire.cli import markdown_reference
 from hostd.cli.main import cli
 from hostd.cli.node import run_daemon
@@ -45,6 +46,7 @@ def command_tree() -> click.Group:
         domain_command,
         router_command,
         acme_command,
+        signin_command,
     ):
         subcommand = copy.copy(command)
         subcommand.name = str(command.name).removeprefix("hostd ")

@@ -1,0 +1,177 @@
+"""The sign-in pages in Chromium, with its virtual authenticator, a real identity provider and the real CLI."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from playwright.async_api import Page, expect
+
+from controller.auth.signin import links
+from controller.auth.signin.types import PasskeyChallenge, PasskeySignin
+from controller.cli import config
+from controller.cli.auth.login import print_setup_link
+from controller.cli.main import main as flynn
+from controller.cli.session import Session
+from controller.daemon import ControllerDaemon
+from controller.errors import SigninExpired, SigninFailed
+from controller.state.keyspace import OIDC_PROVIDER_KEY
+from controller.state.store import encode
+from discovery.wire.errors import Unauthorized
+from discovery.wire.http.client import HttpClient
+from tests.controller.conftest import KEY
+from tests.support.browser import assert_accessible, browser_page, take_screenshots
+from tests.support.dashboard_client import PageClient
+from tests.support.oidc import running_oidc_provider
+from tests.support.signin import PASSWORD, totp_code
+
+GET_PASSKEY = """async options => JSON.stringify(
+    await navigator.credentials.get({publicKey: PublicKeyCredential.parseRequestOptionsFromJSON(options)}))"""
+
+
+@pytest.fixture
+async def page(web: PageClient) -> AsyncIterator[Page]:
+    """A browser without a session."""
+    async with browser_page(web.origin, web.address) as page:
+        yield page
+
+
+@pytest.fixture
+def api_url(controller: ControllerDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    monkeypatch.setenv("FLYNNRC", str(tmp_path / "flynnrc"))
+    return f"http://127.0.0.1:{controller.port}"
+
+
+async def press(page: Page, name: str) -> None:
+    await page.get_by_role("button", name=name, exact=True).last.click()
+
+
+async def check_page(page: Page, text: str) -> None:
+    await expect(page.locator("main")).to_contain_text(text)
+    await assert_accessible(page)
+    if directory := os.environ.get("SCREENSHOTS"):
+        await take_screenshots(page, Path(directory, "signin-" + text.lower().replace(" ", "-")))
+
+
+async def test_first_administrator_uses_every_factor(
+    page: Page, web: PageClient, controller: ControllerDaemon, api_url: str
+) -> None:
+    devtools = await page.context.new_cdp_session(page)
+    await devtools.send("WebAuthn.enable")
+    abilities = dict.fromkeys(("hasResidentKey", "hasUserVerification", "isUserVerified"), True)
+    authenticator = await devtools.send(
+        "WebAuthn.addVirtualAuthenticator", {"options": {"protocol": "ctap2", "transport": "internal", **abilities}}
+    )
+    link = await links.create(controller.backend.signin.accounts, None, web.origin)
+    await page.goto(link.url)
+    await check_page(page, "first administrator")
+    await page.get_by_label("User name").fill("alice")
+    await page.get_by_label("Password").fill("password12345")
+    await page.get_by_label("Passkey").check()
+    await press(page, "Save and sign in")
+    await check_page(page, "too easy to guess")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await press(page, "Save and sign in")
+    await check_page(page, "Save your recovery codes")
+    await page.reload()
+    await check_page(page, "already used")
+
+    await page.goto("/account")
+    await press(page, "Add authenticator app")
+    secret = await page.locator("#totp-key").inner_text()
+    await check_page(page, "Scan this")
+    await page.get_by_label("Code from the app").fill(totp_code(secret))
+    await press(page, "Save")
+    await check_page(page, "Six-digit codes")
+    token = next(cookie["value"] for cookie in await page.context.cookies() if cookie["name"] == "__Host-session")
+    await press(page, "Sign out")
+    await press(page, "Use a passkey")
+    await page.wait_for_url("/")
+
+    async with HttpClient(api_url, key=token) as api:
+        with pytest.raises(Unauthorized):
+            await api.request("GET", "/me")
+        for fault in ("isBogusSignature", "isBadUV", "other challenge"):
+            await devtools.send("WebAuthn.setResponseOverrideBits", {**authenticator, fault: True})
+            challenge = await api.request("POST", "/signin/passkey/challenge", into=PasskeyChallenge)
+            options = challenge.options | ({"challenge": "A" * 43} if fault == "other challenge" else {})
+            body = PasskeySignin(ticket=challenge.ticket, passkey=await page.evaluate(GET_PASSKEY, options))
+            with pytest.raises(SigninFailed, match="could not be verified"):
+                await api.request("POST", "/signin/passkey", body=body)
+            with pytest.raises(SigninExpired):
+                await api.request("POST", "/signin/passkey", body=body)
+
+    await page.context.clear_cookies()
+    await page.goto("/account")
+    await page.get_by_label("User name").fill("alice")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await press(page, "Continue")
+    await check_page(page, "Code from the app")
+    await page.get_by_label("Code from the app").fill(totp_code(secret, 1))
+    await press(page, "Sign in")
+    for button, result in (("End", "Session ended"), ("Remove", "factor removed"), ("Regenerate", "not shown again")):
+        await press(page, button)
+        if button != "End":
+            await page.locator("#confirm-yes").click()
+        await expect(page.get_by_text(result)).to_be_visible()
+    await press(page, "Change password")
+    await page.get_by_label("Current password").fill(PASSWORD)
+    await page.get_by_label("New password").fill(PASSWORD * 4)
+    await press(page, "Change")
+    await expect(page.get_by_text("Password changed")).to_be_visible()
+
+
+async def test_invited_user_signs_in_the_cli_through_a_provider(
+    page: Page,
+    web: PageClient,
+    controller: ControllerDaemon,
+    api_url: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    await asyncio.to_thread(flynn, ["cluster", "add", "default", api_url, KEY])
+    assert await asyncio.to_thread(flynn, ["login"]) != 0
+    assert await asyncio.to_thread(flynn, ["logout"]) != 0
+    await asyncio.to_thread(Session().request, "POST", "/users", None, {"name": "bob"})
+    await asyncio.to_thread(print_setup_link, Session(), "bob")
+    invitation = capsys.readouterr().out
+    config.path().unlink()
+
+    with running_oidc_provider(tmp_path, web.origin) as provider:
+        await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(provider))
+        await page.goto(re.findall(r"https://\S+#\S+", invitation)[0])
+        await press(page, "Use Example ID")
+        await page.locator("[name=login]").fill("subject-1")
+        await page.locator("[name=password]").fill("any")
+        await press(page, "Sign-in")
+        await press(page, "Continue")
+        await press(page, "Sign out")
+        await page.wait_for_url("/signin")
+        await page.goto("/signin/oidc/callback?code=stolen&state=stolen")
+        await check_page(page, "another browser")
+        await page.goto("/cli")
+        await press(page, "Use Example ID")
+        await check_page(page, "your own terminal")
+
+    arguments = re.findall(r"flynn (login .*)", invitation)[0].split()
+    code = "import sys, controller.cli.main as cli; sys.exit(cli.main())"
+    login = await asyncio.create_subprocess_exec(sys.executable, "-c", code, *arguments, stdout=asyncio.subprocess.PIPE)
+    assert login.stdout
+    await login.stdout.readuntil(b"code:\n\n")
+    await page.get_by_label("Code").fill((await login.stdout.readline()).decode().lower())
+    await press(page, "Continue")
+    await check_page(page, "30 days")
+    await press(page, "Approve")
+    assert b"as bob" in (await login.communicate())[0]
+
+    async with HttpClient(api_url, key=config.load().find("").key) as api:
+        assert b"bob" in await api.request("GET", "/me")
+        assert await asyncio.to_thread(flynn, ["logout"]) == 0
+        with pytest.raises(Unauthorized):
+            await api.request("GET", "/me")
+    assert config.load().find("").key == ""
