@@ -11,9 +11,9 @@ import hmac
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from controller.auth.directory import ROOT_NAME, TOKEN_PREFIX, DirectorySnapshot, UserDirectory, hash_secret
+from controller.auth.directory import ROOT_NAME, DirectorySnapshot, UserDirectory, hash_secret
 from controller.auth.permissions import ROOT_GRANT
-from controller.auth.types import Principal, PrincipalKind, User
+from controller.auth.types import TOKEN_PREFIX, Principal, PrincipalKind, User
 from controller.errors import TlsRequired
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized

@@ -20,7 +20,7 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from controller.auth.types import DEFAULT_TOKEN_TTLS_S, AccessToken, RoleGrant, Team, TokenKind, User
+from controller.auth.types import DEFAULT_TOKEN_TTLS_S, TOKEN_PREFIX, AccessToken, RoleGrant, Team, TokenKind, User
 from controller.errors import InvalidName, TeamNotFound, UserNotFound
 from controller.state import keyspace
 from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put, new_id
@@ -30,7 +30,6 @@ from discovery.types import Compare, Delete, KeyValue, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Unavailable
 
-TOKEN_PREFIX = "flynn_"  # noqa: S105 — lets secret scanners recognize a token
 TOKENS_PER_KIND_MAX = 100
 """The limit for each user. A further sign-in ends the oldest one, and a further API token is refused."""
 ROOT_NAME = "root"

@@ -16,6 +16,7 @@ ROLES: tuple[AccessRole, ...] = ("viewer", "deployer", "admin")
 TokenKind = Literal["session", "cli", "api"]
 """A browser session, the result of `flynn login`, or a scoped token for a program."""
 
+TOKEN_PREFIX = "flynn_"  # noqa: S105 — lets secret scanners recognize a token
 SESSION_IDLE_TIMEOUT_S = 3600.0
 TOKEN_TTL_MAX_S = 366 * 86400.0
 DEFAULT_TOKEN_TTLS_S: dict[TokenKind, float] = {"session": 12 * 3600.0, "cli": 30 * 86400.0, "api": 90 * 86400.0}

@@ -11,9 +11,8 @@ from urllib.parse import quote
 import click
 from msgspec.structs import replace
 
-from controller.auth.directory import TOKEN_PREFIX
 from controller.auth.signin.types import CliLogin, CliLoginPoll, CliLoginResult, NewCliLogin, SetupLink, SignedIn
-from controller.auth.types import CallerInfo, PrincipalKind
+from controller.auth.types import TOKEN_PREFIX, CallerInfo, PrincipalKind
 from controller.cli import config, output
 from controller.cli.config import ClusterProfile
 from controller.cli.session import (
