@@ -95,7 +95,7 @@ class Authenticator:
         if not password or not matches:
             raise Unauthorized(
                 "the controller key is missing or invalid",
-                hint="send the key as the HTTP Basic password; `hostd bootstrap` prints a `flynn cluster add` command",
+                hint="run `flynn login`, or send the key that `hostd bootstrap` prints as the HTTP Basic password",
             )
         return matches[0]
 
