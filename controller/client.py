@@ -31,6 +31,7 @@ from controller.types import (
     NewRelease,
     NewReviewApp,
     Release,
+    RepositoryAccess,
     ReviewResource,
     SshKey,
 )
@@ -220,6 +221,10 @@ class ControllerClient:
         return self._stream(
             f"/apps/{_quote_segment(app)}/log", LogLine, job=job, **({"follow": "1"} if is_following else {})
         )
+
+    async def repository_access(self, key: SshKey, app: App) -> RepositoryAccess:
+        """Return what the roles of a key's owner allow. Raises `SshKeyNotFound` or `AppNotFound`."""
+        return await self._request("GET", f"/keys/{_quote_segment(key.sha256)}/access/{app.id}", RepositoryAccess)
 
     async def ssh_key(self, fingerprint: str) -> SshKey:
         """Return an SSH key by its MD5 (`15:2d:…`) or `SHA256:…` fingerprint. Raises `SshKeyNotFound`."""

@@ -47,7 +47,7 @@ from typing import Any, cast
 import asyncssh
 import msgspec
 
-from buildpack.errors import PushRefused, RepositoryMissing
+from buildpack.errors import KeyNotAllowed, PushRefused, RepositoryMissing
 from buildpack.receive import activator, lfs
 from buildpack.receive.activator import CLEANUP_INTERVAL_S
 from buildpack.receive.audit import report_access
@@ -295,7 +295,8 @@ class GitServer:
         access.action = (
             "git_lfs" if request.operation else "git_fetch" if request.service == "upload-pack" else "git_push"
         )
-        app = await self._app(request.app, pusher)
+        is_read = request.service == "upload-pack" or request.operation == "download"
+        app = await self._app(request.app, pusher, is_read=is_read)
         if request.service == "upload-pack":
             if not self._hooks.is_receiving(app.id):
                 await self._bundles.update(app.id)
@@ -407,13 +408,21 @@ class GitServer:
         except ServiceError as error:
             log.info("failed to check the repository of app %s: %s", id, error)
 
-    async def _app(self, name: str, pusher: Pusher) -> App:
+    async def _app(self, name: str, pusher: Pusher, *, is_read: bool) -> App:
+        """Return the app if the key may use it. An app that the key's owner may not see is reported as missing."""
+        not_found = AppNotFound(f"there is no app named {name!r}", hint=f"to create it: flynn create {name}")
         try:
             app = await self._controller.app(name)
         except (AppNotFound, NotFound) as error:
             pusher.check_app_access(name, None)
-            raise AppNotFound(f"there is no app named {name!r}", hint=f"to create it: flynn create {name}") from error
+            raise not_found from error
         pusher.check_app_access(name, app)
+        if pusher.key.user_id:
+            allowed = await self._controller.repository_access(pusher.key, app)
+            if not allowed.can_fetch:
+                raise not_found
+            if not (is_read or allowed.can_push):
+                raise KeyNotAllowed(f"you may not push to {name}", hint="ask an admin of the app for the deployer role")
         return app
 
 

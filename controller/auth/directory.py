@@ -191,9 +191,14 @@ class UserDirectory:
         delete = Delete(keyspace.TEAMS_PREFIX + team.id)
         await self.change(lambda snapshot: [delete, *_drop_grants(snapshot, lambda grant: grant.team_id == team.id)])
 
-    async def forget_app(self, app_id: str) -> None:
-        """Remove the grants and tokens of an app that can no longer be restored."""
-        await self.change(lambda snapshot: _drop_grants(snapshot, lambda grant: grant.app_id == app_id))
+    async def forget_purged_apps(self) -> None:
+        """Remove the grants and tokens of apps that cannot be restored. Until then, they give access to nothing."""
+        current = await self.read()
+        grants = [grant for user in current.users.values() for grant in user.grants]
+        grants += [token.limit for token in current.tokens.values() if token.limit]
+        app_ids = {grant.app_id for grant in grants if grant.app_id} - {app.id for app in await self._store.apps()}
+        purged_ids = {app_id for app_id in app_ids if await self._store.is_purged(app_id)}
+        await self.change(lambda snapshot: _drop_grants(snapshot, lambda grant: grant.app_id in purged_ids))
 
     async def move_app(self, app: App, team: Team | None) -> None:
         """Move an app and its review apps to a team. The new version makes controllers check open streams again."""

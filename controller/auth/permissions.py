@@ -242,6 +242,8 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
     },
     "deployer": {
         Permission.APP_CREATE,
+        Permission.APP_DELETE,
+        Permission.APP_RESTORE,
         Permission.APP_SET_UP,
         Permission.APP_UPDATE,
         Permission.BUILD_CREATE,
@@ -345,11 +347,8 @@ def covers(grant: RoleGrant, target: AccessTarget) -> bool:
 
 def _required_role(permission: Permission, target: AccessTarget) -> RoleChoice:
     role: AccessRole = next((role for role, held in _PERMISSIONS_BY_ROLE.items() if permission in held), "admin")
-    if isinstance(target, App):
-        if permission is Permission.APP_DELETE and REVIEW_PARENT_META_KEY in target.meta:
-            role = "deployer"  # Deleting the branch with `git push` has the same effect.
-        if role == "deployer" and validation.is_system(target):
-            role = "admin"
+    if role == "deployer" and isinstance(target, App) and validation.is_system(target):
+        role = "admin"
     return RoleChoice(role=role, can_read_secrets=permission in _SECRET_PERMISSIONS)
 
 

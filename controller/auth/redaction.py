@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from controller.errors import ReleaseOutdated
 from controller.types import HIDDEN_VALUE, NewRelease, ProcessType, Release
+from discovery.wire.errors import Forbidden
 from hostd.types import SecretFile
 
 T = TypeVar("T")
@@ -16,6 +17,15 @@ T = TypeVar("T")
 
 def has_secrets(release: Release) -> bool:
     return bool(release.env) or any(process.env or process.files for process in release.processes.values())
+
+
+def has_hidden_values(release: Release) -> bool:
+    return has_secrets(release) and release == redacted(release)
+
+
+def hidden_values_error(app_name: str) -> Forbidden:
+    hint = "this needs a role that was granted with --secrets; the values of system apps are always hidden"
+    return Forbidden(f"you may not read the secrets of {app_name}", hint=hint)
 
 
 def redacted(release: Release) -> Release:

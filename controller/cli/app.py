@@ -12,7 +12,7 @@ from controller.cli import git, output
 from controller.cli.edge import sleep
 from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
-from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, Session
+from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
 from controller.errors import AppHasVolumes
 from controller.resources.types import ResourceInfo
 from controller.types import (
@@ -46,8 +46,9 @@ _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
     help="Git remote to add, or '' for none.",
 )
 @click.option("-y", "--yes", "is_confirmed", is_flag=True, help="Replace an existing git remote without asking.")
+@click.option("--team", default="", metavar="TEAM", help="The app's team. Default: FLYNN_TEAM, then your only team.")
 @with_app
-def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None:
+def create(session: Session, name: str, remote: str, team: str, is_confirmed: bool) -> None:
     """Create an app and add a git remote for it.
 
     A name has 1 to 40 lowercase letters, digits and dashes. The command prints the app's URL.
@@ -59,7 +60,7 @@ def create(session: Session, name: str, remote: str, is_confirmed: bool) -> None
         url = git.app_url(session.cluster.git_address, name)
         confirm_remote(remote, url, is_confirmed=is_confirmed, rename_hint="-r NAME to use another name")
     should_add_remote = bool(remote) and git.is_repository()
-    app = session.request("POST", "/apps", App, NewApp(name=name))
+    app = session.create_app(NewApp(name=name, team=team))
     url = git.app_url(session.cluster.git_address, app.name)
     if should_add_remote:
         git.set_remote(remote, url)
@@ -118,7 +119,7 @@ def info(session: Session, is_json: bool) -> None:
     app = session.request("GET", session.app_path(), App)
     routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
     formations = session.request("GET", session.app_path("formations"), list[Formation])
-    version = f"v{get_release(session, app.release_id).number}" if app.release_id else ""
+    version = f"v{get_release(session, app.release_id, WITHOUT_SECRETS).number}" if app.release_id else ""
     counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
     git_url = git.app_url(session.cluster.git_address, app.name)
     web_urls = get_urls(session)
@@ -191,17 +192,17 @@ def release_label(releases: list[Release], release_id: str) -> str:
     return next((f"v{release.number}" for release in releases if release.id == release_id), release_id)
 
 
-def get_release(session: Session, reference: str) -> Release:
+def get_release(session: Session, reference: str, query: dict[str, str] | None = None) -> Release:
     """Return the release with the given ID or version (`v3`). Raises `NotFound`."""
-    return session.request("GET", session.app_path("releases", reference), Release)
+    return session.request("GET", session.app_path("releases", reference), Release, query=query)
 
 
-def current_release(session: Session) -> Release | None:
+def current_release(session: Session, query: dict[str, str] | None = None) -> Release | None:
     """Return the app's current release, or `None` if it has none."""
     app = session.request("GET", session.app_path(), App)
     if not app.release_id:
         return None
     try:
-        return get_release(session, app.release_id)
+        return get_release(session, app.release_id, query)
     except NotFound:
         return None

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from controller.auth.redaction import has_hidden_values, hidden_values_error
 from controller.cli import output
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
@@ -37,7 +38,10 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
 
     app = session.request("GET", session.app_path(), App)
     check_changeable(app)
-    config = exported_config(read_snapshot(session, app.name))
+    snapshot = read_snapshot(session, app.name)
+    if has_secrets and has_hidden_values(snapshot.release):
+        raise hidden_values_error(app.name)
+    config = exported_config(snapshot)
     config = config if has_secrets else without_secrets(config)
     if is_json:
         output.print_json(to_document(config))

@@ -112,7 +112,7 @@ def apply_plan(session: Session, plan: ConfigPlan) -> None:
     if not plan.changes:
         return
     if not plan.snapshot.app.id:
-        app = session.request("POST", "/apps", App, NewApp(name=plan.target.name))
+        app = session.create_app(NewApp(name=plan.target.name))
         print(f"Created {app.name}", flush=True)
         snapshot = read_snapshot(session, app.name)
         plan = dataclasses.replace(plan, snapshot=snapshot, current=current_config(snapshot))

@@ -10,7 +10,7 @@ from contextlib import redirect_stdout
 from controller.appconfig.types import AppConfig, ProcessConfig
 from controller.cli.apply import apply_plan, plan_config
 from controller.cli.session import Session
-from controller.types import PLACEHOLDER_PROCESS, App, AppProbe, NewApp
+from controller.types import PLACEHOLDER_PROCESS, AppProbe, NewApp
 from discovery.wire import clock
 from discovery.wire.cli import CommandFailed
 from discovery.wire.errors import ServiceError
@@ -29,7 +29,7 @@ def check_image(session: Session, config: AppConfig) -> None:
     if not config.source or not config.source.image:
         return
     print(f"Checking that {config.source.image} can be pulled...", flush=True)
-    app = session.request("POST", "/apps", App, NewApp(name=f"image-check-{secrets.token_hex(4)}"))
+    app = session.create_app(NewApp(name=f"image-check-{secrets.token_hex(4)}"))
     pull_output = io.StringIO()
     try:
         with redirect_stdout(pull_output):

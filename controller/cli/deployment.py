@@ -14,7 +14,7 @@ from controller import types
 from controller.cli import output
 from controller.cli.app import get_release, release_label
 from controller.cli.options import json_option, with_app
-from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
 from controller.errors import DeploymentInProgress
 from controller.types import (
     COMPOSE_PROJECT_META_KEY,
@@ -148,7 +148,11 @@ def list_deployments(session: Session, is_json: bool) -> None:
     if is_json:
         output.print_json(deployments)
         return
-    releases = session.request("GET", session.app_path("releases"), list[Release]) if deployments else []
+    releases = (
+        session.request("GET", session.app_path("releases"), list[Release], query=WITHOUT_SECRETS)
+        if deployments
+        else []
+    )
     rows = [
         (
             deployment.id,

@@ -8,13 +8,14 @@ from collections.abc import Iterable
 import click
 import msgspec
 
+from controller.auth.redaction import hidden_values_error
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.envfile import parse_env_file, quote_value
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import Release, is_port
+from controller.types import HIDDEN_VALUE, Release, is_port
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -116,6 +117,8 @@ def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
     env = _visible_env(session, process_type)
     if key not in env:
         raise NotFound(f"{key} is not set", hint="`flynn env` lists the variables")
+    if env[key] == HIDDEN_VALUE:
+        raise hidden_values_error(session.app)
     if is_json:
         output.print_json(env[key])
     else:
@@ -199,6 +202,8 @@ def export_variables(session: Session, with_resources: bool, process_type: str, 
     elif resource_env:
         env = {key: value for key, value in env.items() if key not in resource_env}
         output.print_notice(f"Omitted {', '.join(sorted(resource_env))}; --with-resources includes resources")
+    if HIDDEN_VALUE in env.values():
+        raise hidden_values_error(session.app)
     if is_json:
         output.print_json(env)
         return

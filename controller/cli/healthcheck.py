@@ -14,7 +14,7 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import job_args, json_option, with_app
-from controller.cli.session import Session
+from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.types import App, Artifact, is_web, service_name
 from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
@@ -31,7 +31,7 @@ group = CliGroup("healthcheck", help="Manage the health checks of web processes.
 @with_app
 def list_checks(session: Session, is_json: bool) -> None:
     """Show the health check of each process type that has a port."""
-    release = current_release(session)
+    release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
     image = ImageDefaults()
     if release and release.artifact_ids:

@@ -17,7 +17,7 @@ from controller.cli.app import get_release, release_label
 from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
-from controller.cli.session import Session
+from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.types import AppJob, ClusterInfo, NewJob, Release, is_web
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
@@ -74,7 +74,9 @@ def waiting_reasons(session: Session) -> dict[str, str]:
 
 
 def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_command: bool) -> None:
-    releases = session.request("GET", session.app_path("releases"), list[Release]) if jobs else []
+    releases = (
+        session.request("GET", session.app_path("releases"), list[Release], query=WITHOUT_SECRETS) if jobs else []
+    )
     columns = {
         "ID": [job.id for job in jobs],
         "TYPE": [job.type or "run" for job in jobs],

@@ -11,6 +11,7 @@ from urllib.parse import quote
 
 import click
 
+from controller.auth.types import CallerInfo, UserInfo
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import APP_OPTION, Session
@@ -37,9 +38,22 @@ def list_keys(session: Session, is_json: bool) -> None:
     names = {app.id: app.name for app in session.request("GET", "/apps", list[App])} if has_restricted_keys else {}
     rows = []
     for key in keys:
-        apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps) or "all"
+        apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps)
+        apps = apps or ("by role" if key.user_id else "all")
         rows.append((key.sha256, key.comment, apps, output.format_age(key.created_at)))
-    output.print_table(("FINGERPRINT", "COMMENT", "APPS", "ADDED"), rows)
+    header = ("FINGERPRINT", "COMMENT", "APPS", "ADDED")
+    if not any(key.user_id for key in keys):
+        output.print_table(header, rows)
+        return
+    users = _user_names(session)
+    owners = [users.get(key.user_id, "(removed)") if key.user_id else "(none)" for key in keys]
+    output.print_table((*header, "USER"), [(*row, owner) for row, owner in zip(rows, owners, strict=True)])
+
+
+def _user_names(session: Session) -> dict[str, str]:
+    caller = session.request("GET", "/me", CallerInfo)
+    users = session.request("GET", "/users", list[UserInfo]) if "user_read" in caller.permissions else []
+    return {caller.principal.user_id: caller.principal.name} | {user.id: user.name for user in users}
 
 
 @group.command("add", example="flynn key add --app example colleague.pub")
@@ -62,7 +76,8 @@ def list_keys(session: Session, is_json: bool) -> None:
 def add(session: Session, file: str | None, apps: tuple[str, ...]) -> None:
     """Allow an SSH public key to push and clone.
 
-    Only the public key is read and sent. To create a key, run `ssh-keygen -t ed25519`.
+    Only the public key is read and sent. To create a key, run `ssh-keygen -t ed25519`. After `flynn login`, the key
+    belongs to you and follows your roles.
     """
     if app := click.get_current_context().meta.get(APP_OPTION):  # `flynn -a APP key add` also restricts the key.
         apps = (app, *apps)

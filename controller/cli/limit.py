@@ -11,7 +11,7 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app
-from controller.cli.session import Session
+from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.types import (
     BUILD_MEMORY_META_KEY,
     App,
@@ -71,7 +71,7 @@ def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
 @with_app
 def list_limits(session: Session, is_json: bool) -> None:
     """Show the limits of each process type."""
-    release = current_release(session)
+    release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
     if is_json:
         output.print_json(processes)

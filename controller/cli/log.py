@@ -13,7 +13,7 @@ import msgspec
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.options import json_option, with_app
-from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
 from controller.types import AccessLogSetting
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, WholeNumber
@@ -81,7 +81,7 @@ def log(
 
 def _warn_if_unknown(session: Session, process_type: str) -> None:
     """Warn about a type that the current release lacks. It is not an error, because older jobs may have that type."""
-    release = current_release(session)
+    release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
     if process_type not in processes:
         available_types = ", ".join(sorted({*processes, "run"}))

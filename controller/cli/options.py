@@ -41,7 +41,9 @@ def parse_duration_s(text: str | None) -> float | None:
     return int(match[1]) * output.DURATION_UNITS_S[match[2]]
 
 
-def app_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:
+def app_option(
+    *flags: str, help: str = "App to use. Default: FLYNN_APP, then the app of the git remote."
+) -> Callable[[CommandCallback], CommandCallback]:
     """Create the option that selects the app."""
     return click.option(
         *flags,
@@ -49,7 +51,7 @@ def app_option(*flags: str) -> Callable[[CommandCallback], CommandCallback]:
         expose_value=False,
         callback=_store_selection,
         shell_complete=completion.apps,
-        help="App to use. Default: FLYNN_APP, then the app of the git remote.",
+        help=help,
     )
 
 

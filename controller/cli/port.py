@@ -12,7 +12,7 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import json_option, with_app
-from controller.cli.session import Session
+from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.types import App, is_port, is_web, service_name
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
@@ -30,7 +30,7 @@ group = CliGroup("port", help="Manage the ports that TCP and UDP routes forward 
 @with_app
 def list_ports(session: Session, is_json: bool) -> None:
     """List the ports of each process type, and their services."""
-    release = current_release(session)
+    release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
     ports_by_type = {name: process.ports for name, process in sorted(processes.items()) if process.ports}
     if is_json:

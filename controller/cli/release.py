@@ -8,11 +8,12 @@ import sys
 
 import click
 
+from controller.auth.redaction import has_hidden_values
 from controller.cli import output
 from controller.cli.app import current_release, get_release
 from controller.cli.deployment import deploy
 from controller.cli.options import json_option, with_app, yes_option
-from controller.cli.session import Session
+from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.state import release_history
 from controller.types import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, App, Release
 from discovery.wire.cli import CliGroup, CommandFailed
@@ -35,7 +36,9 @@ def _find_release(session: Session, reference: str) -> Release:
 @with_app
 def list_releases(session: Session, is_json: bool) -> None:
     """List an app's releases, newest first."""
-    releases = session.request("GET", session.app_path("releases"), list[Release])
+    releases = session.request(
+        "GET", session.app_path("releases"), list[Release], query=None if is_json else WITHOUT_SECRETS
+    )
     releases.sort(key=lambda release: -release.number)
     if is_json:
         output.print_json(releases)
@@ -106,7 +109,9 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
         raise Conflict(f"v{target.number} is already the current release", hint=_LIST_HINT)
     if current is not None and target.number < current.number:
         print(f"Rolling back to v{target.number}; volumes and limits stay as they are")
-        print(f"Variables: {', '.join(release_history.changed_variables(current, target)) or 'no change'}", flush=True)
+        changes = release_history.changed_variables(current, target)
+        changes += ["hidden values may differ"] if has_hidden_values(target) else []
+        print(f"Variables: {', '.join(changes) or 'no change'}", flush=True)
         for name in sorted(target.processes.keys() - current.processes.keys() - {"release"}):
             print(f"Process type {name} is restored at scale 0. To start it, run: flynn scale {name}=1", flush=True)
     if not is_confirmed and sys.stdin.isatty():

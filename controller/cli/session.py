@@ -15,7 +15,7 @@ import socket
 import time
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Annotated, Any, TypeVar, overload
 from urllib.parse import quote
 
 import click
@@ -30,6 +30,9 @@ from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unaut
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
+if TYPE_CHECKING:
+    from controller.types import App, NewApp
+
 T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
 DEFAULT_REMOTE = "flynn"
@@ -41,6 +44,8 @@ RETRY_TIMEOUT_S = 5.0
 """How long to retry an idempotent request while the controller is unavailable."""
 RECONNECT_TIMEOUT_S = 30.0
 """How long a command that follows progress tolerates an unavailable controller."""
+WITHOUT_SECRETS = {"redact": ""}
+"""The query for releases whose values are not needed. The audit log then records no read of secrets."""
 APP_OPTION, CLUSTER_OPTION = "flynn.app", "flynn.cluster"
 """The keys of `click.Context.meta` that hold the values of `--app` and `--cluster`."""
 _LOOPBACK_PATTERN = re.compile(r"127(\.\d{1,3}){3}|::1|localhost")
@@ -138,6 +143,13 @@ class Session:
         if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):
             if not self._environment_cluster:
                 refresh_cluster_profile(self.cluster, self.client)
+
+    def create_app(self, new: NewApp) -> App:
+        """Create an app. `FLYNN_TEAM` is the default of its team."""
+        from controller.types import App  # Shell completion starts faster without this module.
+
+        team = new.team or os.environ.get("FLYNN_TEAM") or msgspec.UNSET
+        return self.request("POST", "/apps", App, msgspec.structs.replace(new, team=team))
 
     def app_path(self, *parts: str) -> str:
         """Return an API path below the app: `app_path("jobs", id)` is `/apps/APP/jobs/ID`."""

@@ -12,7 +12,7 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release
 from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
 from controller.cli.options import json_option, with_app, yes_option
-from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
 from controller.types import AppVolume, MoveVolume, ProcessType, Release
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, CommandFailed
@@ -34,7 +34,7 @@ def list_volumes(session: Session, is_json: bool) -> None:
         output.print_json(list(volumes.values()))
         return
     rows = []
-    if release := current_release(session):
+    if release := current_release(session, WITHOUT_SECRETS):
         for process_type, process in sorted(release.processes.items()):
             for mount in process.volumes:
                 name = _short_name(release, mount)

@@ -31,6 +31,7 @@ from controller.types import (
     NewJob,
     NewRelease,
     Release,
+    RepositoryAccess,
     RouteUrl,
     SshKey,
 )
@@ -62,6 +63,7 @@ class FakeController:
     def __init__(self, scratch_dir: Path) -> None:
         self.scratch_dir = scratch_dir
         self.apps: dict[str, App] = {}
+        self.repository_access = RepositoryAccess(can_fetch=False, can_push=False)
         self.keys: dict[str, SshKey] = {}
         self.artifacts: dict[str, Artifact] = {}
         self.releases: list[Release] = []
@@ -81,6 +83,7 @@ class FakeController:
             ("GET", "/cluster", self._cluster, None),
             ("POST", "/audit/git", self._report_git_access, GitAccess),
             ("GET", "/keys/{fingerprint}", self._key, None),
+            ("GET", "/keys/{fingerprint}/access/{app}", self._access, None),
             ("GET", "/apps/{app}", self._app, None),
             ("GET", "/apps/{app}/probe", self._probe, None),
             ("GET", "/apps/{app}/release", self._current_release, None),
@@ -124,6 +127,9 @@ class FakeController:
 
     async def _probe(self, _: RequestContext) -> AppProbe:
         return AppProbe(url=RouteUrl(route_id="1", url="http://a.test"), path="/", status=200)
+
+    async def _access(self, call: RequestContext) -> RepositoryAccess:
+        return self.repository_access
 
     async def _key(self, call: RequestContext) -> SshKey:
         key = self.keys.get(call.path["fingerprint"])

@@ -18,9 +18,7 @@ PROBE = ("bash", "-c", 'for target; do (exec 3<>"/dev/tcp/$target") && echo open
 
 
 def move(node: Machine, app: str, team: str) -> None:
-    record = json.loads(node.run("flynn", "-a", app, "info", "--json"))["app"] | {"team_id": team}
-    body = {"key": f"/controller/desired/apps/{record['id']}".encode(), "value": json.dumps(record).encode()}
-    node.request("discovery/discovery.sock", "/v3/kv/put", dict, body)
+    node.run("flynn", "-a", app, "team", "move", team)
 
 
 def results(node: Machine, app: str, *command: str) -> set[str]:
@@ -31,6 +29,8 @@ def results(node: Machine, app: str, *command: str) -> set[str]:
 def two_teams(lab: Lab, node: Machine) -> None:
     lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["command"])
     node.run("flynn", "create", "rival")
+    for team in ("red", "blue"):
+        node.run("flynn", "team", "create", team)
     move(node, "hello", "red")
     move(node, "rival", "blue")
     node.run("flynn", "-a", "rival", "deploy", cwd="/root/hello")

@@ -426,6 +426,8 @@ class AppRestore:
             counter = await self._store.get(keyspace.release_number(app.id))
             guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
             number = max([int(counter.value) if counter else 0, *(release.number for release in saved_app.releases)])
+            if current := await self._records.get(keyspace.app(app.id), App):  # A restore does not undo a revocation.
+                app = replace(app, team_id=current[0].team_id, allowed_clients=current[0].allowed_clients)
             writes: list[WriteOperation] = [
                 Put(keyspace.app(app.id), encode(replace(app, updated_at=clock.now_s()))),
                 Put(keyspace.app_name(app.name), app.id.encode()),

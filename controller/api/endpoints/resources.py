@@ -83,6 +83,13 @@ async def get_resource(request: ApiRequest[None]) -> ResourceInfo:
     return await _for_caller(request, await request.backend.resources.get(request.http.path["resource"]))
 
 
+@endpoints.add("GET", "/resources/{resource}/jobs", Permission.RESOURCE_LIST)
+async def list_server_jobs(request: ApiRequest[None]) -> list[AppJob]:
+    """List the jobs of the members of a resource's server."""
+    server = await request.backend.store.app((await get_resource(request)).appliance)
+    return [job for job in await request.backend.jobs.list_jobs(server, include_ended=False) if job.type]
+
+
 @endpoints.add("DELETE", "/resources/{resource}", Permission.RESOURCE_ADMINISTER)
 async def purge_resource(request: ApiRequest[None]) -> None:
     """Delete a removed resource now."""

@@ -172,7 +172,7 @@ class ProjectDeployer:
 
     def _create_app(self, name: str, main: str, undo: ExitStack) -> App:
         meta = {COMPOSE_PROJECT_META_KEY: self._project.name, _SERVICE_META_KEY: main}
-        app = self._session.request("POST", "/apps", App, NewApp(name=name, meta=meta))
+        app = self._session.create_app(NewApp(name=name, meta=meta))
         undo.callback(self._session.request, "DELETE", f"/apps/{app.id}", query={"temporary": ""})
         return app
 

@@ -190,7 +190,7 @@ def resize(session: Session, reference: str | None, memory_bytes: int, volume_by
 
 def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volume_bytes: int) -> None:
     """Change the limits of a resource's server, and wait until it has restarted. 0 keeps a value."""
-    jobs_path = f"/apps/{old.appliance}/jobs"
+    jobs_path = resource_path(old.name, "jobs")
     jobs = session.request("GET", jobs_path, list[AppJob])
     body = ApplianceResize(memory_bytes=memory_bytes, volume_bytes=volume_bytes)
     new = session.request("POST", resource_path(old.name, "limits"), ResourceInfo, body)

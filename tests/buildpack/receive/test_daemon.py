@@ -14,12 +14,13 @@ from unittest.mock import Mock
 import asyncssh
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from buildpack.errors import PushRefused
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from controller.errors import InvalidName
-from controller.types import NewJob, ProcessType, Release
+from controller.types import NewJob, ProcessType, Release, RepositoryAccess
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestServer
@@ -624,3 +625,17 @@ def test_cancelled_session_leaks_no_process() -> None:
         await cancel_after(asyncio.ensure_future(daemon._run_git_session(session, ["cat"], {})), iterations)
 
     assert find_leaks(scenario, 20) == []
+
+
+async def test_key_of_a_user_follows_the_users_role(server: GitTestServer) -> None:
+    server.controller.add_app("example")
+    git, url = server.git(key="alice"), server.url("example")
+    await git.commit(STATIC_SITE_FILES)
+    key = server.controller.keys[server.fingerprint("alice")]
+    server.controller.keys[key.sha256] = replace(key, user_id="alice")
+    assert "there is no app named 'example'" in (await git("ls-remote", url)).text
+    server.controller.repository_access = RepositoryAccess(can_fetch=True, can_push=False)
+    assert (await git("ls-remote", url)).status == 0
+    assert "you may not push to example" in (await git("push", url, "master")).text
+    server.controller.repository_access = RepositoryAccess(can_fetch=True, can_push=True)
+    assert (await git("push", url, "master")).status == 0

@@ -12,45 +12,20 @@ from starlette.routing import Route, WebSocketRoute
 from controller.api import app as api
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.auth.authenticator import Authenticator
-from controller.auth.permissions import Permission, Principal
+from controller.auth.permissions import Permission
+from controller.auth.types import Principal
 from controller.daemon import ControllerDaemon
-from controller.types import App, NewApp
+from controller.types import App
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_tcp
+from tests.controller.api.access import ACCESS_TABLE, fill_path, request_body
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, PUSH_KEY, running_app
-from tests.controller.fake_host import FakeHost
-
-REQUEST_BODIES = {
-    "AccessLogSetting": {"is_enabled": False},
-    "AppRename": {"name": "shop"},
-    "GitAccess": {"fingerprint": "", "address": ""},
-    "GitBranch": {"url": ""},
-    "NewAlertChannel": {"name": "", "url": ""},
-    "Maintenance": {"is_enabled": False},
-    "SleepSettings": {"after_s": 0},
-    "MoveVolume": {"host_id": "one"},
-    "NewArtifact": {"kind": "image", "layers": []},
-    "NewAutoscaleRule": {"min_count": 1, "max_count": 2},
-    "NewCertificate": {"certificate": ""},
-    "NewDeployment": {"release_id": "v1"},
-    "NewJob": {"args": ["sh"]},
-    "NewLogDrain": {"url": ""},
-    "NetworkPeer": {"kind": "app", "name": "x"},
-    "NewSshKey": {"public_key": ""},
-    "NewRelease": {"artifact_ids": [], "env": {"A": "b"}},
-    "NewResource": {"provider": "postgres"},
-    "NewResourceJob": {"operation": "console"},
-    "NewReviewApp": {"branch": "fix"},
-    "NewSchedule": {"name": "a", "cron_expression": "* * * * *", "args": ["sh"]},
-    "ReleaseRef": {"release_id": "v1"},
-    "Scale": {"processes": {}},
-}
-"""A well-formed body for each type with required fields. None of them is a request that a push would make."""
+from tests.controller.conftest import KEY, PUSH_KEY
 
 ALL_ENDPOINTS = {f"{endpoint.method} {endpoint.path}" for endpoint in api.ENDPOINTS}
-PUBLIC_ENDPOINTS = {"GET /ping", "GET /dashboard", "GET /openapi.json", "POST /webhooks/{app_id}"}
+PUBLIC_ENDPOINTS = {name for name, rule in ACCESS_TABLE.items() if "public" in rule}
+CLUSTER_KEY_ENDPOINTS = {name for name, rule in ACCESS_TABLE.items() if not {"user", "git-receive"} & set(rule)}
 PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /cluster",
     "GET /cluster/ca",
@@ -59,6 +34,7 @@ PUSH_KEY_SYSTEM_APP_ENDPOINTS = PUBLIC_ENDPOINTS | {
     "GET /artifacts",
     "POST /audit/git",
     "GET /keys/{fingerprint}",
+    "GET /keys/{fingerprint}/access/{app_id}",
 }
 PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /apps/{app}/jobs",
@@ -71,33 +47,22 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "GET /deployments/{deployment}/events",
 }
 JOB_ACCESS_ENDPOINTS = {"GET /apps/{app}/jobs/{job}/attach", "GET /apps/{app}/jobs/{job}/exec"}
-APP_WRITE_ENDPOINTS = {name for name in ALL_ENDPOINTS if "{app}" in name and not name.startswith("GET ")}
-CLUSTER_KEY_SYSTEM_APP_ENDPOINTS = (ALL_ENDPOINTS - APP_WRITE_ENDPOINTS - JOB_ACCESS_ENDPOINTS) | {
+APP_WRITE_ENDPOINTS = {
+    name for name in ALL_ENDPOINTS if re.search(r"{(app|resource)}", name) and not name.startswith("GET ")
+}
+CLUSTER_KEY_SYSTEM_APP_ENDPOINTS = (CLUSTER_KEY_ENDPOINTS - APP_WRITE_ENDPOINTS - JOB_ACCESS_ENDPOINTS) | {
     "PUT /apps/{app}/scale"
 }
 
 
-@pytest.fixture
-async def path_params(client: FullControllerClient, host: FakeHost) -> dict[str, str]:
-    """Create an app with one deployment and one web job, and return their IDs."""
-    app = await running_app(client, host, 1)
-    (job,), (deployment,) = await client.jobs(app.id), await client.deployments(app.id)
-    deleted = await client.delete_app((await client.create_app(NewApp(name="deleted"))).id)
-    return {"app": app.id, "deleted_app": deleted.app_id, "job": job.id, "deployment": deployment.id}
-
-
-def fill_path(path: str, params: dict[str, str]) -> str:
-    return re.sub(r"\{(\w+)\}", lambda match: params.get(match[1], "x"), path)
-
-
 async def request_status(http: HttpClient, endpoint: ApiEndpoint, params: dict[str, str]) -> int:
-    body = msgspec.json.encode(REQUEST_BODIES.get(endpoint.body_type.__name__, {})) if endpoint.body_type else b""
+    body = request_body(endpoint)
     status, _ = await http.exchange(endpoint.method, fill_path(endpoint.path, params), data=body, timeout_s=20)
     return status
 
 
 async def test_every_route_checks_the_permission_of_its_endpoint(
-    controller: ControllerDaemon, path_params: dict[str, str], monkeypatch: pytest.MonkeyPatch
+    controller: ControllerDaemon, own: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked_permissions: list[Permission] = []
 
@@ -113,15 +78,15 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
             if isinstance(route, WebSocketRoute):
                 endpoint = endpoints["GET", route.path]
                 with pytest.raises(Forbidden):
-                    async with http.websocket(fill_path(route.path, path_params)):
+                    async with http.websocket(fill_path(route.path, own)):
                         pass
             else:
                 assert isinstance(route, Route)
                 (method,) = set(route.methods or ()) - {"HEAD"}
                 endpoint = endpoints[method, route.path]
-                assert await request_status(http, endpoint, path_params) == 403, (method, route.path)
+                assert await request_status(http, endpoint, own) == 403, (method, route.path)
             assert checked_permissions.pop() is endpoint.permission
-    assert {endpoint.permission for endpoint in api.ENDPOINTS} == set(Permission)
+    assert {endpoint.permission for endpoint in api.ENDPOINTS} == set(Permission) - {Permission.SECRET_READ}
 
 
 @pytest.mark.parametrize(
@@ -131,13 +96,13 @@ async def test_every_route_checks_the_permission_of_its_endpoint(
         pytest.param("x" * 32, False, PUBLIC_ENDPOINTS, 401, id="unknown-key"),
         pytest.param(PUSH_KEY, False, PUSH_KEY_ORDINARY_APP_ENDPOINTS, 403, id="push-key"),
         pytest.param(PUSH_KEY, True, PUSH_KEY_SYSTEM_APP_ENDPOINTS, 403, id="push-key-on-system-app"),
-        pytest.param(KEY, False, ALL_ENDPOINTS, 403, id="cluster-key"),
+        pytest.param(KEY, False, CLUSTER_KEY_ENDPOINTS, 403, id="cluster-key"),
         pytest.param(KEY, True, CLUSTER_KEY_SYSTEM_APP_ENDPOINTS, 403, id="cluster-key-on-system-app"),
     ],
 )
 async def test_principal_reaches_exactly_the_expected_handlers(
     controller: ControllerDaemon,
-    path_params: dict[str, str],
+    own: dict[str, str],
     monkeypatch: pytest.MonkeyPatch,
     key: str,
     is_system_app: bool,
@@ -148,17 +113,17 @@ async def test_principal_reaches_exactly_the_expected_handlers(
         """Replace every handler, so that no request changes the state that later requests are checked against."""
 
     if is_system_app:
-        await controller.store.change_app(
-            path_params["app"], lambda app: msgspec.structs.replace(app, meta={"system": "true"})
-        )
+        await controller.store.change_app(own["app"], lambda app: msgspec.structs.replace(app, meta={"system": "true"}))
     monkeypatch.setattr(api, "ENDPOINTS", [replace(endpoint, handler=no_content) for endpoint in api.ENDPOINTS])
-    application = api.create_application(controller.backend, Authenticator([KEY], [PUSH_KEY]))
+    application = api.create_application(
+        controller.backend, Authenticator(controller.backend.directory, [KEY], [PUSH_KEY])
+    )
     async with (
         listen_tcp(application, "127.0.0.1", 0) as port,
         HttpClient(f"http://127.0.0.1:{port}", key=key) as http,
     ):
         statuses = {
-            f"{endpoint.method} {endpoint.path}": await request_status(http, endpoint, path_params)
+            f"{endpoint.method} {endpoint.path}": await request_status(http, endpoint, own)
             for endpoint in api.ENDPOINTS
         }
     assert statuses == {name: 204 if name in allowed_endpoints else denied_status for name in ALL_ENDPOINTS}
@@ -166,11 +131,11 @@ async def test_principal_reaches_exactly_the_expected_handlers(
 
 @pytest.mark.parametrize(("key", "error"), [("", Unauthorized), ("x" * 32, Unauthorized), (PUSH_KEY, Forbidden)])
 async def test_websocket_upgrade_requires_the_cluster_key(
-    controller: ControllerDaemon, path_params: dict[str, str], key: str, error: type[Exception]
+    controller: ControllerDaemon, own: dict[str, str], key: str, error: type[Exception]
 ) -> None:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", key) as client:
         with pytest.raises(error):
-            async with client.attach(path_params["app"], path_params["job"]):
+            async with client.attach(own["app"], own["job"]):
                 pass
 
 

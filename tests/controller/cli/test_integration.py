@@ -287,3 +287,20 @@ async def test_exec_is_refused_in_a_job_with_other_code_than_the_release(
         builder = await client.create_artifact(NewArtifact(kind="image", layers=layers))
         job = await client.run_job(app.id, NewJob(args=("serve",), artifact_ids=(builder.id,), is_detached=True))
     assert "does not run the code of example" in (await flynn("exec", job.id, "env", code=77)).err
+
+
+async def test_ci_token_changes_an_app_without_reading_its_secrets(
+    flynn: AsyncFlynnRunner, real_controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await flynn("team", "create", "shop")
+    await flynn("create", "example", "--team", "shop")
+    await flynn("env", "set", "KEY=hunter2")
+    assert "exactly one scope" in (await flynn("token", "create", "ci", code=64)).err
+    token = (await flynn("token", "create", "ci", "--role", "deployer", "--team", "shop")).out.strip()
+    with monkeypatch.context() as patch:
+        patch.setenv("FLYNN_DOMAIN", f"http://127.0.0.1:{real_controller.port}")
+        patch.setenv("FLYNN_KEY", token)
+        await flynn("env", "set", "COLOR=blue")
+        assert (await flynn("env")).out == "COLOR=(hidden)\nKEY=(hidden)\n"
+        assert "may not read the secrets" in (await flynn("env", "export", code=77)).err
+    assert (await flynn("env")).out == "COLOR=blue\nKEY=hunter2\n"

@@ -110,6 +110,9 @@ async def test_cluster_key_cannot_change_system_apps(
         ("DELETE", "/apps/{app}/drains/{drain}"): None,
         ("POST", "/apps/{app}/network/allow"): {"kind": "app", "name": "x"},
         ("POST", "/apps/{app}/network/revoke"): {"kind": "app", "name": "x"},
+        ("PUT", "/apps/{app}/team"): {"team": ""},
+        ("PUT", "/apps/{app}/members/{user}"): {"role": "viewer"},
+        ("DELETE", "/apps/{app}/members/{user}"): None,
         ("PUT", "/apps/{app}/setup"): {},
         ("POST", "/apps/{app}/rename"): {"name": "other"},
         ("POST", "/apps/{app}/restart"): {},
@@ -135,7 +138,7 @@ async def test_cluster_key_cannot_change_system_apps(
     table = [endpoint for endpoint in ENDPOINTS if "{app}" in endpoint.path]
     mutating_endpoints = [endpoint for endpoint in table if endpoint.method != "GET" or endpoint.kind == "websocket"]
     assert {(endpoint.method, endpoint.path) for endpoint in mutating_endpoints} == bodies.keys()
-    names = dict.fromkeys(("job", "name", "resource", "route", "schedule", "type", "volume"), "x")
+    names = dict.fromkeys(("job", "name", "resource", "route", "schedule", "type", "user", "volume"), "x")
     async with HttpClient(client.address, key=KEY) as http:
         for (method, path), body in bodies.items():
             with pytest.raises(AppProtected):

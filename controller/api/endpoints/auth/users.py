@@ -10,7 +10,7 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.directory import DirectorySnapshot
 from controller.auth.permissions import AccessTarget, Permission, check_permission, covers, has_role
 from controller.auth.types import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
-from controller.state import keyspace
+from controller.state import keyspace, validation
 from controller.state.store import new_id
 from controller.types import REVIEW_PARENT_META_KEY, App
 from discovery.wire import clock
@@ -57,6 +57,8 @@ def _delegated_grant(request: ApiRequest[Any], choice: RoleChoice, target: Acces
             f"{request.principal.name} is not {role} of {target.name if target else 'the cluster'}",
             hint="you can pass on only the access that you have; `flynn user me` shows it",
         )
+    if isinstance(target, App):
+        validation.check_changeable(target)  # Backups omit every record that refers to a system app.
     team_id, app_id = _scope_ids(target)
     return RoleGrant(role=choice.role, can_read_secrets=choice.can_read_secrets, team_id=team_id, app_id=app_id)
 

@@ -49,6 +49,7 @@ async def delete_app(request: ApiRequest[None]) -> AppDeleted:
         await backend.trash.delete(app.id, request.audit.actor)
         if has_flag("purge"):
             await _purge(backend, app)
+    await backend.directory.forget_purged_apps()
     return AppDeleted(app_id=app.id, route_count=len(routes), release_count=len(releases), volume_count=len(volumes))
 
 
@@ -81,6 +82,7 @@ async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
 async def purge_app(request: ApiRequest[None]) -> None:
     """Permanently delete a deleted app by its ID, with the resources that no other app uses."""
     await _purge(request.backend, request.app)
+    await request.backend.directory.forget_purged_apps()
 
 
 async def _purge(backend: ApiBackend, app: App) -> None:

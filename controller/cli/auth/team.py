@@ -1,0 +1,65 @@
+"""`flynn team`: group apps, so that roles and network access apply to all of them."""
+
+from __future__ import annotations
+
+from urllib.parse import quote
+
+import click
+
+from controller.auth.types import AppMove, NewTeam, Team
+from controller.cli import output
+from controller.cli.options import json_option, with_app, with_cluster
+from controller.cli.session import Session
+from controller.types import App
+from discovery.wire.cli import CliGroup
+from discovery.wire.errors import Invalid
+
+group = CliGroup("team", help="Manage teams and their apps.", default_command="list")
+
+
+@group.command("list", example="flynn team")
+@json_option
+@with_cluster
+def list_teams(session: Session, is_json: bool) -> None:
+    """List your teams with their apps. `flynn user list --team NAME` lists a team's members."""
+    teams = session.request("GET", "/teams", list[Team])
+    if is_json:
+        output.print_json(teams)
+        return
+    apps = session.request("GET", "/apps", list[App])
+    rows = [(team.name, ", ".join(app.name for app in apps if app.team_id == team.id)) for team in teams]
+    output.print_table(("TEAM", "APPS"), rows)
+
+
+@group.command("create", example="flynn team create shop")
+@click.argument("name", help="The team's name.")
+@with_cluster
+def create(session: Session, name: str) -> None:
+    """Create a team."""
+    session.request("POST", "/teams", Team, NewTeam(name=name))
+    print(f"Created team {name}")
+
+
+@group.command("delete", example="flynn team delete shop")
+@click.argument("name", help="The team's name.")
+@with_cluster
+def delete(session: Session, name: str) -> None:
+    """Delete a team that has no apps, with the roles and tokens for it."""
+    session.request("DELETE", f"/teams/{quote(name, safe='')}")
+    print(f"Deleted team {name}")
+
+
+@group.command("move", example="flynn -a storefront team move shop")
+@click.argument("name", default="", help="The app's new team.")
+@click.option("--none", "has_no_team", is_flag=True, help="Leave the app without a team.")
+@with_app
+def move(session: Session, name: str, has_no_team: bool) -> None:
+    """Move an app and its review apps to a team.
+
+    The app and those of its former team can then no longer connect to each other's ports, unless `flynn network` allows
+    it. Roles on the app itself remain.
+    """
+    if bool(name) == has_no_team:
+        raise Invalid("the app needs exactly one destination", hint="pass a team's name, or --none")
+    app = session.request("PUT", session.app_path("team"), App, AppMove(team=name))
+    print(f"Moved {app.name} to team {name}" if name else f"{app.name} now has no team")

@@ -1,0 +1,23 @@
+"""Two teams, each given as the path parameters of its objects."""
+
+from __future__ import annotations
+
+import pytest
+
+from controller.daemon import ControllerDaemon
+from tests.controller.api.access import add_tenant
+from tests.controller.client import FullControllerClient
+
+
+@pytest.fixture
+async def own(
+    controller: ControllerDaemon, client: FullControllerClient, monkeypatch: pytest.MonkeyPatch
+) -> dict[str, str]:
+    monkeypatch.setattr("controller.resources.service.ADD_TIMEOUT_S", 0)  # The fake host starts no database.
+    monkeypatch.setattr("controller.apps.rollout.MIN_UPTIME_S", 0.05)
+    return await add_tenant(controller, client, "apricot")
+
+
+@pytest.fixture
+async def foreign(controller: ControllerDaemon, client: FullControllerClient, own: dict[str, str]) -> dict[str, str]:
+    return await add_tenant(controller, client, "blueberry")
