@@ -9,7 +9,7 @@ import pytest
 
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
-from controller.types import Event
+from controller.types import Event, NewJob
 from discovery.wire.attach import frames
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import iter_frames
@@ -41,18 +41,20 @@ async def test_loss_of_access_ends_streams_and_terminals(
     session = await sign_in(controller, "alice", grant)
     token, secret = await directory.create_token((await directory.read()).user("alice").id, "api", limit=grant)
     job_path = f"/apps/apricot/jobs/{own['job']}"
+    shell = await controller.jobs.run(await controller.store.app("apricot"), NewJob(args=("serve",)))
     async with (
         running_controller(discovery, "second") as second,
         connect(second, session if cause == "sign-out" else secret) as http,
         connect(controller, session if cause == "sign-out" else KEY) as admin,
-        http.websocket(f"{job_path}/attach") as terminal,
+        http.websocket(f"/apps/apricot/jobs/{shell.id}/attach") as terminal,
     ):
         streams = [http.events(path, dict) for path in (f"{job_path}/wait", "/apps/apricot/changes")]
         streams.append(http.events("/events", dict, {"app": "apricot"}))
         for stream in streams:
             await anext(stream)
         await terminal.send_bytes(frames.encode(frames.DataFrame(frames.STDIN, b"hello")))
-        assert await anext(output := iter_frames(terminal)) == frames.DataFrame(frames.STDOUT, b"HELLO")
+        output = iter_frames(terminal)
+        assert await anext(output) == frames.DataFrame(frames.STDOUT, b"HELLO")
 
         assert discovery.process
         if cause == "store":
