@@ -25,13 +25,13 @@ from controller.types import (
     Deployment,
     DeploymentEvent,
     GitAccess,
+    GitPermissions,
     NewArtifact,
     NewDeployment,
     NewJob,
     NewRelease,
     NewReviewApp,
     Release,
-    RepositoryAccess,
     ReviewResource,
     SshKey,
 )
@@ -222,9 +222,9 @@ class ControllerClient:
             f"/apps/{_quote_segment(app)}/log", LogLine, job=job, **({"follow": "1"} if is_following else {})
         )
 
-    async def repository_access(self, key: SshKey, app: App) -> RepositoryAccess:
+    async def repository_access(self, key: SshKey, app: App) -> GitPermissions:
         """Return what the roles of a key's owner allow. Raises `SshKeyNotFound` or `AppNotFound`."""
-        return await self._request("GET", f"/keys/{_quote_segment(key.sha256)}/access/{app.id}", RepositoryAccess)
+        return await self._request("GET", f"/keys/{_quote_segment(key.sha256)}/access/{app.id}", GitPermissions)
 
     async def ssh_key(self, fingerprint: str) -> SshKey:
         """Return an SSH key by its MD5 (`15:2d:…`) or `SHA256:…` fingerprint. Raises `SshKeyNotFound`."""

@@ -926,7 +926,7 @@ class SshKey(StrictStruct, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class RepositoryAccess(msgspec.Struct, frozen=True, kw_only=True):
+class GitPermissions(msgspec.Struct, frozen=True, kw_only=True):
     """What the owner of an SSH key may do with an app's git repository."""
 
     can_fetch: bool

@@ -19,7 +19,7 @@ _NAME_PATTERN = re.compile(r"[^\s:/\x00]{1,256}")
 
 
 @dataclass(frozen=True, kw_only=True)
-class ImageUser:
+class PasswdUser:
     """The identity of a process. `home` is empty if unknown. `groups` are the supplementary groups."""
 
     uid: int
@@ -28,7 +28,7 @@ class ImageUser:
     groups: tuple[int, ...] = ()
 
 
-def find_user(layers: Sequence[Path], text: str) -> ImageUser:
+def find_user(layers: Sequence[Path], text: str) -> PasswdUser:
     """Resolve `USER[:GROUP]` in the image that consists of `layers`, bottom first. Blocks.
 
     Names and numeric IDs may be mixed. An unknown numeric user is used as is, with group 0 by default. Without
@@ -44,7 +44,7 @@ def find_user(layers: Sequence[Path], text: str) -> ImageUser:
     name, account = _lookup_user(read(layers, "etc/passwd"), user)
     if account is None and not _ID_PATTERN.fullmatch(user):
         raise NameInvalid(f"the image has no user {user[:80]!r}", hint="use a numeric user ID instead")
-    account = account or ImageUser(uid=int(user), gid=0)
+    account = account or PasswdUser(uid=int(user), gid=0)
     if _ID_PATTERN.fullmatch(group):
         return replace(account, gid=int(group))
     groups = _parse_groups(read(layers, "etc/group"))
@@ -56,14 +56,14 @@ def find_user(layers: Sequence[Path], text: str) -> ImageUser:
     return replace(account, groups=tuple(sorted(supplementary_gids - {account.gid}))[:_GROUPS_MAX])
 
 
-def _lookup_user(content: bytes, name_or_uid: str) -> tuple[str, ImageUser | None]:
+def _lookup_user(content: bytes, name_or_uid: str) -> tuple[str, PasswdUser | None]:
     for line in content.decode("utf-8", "replace").split("\n"):
         fields = line.split(":")
         if len(fields) < 6 or not (_ID_PATTERN.fullmatch(fields[2]) and _ID_PATTERN.fullmatch(fields[3])):
             continue
         if name_or_uid in (fields[0], str(int(fields[2]))):
             home = fields[5] if fields[5].startswith("/") and "\0" not in fields[5] and len(fields[5]) < 4096 else ""
-            return fields[0], ImageUser(uid=int(fields[2]), gid=int(fields[3]), home=home)
+            return fields[0], PasswdUser(uid=int(fields[2]), gid=int(fields[3]), home=home)
     return "", None
 
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from controller.api.routing import ApiRequest
-from controller.api.targets import app_by_id, resource_owners
+from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission, check_permission
 from controller.errors import ArtifactNotFound
 from controller.resources.records import find_resource, resource_not_found
@@ -28,12 +28,9 @@ from controller.types import (
     NewApp,
     NewJob,
     NewRelease,
-    NewRoute,
     Release,
 )
 from discovery.wire.errors import Forbidden
-from router.client import canonical_name, normalize_host
-from router.errors import RouteExists
 
 _PLATFORM_META_KEYS = {APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY}
 _REVIEW_SOURCE_META_KEYS = {REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY}
@@ -62,8 +59,6 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
                 raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
         case NewResource() if body.source:
             await _check_resource(permission, request, body.source.resource)
-        case NewRoute() if body.domain:
-            await _check_host_name(request, normalize_host(body.domain))
 
 
 def _reserved(action: str) -> Forbidden:
@@ -74,7 +69,7 @@ async def _check_resource(permission: Permission, request: ApiRequest[Any], name
     backend = request.backend
     owners = await resource_owners(backend.store, find_resource(await backend.resources.inventory.read(), name))
     request.check_visible(owners, resource_not_found(name))
-    needed = [permission] if permission is Permission.RESOURCE_ADMINISTER else []
+    needed: list[Permission] = [permission] if permission is Permission.RESOURCE_ADMINISTER else []
     if isinstance(request.body, NewAttachment | NewResource) and all(not a or a.id != request.app.id for a in owners):
         needed = [Permission.RESOURCE_ATTACH, Permission.SECRET_READ]  # A further app gets the data.
     if not all(request.can(item, owner) for item in needed for owner in owners):
@@ -118,21 +113,3 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
 def _host_ports(releases: Sequence[NewRelease]) -> set[tuple[str, int]]:
     ports = (port for release in releases for process in release.processes.values() for port in process.ports)
     return {(port.protocol, port.number) for port in ports if port.number}
-
-
-async def _check_host_name(request: ApiRequest[Any], domain: str) -> None:
-    """Refuse a host name that another app serves, directly or by a wildcard, unless the caller administers it."""
-    settings = await request.backend.provisioner.edge_settings()
-    name = canonical_name(domain, settings)
-    if name.startswith("*.") and f".{settings.domain}".endswith(name[1:]):
-        raise _reserved("route a wildcard that covers the cluster's domain")
-    owner_ids: dict[str, set[str]] = {}
-    for route in await request.backend.routes.list():
-        pattern = canonical_name(route.domain, settings)
-        if pattern == name or (pattern.startswith("*.") and name.endswith(pattern[1:])):
-            owner_ids.setdefault(pattern, set()).add(route.owner)
-    # The most specific pattern is the one whose traffic the new route would take.
-    for owner_id in owner_ids.get(name) or owner_ids.get(max(owner_ids, key=len, default=""), ()):
-        if not request.can(Permission.ROUTE_WRITE, await app_by_id(request.backend.store, owner_id)):
-            hint = "choose another name, or ask a cluster admin to add the route"
-            raise RouteExists(f"{domain} is routed to an app that you do not administer", hint=hint)

@@ -38,7 +38,7 @@ _PRUNED_TOKENS_MAX = 50
 _READ_TIMEOUT_S = 8.0
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,63}")
 
-RecordT = TypeVar("RecordT", User, Team, AccessToken)
+DirectoryRecordT = TypeVar("DirectoryRecordT", User, Team, AccessToken)
 
 
 def check_name(noun: str, name: str) -> None:
@@ -264,7 +264,7 @@ async def store_deadline(timeout_s: float) -> AsyncIterator[None]:
 
 
 def _decode(items: Sequence[KeyValue]) -> DirectorySnapshot:
-    def by_id(prefix: str, into: type[RecordT]) -> dict[str, RecordT]:
+    def by_id(prefix: str, into: type[DirectoryRecordT]) -> dict[str, DirectoryRecordT]:
         records = (msgspec.json.decode(item.value, type=into) for item in items if item.key.startswith(prefix))
         return {record.id: record for record in records}
 

@@ -25,13 +25,13 @@ from controller.types import (
     Deployment,
     DeploymentEvent,
     GitAccess,
+    GitPermissions,
     JobState,
     NewArtifact,
     NewDeployment,
     NewJob,
     NewRelease,
     Release,
-    RepositoryAccess,
     RouteUrl,
     SshKey,
 )
@@ -63,7 +63,7 @@ class FakeController:
     def __init__(self, scratch_dir: Path) -> None:
         self.scratch_dir = scratch_dir
         self.apps: dict[str, App] = {}
-        self.repository_access = RepositoryAccess(can_fetch=False, can_push=False)
+        self.repository_access = GitPermissions(can_fetch=False, can_push=False)
         self.keys: dict[str, SshKey] = {}
         self.artifacts: dict[str, Artifact] = {}
         self.releases: list[Release] = []
@@ -128,7 +128,7 @@ class FakeController:
     async def _probe(self, _: RequestContext) -> AppProbe:
         return AppProbe(url=RouteUrl(route_id="1", url="http://a.test"), path="/", status=200)
 
-    async def _access(self, call: RequestContext) -> RepositoryAccess:
+    async def _access(self, call: RequestContext) -> GitPermissions:
         return self.repository_access
 
     async def _key(self, call: RequestContext) -> SshKey:

@@ -11,7 +11,7 @@ import pytest
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import ResolvedPath, find, read
 from rootfs.layers.unpack import unpack
-from rootfs.passwd import ImageUser, find_user
+from rootfs.passwd import PasswdUser, find_user
 from tests.rootfs.tars import directory, file, link, save_blob, tar_of
 
 pytestmark = pytest.mark.needs_root
@@ -33,20 +33,20 @@ def unpack_layers(tmp_path: Path, *contents: bytes) -> list[Path]:
 @pytest.mark.parametrize(
     ("text", "user"),
     [
-        ("app", ImageUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
-        ("1001", ImageUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
-        ("app:", ImageUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
-        ("app:staff", ImageUser(uid=1001, gid=50, home="/srv")),
-        ("app:7", ImageUser(uid=1001, gid=7, home="/srv")),
-        ("2000", ImageUser(uid=2000, gid=0)),
-        ("2000:staff", ImageUser(uid=2000, gid=50)),
-        ("rel", ImageUser(uid=7, gid=7)),
-        ("root", ImageUser(uid=0, gid=0, home="/root", groups=(101,))),
-        ("", ImageUser(uid=0, gid=0, home="/root", groups=(101,))),
-        ("1000620000", ImageUser(uid=1000620000, gid=0)),
+        ("app", PasswdUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
+        ("1001", PasswdUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
+        ("app:", PasswdUser(uid=1001, gid=1002, home="/srv", groups=(50, 101))),
+        ("app:staff", PasswdUser(uid=1001, gid=50, home="/srv")),
+        ("app:7", PasswdUser(uid=1001, gid=7, home="/srv")),
+        ("2000", PasswdUser(uid=2000, gid=0)),
+        ("2000:staff", PasswdUser(uid=2000, gid=50)),
+        ("rel", PasswdUser(uid=7, gid=7)),
+        ("root", PasswdUser(uid=0, gid=0, home="/root", groups=(101,))),
+        ("", PasswdUser(uid=0, gid=0, home="/root", groups=(101,))),
+        ("1000620000", PasswdUser(uid=1000620000, gid=0)),
     ],
 )
-def test_user_is_resolved_by_name_or_number(tmp_path: Path, text: str, user: ImageUser) -> None:
+def test_user_is_resolved_by_name_or_number(tmp_path: Path, text: str, user: PasswdUser) -> None:
     paths = unpack_layers(tmp_path, tar_of(file("etc/passwd", PASSWD), file("etc/group", GROUP)))
     assert find_user(paths, text) == user
 
@@ -63,7 +63,7 @@ def test_upper_layers_and_whiteouts_hide_lower_files(tmp_path: Path) -> None:
     )
     changed_layer = tar_of(file("etc/passwd", b"app:x:5:6::/:\n"))
     whiteout_layer = tar_of(file("etc/.wh.group"), file("opt/.wh..wh..opq"), file("d", b"now a file"))
-    assert find_user(unpack_layers(tmp_path, lower_layer, changed_layer), "app:6") == ImageUser(uid=5, gid=6, home="/")
+    assert find_user(unpack_layers(tmp_path, lower_layer, changed_layer), "app:6") == PasswdUser(uid=5, gid=6, home="/")
     (tmp_path / "again").mkdir()
     paths = unpack_layers(tmp_path / "again", lower_layer, whiteout_layer)
     assert read(paths, "etc/passwd") == PASSWD

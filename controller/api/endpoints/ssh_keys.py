@@ -11,8 +11,8 @@ from controller.auth.permissions import ANONYMOUS, Permission, is_allowed
 from controller.state import validation
 from controller.state.store import ssh_key_not_found
 from controller.types import (
+    GitPermissions,
     NewSshKey,
-    RepositoryAccess,
     SshKey,
 )
 from discovery.wire import clock
@@ -52,13 +52,13 @@ async def remove_key(request: ApiRequest[None]) -> None:
 
 
 @endpoints.add("GET", "/keys/{fingerprint}/access/{app_id}", Permission.SSH_KEY_READ)
-async def get_repository_access(request: ApiRequest[None]) -> RepositoryAccess:
+async def get_repository_access(request: ApiRequest[None]) -> GitPermissions:
     """Get what the roles of an SSH key's owner allow in an app's repository."""
     key = await get_key(request)
     app, _ = await request.backend.store.app_with_revision(request.http.path["app_id"])
     user = (await request.backend.directory.read()).users.get(key.user_id or "")
     owner = user_principal(user) if user else ANONYMOUS
-    return RepositoryAccess(
+    return GitPermissions(
         can_fetch=is_allowed(owner, Permission.APP_READ, app), can_push=is_allowed(owner, Permission.BUILD_CREATE, app)
     )
 

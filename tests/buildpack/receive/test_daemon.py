@@ -20,7 +20,7 @@ from buildpack.errors import PushRefused
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from controller.errors import InvalidName
-from controller.types import NewJob, ProcessType, Release, RepositoryAccess
+from controller.types import GitPermissions, NewJob, ProcessType, Release
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestServer
@@ -634,8 +634,8 @@ async def test_key_of_a_user_follows_the_users_role(server: GitTestServer) -> No
     key = server.controller.keys[server.fingerprint("alice")]
     server.controller.keys[key.sha256] = replace(key, user_id="alice")
     assert "there is no app named 'example'" in (await git("ls-remote", url)).text
-    server.controller.repository_access = RepositoryAccess(can_fetch=True, can_push=False)
+    server.controller.repository_access = GitPermissions(can_fetch=True, can_push=False)
     assert (await git("ls-remote", url)).status == 0
     assert "you may not push to example" in (await git("push", url, "master")).text
-    server.controller.repository_access = RepositoryAccess(can_fetch=True, can_push=True)
+    server.controller.repository_access = GitPermissions(can_fetch=True, can_push=True)
     assert (await git("push", url, "master")).status == 0

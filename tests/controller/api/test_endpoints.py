@@ -55,12 +55,14 @@ from tests.support.waiting import async_wait_until
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
 
 
-async def test_only_ping_the_api_document_and_signed_webhooks_need_no_key(controller: ControllerDaemon) -> None:
+async def test_only_public_endpoints_need_no_key(controller: ControllerDaemon) -> None:
     address = f"http://127.0.0.1:{controller.port}"
     async with HttpClient(address) as anonymous_client, HttpClient(address, key="x" * 32) as wrong_key_client:
         assert await anonymous_client.request("GET", "/ping") == b"ok\n"
         document = msgspec.json.decode(await anonymous_client.request("GET", "/openapi.json"))
         for path, operations in document["paths"].items():
+            if path.startswith(("/signin", "/dashboard")):
+                continue
             for method in operations:
                 for http in (anonymous_client, wrong_key_client):
                     with pytest.raises(WebhookNotFound if path == "/webhooks/{app_id}" else Unauthorized):

@@ -65,6 +65,7 @@ async def test_team_admin_cannot_refer_to_another_teams_objects(
         (f"POST {APP}/routes", {"domain": "a.test", "service": "blueberry-web"}, Invalid),
         (f"POST {APP}/routes", {"domain": f"blueberry.{DOMAIN}", "path": "/login"}, RouteExists),
         (f"POST {APP}/routes", {"domain": "www.example.test"}, RouteExists),
+        (f"POST {APP}/routes", {"domain": f"*.{DOMAIN}"}, RouteExists),
         (f"PUT {APP}/team", {"team": "blueberry"}, TeamNotFound),
         (f"PUT {APP}/team", {"team": ""}, Forbidden),
         ("POST /keys", {"public_key": "", "apps": ["blueberry"]}, AppNotFound),

@@ -38,7 +38,7 @@ async def test_changes_terminals_and_secret_reads_are_durable_and_contain_no_val
         entries = [entry for entry in await read_all(controller.store.raw) if entry.app_id == app.id][::-1]
     assert [(entry.action, entry.outcome, entry.details) for entry in entries[3:8]] == [
         ("scale_app", "ok", {"scale": "web=1"}),
-        ("create_release", "ok", {"changes": "set PASSWORD", "release": "v2"}),
+        ("create_release", "ok", {"changes": "set PASSWORD", "release": "v2", "secrets": "read"}),
         ("read_secrets", "ok", {"request": "list_releases"}),
         ("run_job", "ok", {"job": job.id}),
         ("attach_job", "started", {"job": job.id}),
