@@ -60,6 +60,8 @@ BENCHMARKS = {
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
+    "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),
+    "dashboard_idle": Benchmark(1, ("dashboard_idle_pss",)),
     "databases": Benchmark(
         5, ("pg_failover_crash", "pg_failover_power", "resource_add", "pgbench_url", "pgbench_select")
     ),

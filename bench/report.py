@@ -95,6 +95,12 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
         "dockerfile_change": RowSpec("from `git push` to the first answer after a change in the last step", 0.15),
     },
+    "Dashboard": {
+        "overview_paint": RowSpec("time to paint the overview of 200 apps, with an empty browser cache", 1.0),
+        "overview_transfer": RowSpec("data transferred for that page", 1.0),
+        "open_pages_p99": RowSpec("99th percentile latency of the API while 100 users have that page open", 1.5),
+        "dashboard_idle_pss": RowSpec("memory of an idle node that records metrics and has an unused dashboard", 1.1),
+    },
     "Sleep": {
         "sleep_memory": RowSpec("memory of 1,000 sleeping Flask apps, including the platform's growth", 1.0),
         "sleep_cpu": RowSpec("idle CPU usage of a node with those apps", 2.0),
