@@ -25,6 +25,7 @@ from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import ReviewApps
+from controller.apps.status import AppStatusCache
 from controller.apps.trash import AppTrash
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
@@ -75,6 +76,7 @@ class ApiBackend:
         self.dashboard_keys = dashboard_keys
         self.audit = AuditRecorder(store.raw)
         self.certificates = CertificateService(store.raw)
+        self.statuses = AppStatusCache(store, hosts)
         self.changes = ChangeFeed(store.raw, hosts)
         self.deployments = DeploymentStore(store)
         self.metrics = MetricsService(store, hosts)

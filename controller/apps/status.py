@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
 
@@ -11,8 +11,30 @@ from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import App, AppState, AppStatus, Formation, is_web
+from discovery.wire import clock
 from router.client import POLICIES_PREFIX
 from router.types import AppPolicy, SleepState
+
+CACHE_AGE_MAX_S = 60.0
+"""Only the expiry of a certificate changes a status without a change in the store or on a host."""
+
+
+class AppStatusCache:
+    """The latest list of statuses. After a change, every open dashboard page asks for the same list."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+        self._store = store
+        self._hosts = hosts
+        self._key: object = None
+        self._statuses: list[AppStatus] = []
+
+    async def get(self, options: object, load: Callable[[], Awaitable[list[AppStatus]]]) -> list[AppStatus]:
+        """Return the result of `load`, or its last result if the options, the store and the hosts are unchanged."""
+        revision = (await self._store.raw.range(keyspace.LEADER_KEY)).revision
+        key = options, revision, self._hosts.notifier.version, clock.monotonic_s() // CACHE_AGE_MAX_S
+        if key != self._key:
+            self._key, self._statuses = key, await load()
+        return self._statuses
 
 
 def process_state(counts: Mapping[str, int], up_counts: Mapping[str, int], *, is_asleep: bool) -> AppState:

@@ -41,12 +41,20 @@ async def list_apps(request: ApiRequest[None]) -> list[App]:
 async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     """List apps with their state and URL, sorted by name."""
     await request.backend.jobs.wait_for_hosts()
+    options = request.http.query.get("address", ""), request.http.query_flag("host_names")
+    statuses = await request.backend.statuses.get(options, lambda: _all_statuses(request))
+    if request.can(Permission.APP_READ, None):
+        return statuses
+    return [status for status in statuses if request.can(Permission.APP_READ, status)]
+
+
+async def _all_statuses(request: ApiRequest[None]) -> list[AppStatus]:
+    """Return the statuses of all apps. The result is shared, so it must not depend on the caller."""
     routes = await request.backend.routes.list(kind="http")
     owners = {route.id: route.owner for route in routes}
     route_urls = await urls_of(request, routes)
     urls = {owners[url.route_id]: url.url for url in reversed(route_urls) if not url.is_wildcard}
     statuses = await app_statuses(request.backend.store, request.backend.hosts, urls)
-    statuses = [status for status in statuses if request.can(Permission.APP_READ, status)]
     if not request.http.query_flag("host_names"):
         return statuses
     host_names: dict[str, set[str]] = {}

@@ -35,7 +35,8 @@ async def get_node_metrics(request: ApiRequest[None]) -> MetricSeries:
 async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
     """Get the current traffic, CPU and memory of the apps and nodes that the caller can see."""
     snapshot = await request.backend.metrics.snapshot()
-    app_ids = {app.id for app in snapshot.apps if request.can(Permission.APP_READ, app)}
+    can_read_all = request.can(Permission.APP_READ, None)
+    app_ids = {app.id for app in snapshot.apps if can_read_all or request.can(Permission.APP_READ, app)}
     reports = snapshot.reports if request.can(Permission.NODE_READ, None) else {}
     return ClusterUsage(
         apps={id: usage for id, usage in snapshot.app_usage.items() if id in app_ids},
