@@ -8,14 +8,14 @@ from collections.abc import Iterable
 import click
 import msgspec
 
+from controller.appconfig.envfile import check_value, parse_env_file, quote_value
 from controller.auth.redaction import hidden_values_error
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
-from controller.cli.envfile import parse_env_file, quote_value
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import HIDDEN_VALUE, Release, is_port
+from controller.types import HIDDEN_VALUE, Release
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -49,16 +49,9 @@ def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
         key, separator, value = assignment.partition("=")
         if not separator:
             raise Invalid(f"{assignment!r} is not KEY=VALUE", hint="for example: COLOR=blue")
-        _check_value(key, value)
+        check_value(key, value)
         env[parse_variable_name(key)] = value
     return env
-
-
-def _check_value(key: str, value: str) -> None:
-    if "\0" in value:
-        raise Invalid(f"the value of {key} contains a NUL character")
-    if key == "PORT" and value and not is_port(value):
-        raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
 
 
 def _env(release: Release | None, process_type: str) -> dict[str, str]:
@@ -179,7 +172,7 @@ def import_variables(session: Session, file: str, replaces_all: bool, process_ty
     if not changes:  # With --replace, a failed command before the pipe would remove every variable.
         raise Invalid(f"{file_name} contains no variables", hint="write one NAME=VALUE per line")
     for key, value in changes.items():
-        _check_value(key, value)
+        check_value(key, value)
     changes = dict(changes.items() - _resource_env(session).items())
     _refuse_resource_variables(session, changes)
     current = current_release(session)

@@ -27,8 +27,8 @@ pages = PageGroup()
 @pages.add("GET", "/", Permission.APP_LIST)
 async def show_overview(request: PageRequest) -> Response:
     async with asyncio.TaskGroup() as group:
-        problems = group.create_task(_if_available(request.api.get("/problems", into=list[Problem])))
-        sample = group.create_task(_if_available(request.api.get("/usage", into=ClusterUsage)))
+        problems = group.create_task(if_available(request.api.get("/problems", into=list[Problem])))
+        sample = group.create_task(if_available(request.api.get("/usage", into=ClusterUsage)))
         statuses = await request.api.get("/app-statuses", into=list[AppStatus])
     problem_apps = {problem.app for problem in problems.result() or ()}
     statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
@@ -48,7 +48,7 @@ async def show_overview(request: PageRequest) -> Response:
     )
 
 
-async def _if_available(call: Awaitable[T]) -> T | None:
+async def if_available(call: Awaitable[T]) -> T | None:
     """Return `None` for a slow or failed call. The overview matters most while part of the cluster is down."""
     try:
         return await asyncio.wait_for(call, PART_TIMEOUT_S)

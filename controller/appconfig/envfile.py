@@ -7,11 +7,20 @@ import re
 
 import msgspec
 
+from controller.types import is_port
 from discovery.wire.errors import Invalid
 
 _NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]*")
 _PLAIN_VALUE_PATTERN = re.compile(r"[A-Za-z0-9_@%+=:,./-]*")
 _ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n", "\r": "\\r"})
+
+
+def check_value(key: str, value: str) -> None:
+    """Raise `Invalid` for a value that the variable `key` cannot have."""
+    if "\0" in value:
+        raise Invalid(f"the value of {key} contains a NUL character")
+    if key == "PORT" and value and not is_port(value):
+        raise Invalid("PORT must be a number from 1 to 65535", hint="leave it unset to have a port assigned")
 
 
 def quote_value(value: str) -> str:

@@ -1,0 +1,49 @@
+"""An app's releases and deployments, without secret values."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from controller.state.release_history import changed_variables
+from controller.types import Deployment, Release
+from controller.web.pages import PageRequest
+
+REDACTED = {"redact": "1"}
+
+
+@dataclass(frozen=True)
+class AppHistory:
+    """`releases` are keyed by ID, newest first."""
+
+    releases: dict[str, Release]
+    current: Release | None
+    deployments: list[Deployment]
+
+    @classmethod
+    async def load(cls, request: PageRequest) -> AppHistory:
+        deployments = await request.api.get("/apps/{}/deployments", request.app.id, into=list[Deployment])
+        listed = await request.api.get("/apps/{}/releases", request.app.id, into=list[Release], query=REDACTED)
+        releases = {release.id: release for release in listed}
+        return cls(releases, releases.get(request.app.release_id), deployments)
+
+    @property
+    def rollout(self) -> Deployment | None:
+        """The deployment or restart in progress."""
+        return next((item for item in self.deployments if item.status in ("pending", "running")), None)
+
+    def label(self, release_id: str) -> str:
+        return f"v{self.releases[release_id].number}" if release_id in self.releases else release_id[:8]
+
+    def further_changes(self, release: Release) -> list[str]:
+        """Return the added and removed variables and the changed commands that `release.reason` does not name."""
+        served = (item for item in self.releases.values() if item.outcome == "served")
+        if (base := next((item for item in served if item.number < release.number), None)) is None:
+            return []
+        old, new = ({type: process.args for type, process in item.processes.items()} for item in (base, release))
+        changes = changed_variables(base, release) + [
+            f"{'remove' if type not in new else 'change the command of' if type in old else 'add'} process {type}"
+            for type in sorted(old.keys() | new.keys())
+            if old.get(type) != new.get(type)
+        ]
+        named = release.reason.partition(" and ")[0].split(", ")
+        return [change for change in changes if change not in named]

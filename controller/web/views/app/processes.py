@@ -1,0 +1,94 @@
+"""An app's first page: its problems, process types and jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+from starlette.responses import Response
+
+from controller.alerts.types import Problem
+from controller.auth.permissions import Permission
+from controller.types import (
+    PROCESS_COUNT_MAX,
+    RELEASE_PROCESS,
+    AppJob,
+    AutoscaleStatus,
+    Formation,
+    Maintenance,
+    NewRestart,
+    RouteUrl,
+    Scale,
+    SleepStatus,
+    is_web,
+)
+from controller.web.api import fill_path
+from controller.web.history import AppHistory
+from controller.web.pages import PageGroup, PageRequest
+from controller.web.views.overview import if_available
+
+FAILURES_SHOWN_MAX = 5
+_ACTIVE_STATES = ("pending", "starting", "up", "stopping", "lost")
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}", Permission.JOB_LIST)
+async def show_processes(request: PageRequest) -> Response:
+    api, app = request.api, request.app
+    async with asyncio.TaskGroup() as group:
+        problems = group.create_task(if_available(api.get("/apps/{}/problems", app.id, into=list[Problem])))
+        urls = group.create_task(if_available(api.get("/apps/{}/urls", app.id, into=list[RouteUrl])))
+        sleep = group.create_task(api.get("/apps/{}/sleep", app.id, into=SleepStatus))
+        maintenance = group.create_task(api.get("/apps/{}/maintenance", app.id, into=Maintenance))
+        waiting = group.create_task(api.get("/apps/{}/waiting-reasons", app.id, into=dict[str, str]))
+        formations = group.create_task(api.get("/apps/{}/formations", app.id, into=list[Formation]))
+        jobs = await api.get("/apps/{}/jobs", app.id, into=list[AppJob], query={"all": "1"})
+        history = await AppHistory.load(request)
+    counts = next((item.processes for item in formations.result() if item.release_id == app.release_id), {})
+    if history.rollout and not history.rollout.restart:
+        counts = history.rollout.processes  # The formations are in transition.
+    processes = history.current.processes if history.current and history.current.artifact_ids else {}
+    failures = [job for job in jobs if job.state in ("crashed", "failed")]
+    return request.render(
+        "app/processes.html",
+        history=history,
+        problems=problems.result(),
+        address=next((url.url for url in urls.result() or () if not url.is_wildcard), ""),
+        is_in_maintenance=maintenance.result().is_enabled,
+        sleeping_types=[type for type in processes if sleep.result().is_asleep and is_web(type)],
+        waiting=waiting.result(),
+        processes={type: process for type, process in processes.items() if type != RELEASE_PROCESS or counts.get(type)},
+        counts=counts,
+        count_max=PROCESS_COUNT_MAX,
+        up_counts=Counter(job.type for job in jobs if job.state == "up"),
+        jobs=sorted((job for job in jobs if job.state in _ACTIVE_STATES), key=lambda job: job.type),
+        failures=sorted(failures, key=lambda job: -job.ended_at)[:FAILURES_SHOWN_MAX],
+    )
+
+
+@pages.add("GET", "/apps/{app}/autoscaling", Permission.FORMATION_READ)
+async def show_autoscaling(request: PageRequest) -> Response:
+    """Render a fragment that loads after the page, because the controller measures the load for a second."""
+    statuses = await request.api.get("/apps/{}/autoscaling", request.app.id, into=list[AutoscaleStatus])
+    return request.render("app/autoscaling.html", rules=[status.rule for status in statuses])
+
+
+@pages.add("POST", "/apps/{app}/scale", Permission.FORMATION_SCALE)
+async def scale(request: PageRequest) -> Response:
+    type, count = request.text("type"), request.integer("count", 0, PROCESS_COUNT_MAX)
+    await request.api.send("PUT", "/apps/{}/scale", request.app.id, body=Scale(processes={type: count}))
+    return request.redirect(fill_path("/apps/{}", request.app.name), f"Scaling {type} to {count}.")
+
+
+@pages.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)
+async def restart(request: PageRequest) -> Response:
+    target = request.text("target")
+    await request.api.send("POST", "/apps/{}/restart", request.app.id, body=NewRestart(target=target))
+    return request.redirect(fill_path("/apps/{}", request.app.name), f"Restarting {target or request.app.name}.")
+
+
+@pages.add("POST", "/apps/{app}/jobs/{job}/stop", Permission.JOB_STOP)
+async def stop_job(request: PageRequest) -> Response:
+    await request.api.send("DELETE", "/apps/{}/jobs/{}", request.app.id, request.http.path["job"])
+    return request.redirect(fill_path("/apps/{}", request.app.name), "Stopping the job.")

@@ -1,0 +1,55 @@
+"""An app's releases, and rolling back to one."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.auth.redaction import has_hidden_values
+from controller.state.release_history import changed_variables
+from controller.types import RELEASE_PROCESS, AppJob, NewDeployment, Release
+from controller.web.api import fill_path
+from controller.web.history import AppHistory
+from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.errors import Conflict
+
+RELEASES_SHOWN_MAX = 30
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ)
+async def show_releases(request: PageRequest) -> Response:
+    api, app, history = request.api, request.app, await AppHistory.load(request)
+    releases = list(history.releases.values())[: None if "all" in request.http.query else RELEASES_SHOWN_MAX]
+    return request.render(
+        "app/releases.html",
+        history=history,
+        releases=releases,
+        questions={release.id: _rollback_question(history.current, release) for release in releases},
+        failed_at={item.new_release_id: item.finished_at for item in reversed(history.deployments) if item.error},
+        jobs=await api.get("/apps/{}/jobs", app.id, into=list[AppJob]) if history.rollout else [],
+        waiting=await api.get("/apps/{}/waiting-reasons", app.id, into=dict[str, str]) if history.rollout else {},
+    )
+
+
+def _rollback_question(current: Release | None, target: Release) -> str:
+    """Describe the rollback to `target`, or return an empty string if it is not an earlier release that served."""
+    if current is None or target.number >= current.number or target.outcome != "served" or not target.artifact_ids:
+        return ""
+    changes = changed_variables(current, target) + (["hidden values may differ"] if has_hidden_values(target) else [])
+    restored_types = sorted(target.processes.keys() - current.processes.keys() - {RELEASE_PROCESS})
+    return (
+        f"Roll back from v{current.number} to v{target.number}? This deploys its code and variables as a new release. "
+        f"Volumes, databases and limits stay as they are. Variables: {', '.join(changes) or 'no change'}."
+    ) + "".join(f" Process type {type} is restored at scale 0." for type in restored_types)
+
+
+@pages.add("POST", "/apps/{app}/releases/{release}/rollback", Permission.DEPLOYMENT_CREATE)
+async def roll_back(request: PageRequest) -> Response:
+    """The controller refuses the rollback unless `base_id`, for which the user confirmed it, is still current."""
+    new = NewDeployment(release_id=request.http.path["release"], base_id=request.text("base_id"))
+    if new.release_id == request.app.release_id:
+        raise Conflict("this is already the current release", hint="choose an earlier one")
+    await request.api.send("POST", "/apps/{}/deployments", request.app.id, body=new)
+    return request.redirect(fill_path("/apps/{}/releases", request.app.name), "The rollback has started.")

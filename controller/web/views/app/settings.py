@@ -1,0 +1,144 @@
+"""An app's maintenance mode, team, network access and log drains, and its deletion."""
+
+from __future__ import annotations
+
+import asyncio
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.auth.types import AppMove, Team
+from controller.resources.types import ResourceInfo
+from controller.types import (
+    REVIEW_PARENT_META_KEY,
+    App,
+    AppVolume,
+    LogDrainInfo,
+    Maintenance,
+    NetworkAccess,
+    NetworkPeer,
+    NewLogDrain,
+)
+from controller.web.api import fill_path
+from controller.web.pages import PageGroup, PageRequest
+from discovery.wire import clock
+from discovery.wire.errors import Invalid, Unavailable
+
+DRAIN_CONNECT_TIMEOUT_S = 15.0
+_POLL_INTERVAL_S = 0.25
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/settings", Permission.NETWORK_READ)
+async def show_settings(request: PageRequest) -> Response:
+    api, app = request.api, request.app
+    return request.render(
+        "app/settings.html",
+        is_in_maintenance=(await api.get("/apps/{}/maintenance", app.id, into=Maintenance)).is_enabled,
+        network=await api.get("/apps/{}/network", app.id, into=NetworkAccess),
+        destinations=await _destination_teams(request),
+        drains=await _drains(request),
+        is_review_app=REVIEW_PARENT_META_KEY in app.meta,
+    )
+
+
+async def _destination_teams(request: PageRequest) -> list[tuple[str, str]]:
+    """Return the name and label of each team that the user may move the app to. That needs an admin of both teams."""
+    assert request.viewer is not None
+    if not request.can(Permission.APP_MOVE) or REVIEW_PARENT_META_KEY in request.app.meta:
+        return []
+    teams = {
+        team.id if team else "": (team.name, team.name) if team else ("", "No team")
+        for team in (*await request.api.get("/teams", into=list[Team]), None)
+        if request.viewer.can(Permission.MEMBER_WRITE, team)
+    }
+    return list(teams.values()) if teams.pop(request.app.team_id or "", None) else []
+
+
+def _saved(request: PageRequest, notice: str) -> Response:
+    return request.redirect(fill_path("/apps/{}/settings", request.app.name), notice)
+
+
+@pages.add("POST", "/apps/{app}/settings/maintenance", Permission.MAINTENANCE_WRITE)
+async def set_maintenance(request: PageRequest) -> Response:
+    is_enabled = bool(request.integer("is_enabled", 0, 1))
+    await request.api.send("PUT", "/apps/{}/maintenance", request.app.id, body=Maintenance(is_enabled=is_enabled))
+    return _saved(request, f"Maintenance mode is {'on' if is_enabled else 'off'}.")
+
+
+@pages.add("POST", "/apps/{app}/settings/team", Permission.APP_MOVE)
+async def move_app(request: PageRequest) -> Response:
+    if (team := request.form.get("team")) is None:
+        raise Invalid("the app needs a destination", hint="choose a team")
+    await request.api.send("PUT", "/apps/{}/team", request.app.id, body=AppMove(team=team))
+    return _saved(request, f"Moved to team {team}." if team else "The app now has no team.")
+
+
+@pages.add("POST", "/apps/{app}/settings/network/allow", Permission.NETWORK_WRITE)
+async def allow_peer(request: PageRequest) -> Response:
+    await request.api.send("POST", "/apps/{}/network/allow", request.app.id, body=_peer(request))
+    return _saved(request, f"Allowed {request.text('name')}.")
+
+
+@pages.add("POST", "/apps/{app}/settings/network/revoke", Permission.NETWORK_WRITE)
+async def revoke_peer(request: PageRequest) -> Response:
+    await request.api.send("POST", "/apps/{}/network/revoke", request.app.id, body=_peer(request))
+    return _saved(request, f"Removed the rule for {request.text('name')}.")
+
+
+def _peer(request: PageRequest) -> NetworkPeer:
+    return NetworkPeer(kind="team" if request.text("kind") == "team" else "app", name=request.text("name"))
+
+
+@pages.add("POST", "/apps/{app}/settings/drains", Permission.DRAIN_WRITE)
+async def add_drain(request: PageRequest) -> Response:
+    """Add a drain, and remove it again if a node cannot connect to it."""
+    fields = [line.partition(":") for line in request.text("headers").splitlines() if line.strip()]
+    headers = {name: value.strip() for name, _, value in fields}
+    new = NewLogDrain(url=request.text("url"), ca_pem=request.text("ca_pem"), headers=headers)
+    drain = await request.api.call("POST", "/apps/{}/drains", request.app.id, into=LogDrainInfo, body=new)
+    deadline_s = clock.monotonic_s() + DRAIN_CONNECT_TIMEOUT_S
+    while drain.state == "connecting" and clock.monotonic_s() < deadline_s:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        drain = {item.id: item for item in await _drains(request)}.get(drain.id, drain)
+    if drain.errors:
+        await request.api.send("DELETE", "/apps/{}/drains/{}", request.app.id, drain.id)
+        node, error = min(drain.errors.items())
+        hint = "no drain was added; check the URL and the receiver, and add its CA if that is private"
+        raise Unavailable(f"node {node} cannot send to {drain.url}: {error}", hint=hint)
+    return _saved(request, f"Added the log drain ({drain.state}).")
+
+
+@pages.add("POST", "/apps/{app}/settings/drains/{drain}/remove", Permission.DRAIN_WRITE)
+async def remove_drain(request: PageRequest) -> Response:
+    await request.api.send("DELETE", "/apps/{}/drains/{}", request.app.id, request.http.path["drain"])
+    return _saved(request, "Removed the log drain.")
+
+
+async def _drains(request: PageRequest) -> list[LogDrainInfo]:
+    return await request.api.get("/apps/{}/drains", request.app.id, into=list[LogDrainInfo])
+
+
+@pages.add("GET", "/apps/{app}/settings/delete", Permission.APP_DELETE)
+async def confirm_deletion(request: PageRequest) -> Response:
+    api, app = request.api, request.app
+    volumes = await api.get("/apps/{}/volumes", app.id, into=list[AppVolume])
+    resources = await api.get("/apps/{}/resources", app.id, into=list[ResourceInfo])
+    return request.render(
+        "app/delete.html",
+        volumes=[volume.name for volume in volumes if volume.state != "new"],
+        resources=[item.name for item in resources if item.attachments.keys() == {app.name}],
+        review_apps=[item.name for item in await api.get("/apps/{}/review-apps", app.id, into=list[App])],
+        is_review_app=REVIEW_PARENT_META_KEY in app.meta,
+    )
+
+
+@pages.add("POST", "/apps/{app}/settings/delete", Permission.APP_DELETE)
+async def delete_app(request: PageRequest) -> Response:
+    app = request.app
+    if request.text("name") != app.name:
+        raise Invalid("the name does not match, so the app was not deleted", hint=f"type `{app.name}`")
+    await request.api.send("DELETE", "/apps/{}", app.id, query={"volumes": ""} if request.text("volumes") else {})
+    advice = "" if REVIEW_PARENT_META_KEY in app.meta else " It can be restored for 7 days."
+    return request.redirect("/", f"Deleted {app.name}.{advice}")

@@ -1,0 +1,114 @@
+"""Edit an app's variables together, and apply them as one release.
+
+The form holds only the user's changes. Every other variable is sent to the controller as `HIDDEN_VALUE`, so applying
+reads no secret and cannot alter an untouched value.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+from starlette.responses import JSONResponse, Response
+
+from controller.appconfig.envfile import check_value, parse_env_file
+from controller.auth.permissions import Permission
+from controller.errors import DeploymentInProgress
+from controller.types import APP_ENV_MAX_BYTES, NewDeployment, NewRelease, Release, ReleaseRef
+from controller.web.api import fill_path
+from controller.web.history import REDACTED, AppHistory
+from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.errors import Conflict, Invalid, NotFound
+
+_EDIT_PREFIX = "value:"
+_NO_RELEASE = NewRelease(artifact_ids=())
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/variables", Permission.RELEASE_READ)
+async def show_variables(request: PageRequest) -> Response:
+    release, type = await _release(request, request.app.release_id, REDACTED), request.http.query.get("type", "")
+    return request.render(
+        "app/variables.html",
+        release=release,
+        type=type,
+        names=sorted(_env(release, type)),
+        resource_names=[] if type else sorted(await _resource_env(request, REDACTED)),
+    )
+
+
+@pages.add("POST", "/apps/{app}/variables/reveal", Permission.SECRET_READ)
+async def reveal_variables(request: PageRequest) -> Response:
+    """Return the values of the release that the page shows. The controller records this in the audit log."""
+    release, type = await _release(request, request.text("base_id"), {}), request.text("type")
+    return JSONResponse({"app": _env(release, type), "resources": {} if type else await _resource_env(request, {})})
+
+
+@pages.add("POST", "/apps/{app}/variables", Permission.RELEASE_CREATE, form_max_bytes=4 * APP_ENV_MAX_BYTES)
+async def apply_variables(request: PageRequest) -> Response:
+    assignments, removals, type = _assignments(request), request.form.getlist("remove"), request.text("type")
+    if managed_names := sorted((await _resource_env(request, REDACTED)).keys() & assignments):
+        raise Conflict(f"{managed_names[0]} is set by a database", hint="use another name, or detach the database")
+    history = await AppHistory.load(request)
+    current = history.current or _NO_RELEASE
+    env = {name: value for name, value in _env(current, type).items() if name not in removals} | assignments
+    if env == _env(current, type):
+        raise Invalid("there is nothing to change", hint="edit, add or remove a variable first")
+    if history.rollout:
+        raise DeploymentInProgress("a deployment of this app is in progress", hint="apply again when it has finished")
+    # The report of a conflict adds a second `base_id` to the form, so that the next attempt succeeds.
+    if current.id not in (base_ids := request.form.getlist("base_id")):
+        seen = max((item.number for item in history.releases.values() if item.id in base_ids), default=0)
+        missed = [item for item in history.releases.values() if item.number > seen and item.outcome != "failed"]
+        return request.render("app/variables_conflict.html", status_code=409, missed=missed)
+    new = NewRelease(
+        artifact_ids=current.artifact_ids,
+        env=current.env if type else env,
+        processes=current.processes | ({type: replace(current.processes[type], env=env)} if type else {}),
+        meta=current.meta,
+    )
+    return await _apply(request, new, current.id)
+
+
+async def _apply(request: PageRequest, new: NewRelease, base_id: str) -> Response:
+    api, app = request.api, request.app
+    release = await api.call("POST", "/apps/{}/releases", app.id, into=Release, body=new, query=REDACTED)
+    if release.artifact_ids:
+        deployment = NewDeployment(release_id=release.id, base_id=base_id)
+        await api.send("POST", "/apps/{}/deployments", app.id, body=deployment)
+        return request.redirect(fill_path("/apps/{}/releases", app.name), f"Created v{release.number}.")
+    reference = ReleaseRef(release_id=release.id, base_id=base_id)
+    await api.send("PUT", "/apps/{}/release", app.id, body=reference, query=REDACTED)
+    return request.redirect(fill_path("/apps/{}/variables", app.name), "Saved for the first deploy.")
+
+
+def _assignments(request: PageRequest) -> dict[str, str]:
+    """Return the edited, added and pasted variables. Raises `Invalid`."""
+    form = request.form
+    pairs = [(key.removeprefix(_EDIT_PREFIX), value) for key, value in form.items() if key.startswith(_EDIT_PREFIX)]
+    pairs += filter(any, zip(map(str.strip, form.getlist("name")), form.getlist("value"), strict=False))
+    pairs += parse_env_file(form.get("file", "").encode(), "the pasted text").items()
+    assignments = {}
+    for name, value in pairs:
+        if not name or "=" in name:  # The controller's message would quote it, with the value.
+            raise Invalid("a new variable's name is empty or contains =", hint="enter the name and the value apart")
+        if name in assignments:
+            raise Invalid(f"{name[:80]} is set twice", hint="remove one of the values")
+        check_value(name, value)
+        assignments[name] = value
+    return assignments
+
+
+def _env(release: NewRelease, type: str) -> dict[str, str]:
+    if type and type not in release.processes:
+        raise NotFound(f"the app has no process type {type[:40]!r}", hint="open the Variables tab again")
+    return release.processes[type].env if type else release.env
+
+
+async def _release(request: PageRequest, release_id: str, query: dict[str, str]) -> NewRelease:
+    if not release_id:
+        return _NO_RELEASE
+    return await request.api.get("/apps/{}/releases/{}", request.app.id, release_id, into=Release, query=query)
+
+
+async def _resource_env(request: PageRequest, query: dict[str, str]) -> dict[str, str]:
+    return await request.api.get("/apps/{}/resource-env", request.app.id, into=dict[str, str], query=query)

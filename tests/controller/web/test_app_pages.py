@@ -1,0 +1,144 @@
+"""An app's processes, releases, variables and settings."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from playwright.async_api import Page, expect
+
+from controller.audit.types import AuditPage
+from controller.auth.types import RoleGrant
+from controller.daemon import ControllerDaemon
+from controller.types import NewApp
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import running_app
+from tests.controller.fake_host import FakeHost
+from tests.support.browser import assert_accessible
+from tests.support.dashboard_client import PageClient, PageReply
+from tests.support.users import sign_in
+from tests.support.waiting import async_wait_until
+
+APP = "/apps/example"
+
+
+async def apply(web: PageClient, client: FullControllerClient, **form: object) -> PageReply:
+    return await web.post(f"{APP}/variables", {"base_id": (await client.app("example")).release_id, **form})
+
+
+async def deployed_env(client: FullControllerClient) -> dict[str, str]:
+    async def is_finished() -> bool:
+        return all(deployment.finished_at for deployment in await client.deployments("example"))
+
+    await async_wait_until("the deployment has finished", is_finished)
+    return (await client.release("example", (await client.app("example")).release_id)).env
+
+
+async def test_edit_variables_beside_another_user_then_roll_back_and_scale(
+    page: Page, web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    await running_app(client, host, 1)
+    await apply(web, client, file=r'{"PEM": "\na\r\nb ", "COLOR": "red", "SIZE": "1", "OLD": "x"}')
+    before = await deployed_env(client)
+    await page.goto(f"{APP}/variables")
+    await page.get_by_label("Value of COLOR").fill("blue")
+    await page.get_by_role("button", name="Reveal values").click()
+    await expect(page.get_by_label("Value of SIZE")).to_have_value("1")
+    await page.get_by_label("Remove OLD").check()
+    await page.get_by_role("button", name="Add variable").click()
+    await page.get_by_label("New name").fill("TEXT")
+    await page.get_by_label("New value").fill(" one\n</textarea>&ü\n")
+
+    await apply(web, client, name="SIZE", value="2")
+    await expect(page.locator("#outdated")).to_be_visible()
+    await page.get_by_role("button", name="Apply changes").click()
+    await expect(page.get_by_role("alert")).to_contain_text("v3: change SIZE")
+    await assert_accessible(page)
+    await page.get_by_role("button", name="Apply changes").click()
+    await expect(page.locator("#release-4")).to_contain_text("Current")
+    expected = before | {"PEM": "\na\r\nb ", "COLOR": "blue", "SIZE": "2", "TEXT": " one\n</textarea>&ü\n"}
+    del expected["OLD"]
+    assert await deployed_env(client) == expected
+
+    await assert_accessible(page)
+    await page.get_by_label("Roll back to v2").click()
+    await expect(page.locator("#confirm")).to_contain_text("set OLD, unset TEXT")
+    await page.locator("#confirm-yes").click()
+    await expect(page.locator("#release-5")).to_contain_text("Rollback to v2")
+    assert await deployed_env(client) == before
+
+    await page.goto(APP)
+    await page.get_by_label("Jobs of web", exact=True).fill("2")
+    await page.get_by_label("Scale web").click()
+    await expect(page.locator("#type-web")).to_contain_text("2 up")
+    await assert_accessible(page)
+
+
+async def test_only_revealing_reads_secrets(
+    web: PageClient, client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    async def reads() -> list[str]:
+        entries = (await client._request("GET", "/audit", AuditPage)).entries
+        return [entry.actor for entry in entries if "secret" in entry.action or "secret" in str(entry.details)]
+
+    await client.create_app(NewApp(name="example"))
+    alice = replace(web, token=await sign_in(controller, "alice", RoleGrant(role="viewer", can_read_secrets=True)))
+    bob = replace(web, token=await sign_in(controller, "bob", RoleGrant(role="deployer")))
+    for tab, text in (("", "Nothing is deployed"), ("/releases", "No releases"), ("/variables", "No variables")):
+        assert text in (await web.get(APP + tab)).text
+    await apply(web, client, name="KEY", value="hunter2")
+    await apply(bob, client, name="EMPTY", value="")
+    for form in ({}, {"name": "A=hunter2", "value": ""}, {"file": "A=1\nhunter2"}, {"file": "PORT=hunter2"}):
+        reply = await apply(web, client, **form)
+        assert (reply.status, "hunter2" in reply.text) == (400, False)
+    for tab in ("", "/releases", "/variables", "/settings"):
+        reply = await web.get(APP + tab)
+        assert (reply.status, "hunter2" in reply.text) == (200, False)
+
+    form = {"base_id": (await client.app("example")).release_id}
+    assert (await bob.post(f"{APP}/variables/reveal", form)).status == 403
+    assert "hunter2" in (await alice.post(f"{APP}/variables/reveal", form)).text
+    assert set(await async_wait_until("the read is recorded", reads)) == {"alice"}
+    assert await deployed_env(client) == {"KEY": "hunter2", "EMPTY": ""}
+
+
+async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
+    web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    first_id = (await running_app(client, host, 1)).release_id
+    await apply(web, client, type="web", name="A", value="1")
+    assert "A" not in await deployed_env(client)
+    assert "Value of A" in (await web.get(f"{APP}/variables?type=web")).text
+    assert (await web.post(f"{APP}/releases/{first_id}/rollback", {"base_id": first_id})).status == 409
+
+    host.start_delay_s = 60
+    await web.post(f"{APP}/restart", {"target": "web"})
+    for tab in ("", "/releases"):
+        assert "0 of 1 new jobs up" in (await web.get(APP + tab)).text
+    assert "in progress" in (await apply(web, client, name="B", value="1")).text
+    assert len(await client.releases("example")) == 2
+
+
+async def test_settings(
+    web: PageClient, client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def change(path: str, **form: str) -> str:
+        assert (await web.post(f"{APP}/settings/{path}", form)).status == 303
+        return (await web.get(f"{APP}/settings")).text
+
+    monkeypatch.setattr("controller.web.views.app.settings.DRAIN_CONNECT_TIMEOUT_S", 0)
+    await client.create_app(NewApp(name="example"))
+    for name in ("shop", "data"):
+        await controller.backend.directory.add_team(name)
+    assert "Turn off" in await change("maintenance", is_enabled="1")
+    assert "Team shop" in await change("team", team="shop")
+    assert "Team data" in await change("network/allow", kind="team", name="data")
+    assert "Team data" not in await change("network/revoke", kind="team", name="data")
+    text = await change("drains", url="https://logs.example.test/hunter2", headers="X-Key: hunter2")
+    assert ("logs.example.test" in text, "hunter2" in text) == (True, False)
+    drain_id = text.split('id="drain-')[1].partition('"')[0]
+    assert "logs.example.test" not in await change(f"drains/{drain_id}/remove")
+
+    assert (await web.post(f"{APP}/settings/delete", {"name": "other"})).status == 400
+    await change("delete", name="example")
+    assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["example"]
