@@ -11,6 +11,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 
+from controller.resources.store_keys import APPLIANCE_DATA_PREFIX
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
@@ -27,7 +28,7 @@ NOTICE_INTERVAL_S = 0.5
 """Changes within this time after a notice are merged into the next one."""
 TOPIC_INTERVALS_S = {"sample": SAMPLE_INTERVAL_S, "usage": 6 * SAMPLE_INTERVAL_S}
 _IDLE_WAIT_S = 3600.0
-_WATCHED_PREFIXES = (keyspace.ROOT_PREFIX, "/router/", PROBLEMS_PREFIX, NODES_PREFIX)
+_WATCHED_PREFIXES = (keyspace.ROOT_PREFIX, "/router/", PROBLEMS_PREFIX, NODES_PREFIX, APPLIANCE_DATA_PREFIX)
 _IGNORED_PREFIXES = (
     LOAD_PREFIX,
     keyspace.ARTIFACTS_PREFIX,

@@ -20,10 +20,11 @@ from starlette.routing import BaseRoute, Route
 from starlette.websockets import WebSocketDisconnect
 
 from controller.auth.permissions import Permission
-from controller.types import App
+from controller.types import App, DeletedApp
 from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi
 from controller.web.assets import StaticAssets
+from controller.web.background import DetachedTasks
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
@@ -66,6 +67,7 @@ class WebFrontend:
         self._assets = StaticAssets(assets_dir)
         self._templates = create_templates(self._assets)
         self._origins = security.KnownOrigins(SessionApi(pool, {}))
+        self.tasks = DetachedTasks()
         self._pacer = UpdatePacer()
         self._pages = all_pages()
         self._permissions = {page.path: page.permission for page in self._pages if page.method == "GET"}
@@ -81,7 +83,11 @@ class WebFrontend:
 
     async def _dispatch(self, page: WebPage, http: RequestContext) -> Response:
         request = PageRequest(
-            http=http, api=self._api(http.raw), templates=self._templates, page_permissions=self._permissions
+            http=http,
+            api=self._api(http.raw),
+            templates=self._templates,
+            page_permissions=self._permissions,
+            tasks=self.tasks,
         )
         try:
             request.origin = await self._origins.origin_of(http.raw)
@@ -103,6 +109,8 @@ class WebFrontend:
             if not token:
                 raise Unauthorized("you are not signed in")
             request.viewer = await Viewer.load(request.api)
+            if "deleted_app" in http.path:
+                request.target_app = await _find_deleted_app(request.api, http.path["deleted_app"])
             if "app" in http.path:
                 request.target_app = await request.api.get("/apps/{}", http.path["app"], into=App)
             request.viewer.check(page.permission, request.target_app)
@@ -126,6 +134,13 @@ async def _ping(request: Request) -> Response:
 
 async def _not_found(request: PageRequest) -> Response:
     raise NotFound("There is no page at this address.")
+
+
+async def _find_deleted_app(api: SessionApi, app_id: str) -> App:
+    for deleted in await api.get("/deleted-apps", into=list[DeletedApp]):
+        if deleted.app.id == app_id:
+            return deleted.app
+    raise NotFound("There is no such deleted app.", hint="It may have been restored or purged.")
 
 
 async def _read_form(http: RequestContext, max_bytes: int) -> ImmutableMultiDict[str, str]:

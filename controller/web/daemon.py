@@ -36,9 +36,10 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
     pool = ControllerPool(environment["CONTROLLER_URL"], ServicePeer.from_environment("controller", environment))
     frontend = WebFrontend(pool, environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"]))
     try:
-        async with listen_tcp(
-            frontend.application(), bind_address, int(environment["PORT"]), tls.server_context
-        ) as port:
+        async with (
+            frontend.tasks.running(),
+            listen_tcp(frontend.application(), bind_address, int(environment["PORT"]), tls.server_context) as port,
+        ):
             yield port
     finally:
         await pool.close()

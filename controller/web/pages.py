@@ -23,6 +23,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from controller.auth.permissions import Permission
 from controller.types import App
 from controller.web.api import SessionApi
+from controller.web.background import DetachedTasks
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
 from discovery.wire.errors import Invalid
@@ -38,6 +39,7 @@ class PageRequest:
 
     http: RequestContext
     api: SessionApi
+    tasks: DetachedTasks
     templates: jinja2.Environment
     page_permissions: Mapping[str, Permission]
     """The permission of each page that can be opened, by path pattern."""

@@ -13,6 +13,7 @@ from starlette.responses import Response
 from controller.auth.permissions import is_allowed
 from controller.auth.types import ROLES, Principal, PrincipalKind, RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.types import NewApp
 from controller.web.pages import PageRequest, WebPage
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -60,6 +61,10 @@ async def test_each_role_reaches_exactly_its_pages(
         await controller.backend.directory.move_app(await running_app(client, host, 1, name), team)
         await sign_in(controller, name, RoleGrant(role="admin", team_id=team.id))
     apps = {name: await client.app(name) for name in teams}
+    deleted = {}
+    for name, team in teams.items():
+        deleted[name] = await controller.backend.provisioner.create_app(NewApp(name=f"old-{name}"), team_id=team.id)
+        await controller.backend.trash.delete(deleted[name].id, name)
     app_id, team_id = apps[OWN].id if scope == "app" else "", teams[OWN].id if scope == "team" else ""
     grants = [
         RoleGrant(role=role, can_read_secrets=secrets, app_id=app_id, team_id=team_id)
@@ -67,15 +72,18 @@ async def test_each_role_reaches_exactly_its_pages(
         for secrets in (False, True)
     ]
     visits = [(page, OWN) for page in PRIVATE_PAGES]
-    visits += [(page, FOREIGN) for page in PRIVATE_PAGES if re.search(r"\{(app|team|user)\}", page.path)]
+    visits += [(page, FOREIGN) for page in PRIVATE_PAGES if re.search(r"\{(app|deleted_app|team|user)\}", page.path)]
 
     for number, grant in enumerate(grants):
         caller = replace(web, token=await sign_in(controller, f"caller{number}", grant))
         principal = Principal(PrincipalKind.USER, "caller", user_id="caller", grants=(grant,))
         for page, name in visits:
             reached.clear()
-            reply = await visit(caller, page, app=name, team=name, user=name, node=host.id)
+            reply = await visit(
+                caller, page, app=name, team=name, user=name, node=host.id, deleted_app=deleted[name].id
+            )
             target = apps[name] if "{app}" in page.path else teams[name] if "{team}" in page.path else None
+            target = deleted[name] if "{deleted_app}" in page.path else target
             case = (grant, name_of(page), name, reply.status)
             assert reached == [page] * is_allowed(principal, page.permission, target), case
             # A page that the navigation offers must not fail on a call that needs a further permission.

@@ -1,0 +1,55 @@
+"""An app's cron schedules and their recent runs."""
+
+from __future__ import annotations
+
+import shlex
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.types import NewSchedule, Schedule
+from controller.web.api import fill_path
+from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.errors import Invalid
+
+_SHELL = ("/bin/sh", "-c")
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/cron", Permission.SCHEDULE_READ)
+async def show_schedules(request: PageRequest) -> Response:
+    schedules = await request.api.get("/apps/{}/schedules", request.app.id, into=list[Schedule])
+    commands = {item.name: item.args[-1] if item.args[:-1] == _SHELL else shlex.join(item.args) for item in schedules}
+    runs = sorted(((item.name, run) for item in schedules for run in item.runs), key=lambda pair: -pair[1].due_at)
+    return request.render("app/cron.html", schedules=schedules, commands=commands, runs=runs)
+
+
+@pages.add("POST", "/apps/{app}/cron", Permission.SCHEDULE_WRITE)
+async def add_schedule(request: PageRequest) -> Response:
+    if not (command := request.text("command")):
+        raise Invalid("the command is empty", hint="enter a program or a shell command")
+    new = NewSchedule(
+        name=request.text("name"),
+        cron_expression=request.text("schedule"),
+        args=(*_SHELL, command) if " " in command else (command,),
+        time_zone=request.text("time_zone") or "UTC",
+    )
+    await request.api.send("POST", "/apps/{}/schedules", request.app.id, body=new)
+    return _back(request, f"Schedule {new.name} added.")
+
+
+@pages.add("POST", "/apps/{app}/cron/{name}/run", Permission.SCHEDULE_RUN)
+async def run_schedule(request: PageRequest) -> Response:
+    await request.api.send("POST", "/apps/{}/schedules/{}/runs", request.app.id, request.http.path["name"])
+    return _back(request, "Run started.")
+
+
+@pages.add("POST", "/apps/{app}/cron/{name}/remove", Permission.SCHEDULE_WRITE)
+async def remove_schedule(request: PageRequest) -> Response:
+    await request.api.send("DELETE", "/apps/{}/schedules/{}", request.app.id, request.http.path["name"])
+    return _back(request, "Schedule removed.")
+
+
+def _back(request: PageRequest, notice: str) -> Response:
+    return request.redirect(fill_path("/apps/{}/cron", request.app.name), notice)

@@ -1,0 +1,51 @@
+"""An app's review apps."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.types import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_COPY_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    AppChange,
+    AppStatus,
+)
+from controller.web.api import fill_path
+from controller.web.pages import PageGroup, PageRequest
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/review-apps", Permission.REVIEW_APP_READ)
+async def show_review_apps(request: PageRequest) -> Response:
+    statuses, meta = await request.api.get("/app-statuses", into=list[AppStatus]), request.app.meta
+    names = {"": ""} | {app.id: app.name for app in statuses}
+    review_apps = [app for app in statuses if app.meta.get(REVIEW_PARENT_META_KEY) == request.app.id]
+    return request.render(
+        "app/review_apps.html",
+        rows=[(app.meta.get(REVIEW_BRANCH_META_KEY, ""), app) for app in review_apps],
+        is_enabled=REVIEW_TEMPLATE_META_KEY in meta,
+        parent_name=names.get(meta.get(REVIEW_PARENT_META_KEY, ""), "another app"),
+        template_name=names.get(meta.get(REVIEW_TEMPLATE_META_KEY, ""), "another app"),
+        copied_resource=meta.get(REVIEW_COPY_META_KEY, ""),
+    )
+
+
+@pages.add("POST", "/apps/{app}/review-apps/enable", Permission.APP_UPDATE)
+async def enable_review_apps(request: PageRequest) -> Response:
+    return await _set_meta(request, {REVIEW_TEMPLATE_META_KEY: ""} | request.app.meta, "Review apps enabled.")
+
+
+@pages.add("POST", "/apps/{app}/review-apps/disable", Permission.APP_UPDATE)
+async def disable_review_apps(request: PageRequest) -> Response:
+    keys = (REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY)
+    meta = {key: value for key, value in request.app.meta.items() if key not in keys}
+    return await _set_meta(request, meta, "Review apps disabled.")
+
+
+async def _set_meta(request: PageRequest, meta: dict[str, str], notice: str) -> Response:
+    await request.api.send("POST", "/apps/{}", request.app.id, body=AppChange(meta=meta))
+    return request.redirect(fill_path("/apps/{}/review-apps", request.app.name), notice)

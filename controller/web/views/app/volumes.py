@@ -1,0 +1,51 @@
+"""An app's volumes and their backups."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.resources.volume_backups.types import NewVolumeBackupPolicy, VolumeBackupReport
+from controller.types import AppVolume, Release
+from controller.web.api import fill_path
+from controller.web.pages import PageGroup, PageRequest
+from hostd.types import VolumeMount
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/apps/{app}/volumes", Permission.VOLUME_READ)
+async def show_volumes(request: PageRequest) -> Response:
+    api, app = request.api, request.app
+    volumes = {volume.name: volume for volume in await api.get("/apps/{}/volumes", app.id, into=list[AppVolume])}
+    reports = await api.get("/apps/{}/volume-backups", app.id, into=list[VolumeBackupReport])
+    mounts: dict[str, list[tuple[str, VolumeMount]]] = {name: [] for name in volumes}
+    global_names = set()
+    if app.release_id:
+        release = await api.get("/apps/{}/release", app.id, into=Release, query={"redact": "1"})
+        for process_type, process in sorted(release.processes.items()):
+            for mount in process.volumes:
+                name = mount.name.removeprefix(f"{app.id}.")
+                mounts.setdefault(name, []).append((process_type, mount))
+                if process.is_global:
+                    global_names.add(name)
+    return request.render(
+        "app/volumes.html",
+        volumes=volumes,
+        mounts=mounts,
+        global_names=global_names,
+        reports={report.name: report for report in reports},
+    )
+
+
+@pages.add("POST", "/apps/{app}/volumes/{name}/backup-policy", Permission.VOLUME_WRITE)
+async def enable_volume_backups(request: PageRequest) -> Response:
+    name, policy = request.http.path["name"], NewVolumeBackupPolicy()
+    await request.api.send("PUT", "/apps/{}/volumes/{}/backup-policy", request.app.id, name, body=policy)
+    return request.redirect(fill_path("/apps/{}/volumes", request.app.name), "Backups enabled.")
+
+
+@pages.add("POST", "/apps/{app}/volumes/{name}/backups", Permission.VOLUME_WRITE)
+async def back_up_volume(request: PageRequest) -> Response:
+    await request.api.send("POST", "/apps/{}/volumes/{}/backups", request.app.id, request.http.path["name"])
+    return request.redirect(fill_path("/apps/{}/volumes", request.app.name), "Backup requested.")

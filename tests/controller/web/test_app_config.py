@@ -1,0 +1,162 @@
+"""The pages for databases, routes, volumes, cron, review apps and deleted apps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from playwright.async_api import Page, expect
+
+from controller.auth.types import RoleGrant
+from controller.daemon import ControllerDaemon
+from controller.resources import service, store_keys
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import ImageStatus, MemberReport, NewResource
+from controller.state.store import ControllerStore, encode
+from controller.types import NewApp, ProcessType
+from hostd.types import MIB, VolumeMount
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import new_release, running_app
+from tests.controller.fake_host import FakeHost
+from tests.controller.resources.inventories import applied_status
+from tests.support.browser import assert_accessible
+from tests.support.dashboard_client import PageClient
+from tests.support.users import sign_in
+from tests.support.waiting import async_wait_until
+
+DATABASES = "/apps/example/databases"
+
+
+@pytest.fixture
+async def postgres_image(client: FullControllerClient, store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "ADD_TIMEOUT_S", 0.01)
+    release = await new_release(client, await client.create_app(NewApp(name="platform")))
+    await client.set_release("platform", release.id)
+    await store.raw.put("/controller/app_names/controller", release.app_id.encode())
+    await InventoryStore(store.raw).set_image("postgres", ImageStatus(artifact_id=release.artifact_ids[0]))
+
+
+async def report_ready(store: ControllerStore) -> None:
+    """Write the reports of the database server, which the fake host does not run."""
+    inventory = await InventoryStore(store.raw).read()
+    resource = inventory.resources["example-postgres"]
+    server_id = inventory.appliances[resource.appliance].id
+    await store.raw.put(store_keys.heartbeat_key(server_id, 1), encode(MemberReport(job_id="x", role="primary")))
+    await store.raw.put(
+        store_keys.appliance_prefix(server_id) + "databases", encode(applied_status(resource).databases)
+    )
+
+
+async def wait_for_variable(host: FakeHost) -> None:
+    await async_wait_until(
+        "the job has the URL", lambda: ["DATABASE_URL" in job.spec.env for job in host.running_jobs()] == [True]
+    )
+
+
+async def wait_for_text(web: PageClient, path: str, text: str) -> None:
+    async def is_shown() -> bool:
+        return text in (await web.get(path)).text
+
+    await async_wait_until(f"{path} shows {text}", is_shown)
+
+
+@pytest.mark.usefixtures("postgres_image")
+async def test_app_restarts_once_its_database_is_ready(
+    web: PageClient,
+    page: Page,
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: FakeHost,
+    store: ControllerStore,
+) -> None:
+    await running_app(client, host, 1)
+    deployer = replace(web, token=await sign_in(controller, "alice", RoleGrant(role="deployer")))
+    await deployer.post(DATABASES, {"provider": "postgres"})
+    assert "already has" in (await deployer.post(DATABASES, {"provider": "postgres"})).text
+    assert "unused variable" in (await deployer.post(DATABASES, {"provider": "mysql"})).text
+    await page.goto(DATABASES)
+    await expect(page.locator("#databases")).to_contain_text("Starting the server")
+    assert len(await client.releases("example")) == 1
+
+    await report_ready(store)
+    await wait_for_variable(host)
+    await expect(page.locator("#databases")).to_contain_text("No test restore has succeeded yet")
+    await expect(page.locator("#databases .callout")).to_have_count(0)
+    await assert_accessible(page)
+
+
+@pytest.mark.usefixtures("postgres_image")
+async def test_missed_restart_is_offered(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    await controller.backend.resources.add(await running_app(client, host, 1), NewResource(provider="postgres"))
+    await report_ready(store)
+    await wait_for_text(web, DATABASES, "Restart app")
+    await web.post(f"{DATABASES}/restart", {})
+    await wait_for_variable(host)
+
+
+async def test_routes_are_added_and_removed(web: PageClient, client: FullControllerClient) -> None:
+    await client.create_app(NewApp(name="example"))
+    path = "/apps/example/routes"
+    assert (await web.post(path, {"location": "not a domain"})).status == 400
+    assert (await web.post(f"{path}/ports", {"kind": "sctp"})).status == 400
+    await web.post(path, {"location": "https://Shop.example.test/api"})
+    await web.post(f"{path}/ports", {"kind": "tcp"})
+    text = (await web.get(path)).text
+    assert all(part in text for part in ("shop.example.test/api", "TCP port", "Certificates"))
+    for route in await client.routes("example"):
+        await web.post(f"{path}/{route.id}/remove", {})
+    assert "No routes" in (await web.get(path)).text
+
+
+async def test_volume_is_listed_before_its_first_use(web: PageClient, client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    assert "No volumes" in (await web.get("/apps/example/volumes")).text
+    process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/files", size_bytes=512 * MIB),))
+    await client.set_release(app.id, (await new_release(client, app, processes={"web": process})).id)
+    text = (await web.get("/apps/example/volumes")).text
+    assert all(part in text for part in ('id="volume-data"', "/files", "512 MiB", "None are scheduled"))
+
+
+async def test_failed_cron_run_links_to_its_log(web: PageClient, client: FullControllerClient, host: FakeHost) -> None:
+    await running_app(client, host, 1)
+    path, form = "/apps/example/cron", {"name": "report", "schedule": "@yearly", "command": "echo <b>"}
+    assert (await web.post(path, form | {"schedule": "often"})).status == 400
+    await web.post(path, form)
+    await web.post(f"{path}/report/run", {})
+    (job,) = await async_wait_until("it runs", lambda: [job for job in host.up_jobs() if "echo <b>" in job.spec.args])
+    host.end(job.spec.id, exit_status=3)
+    await wait_for_text(web, path, "The last run of report failed")
+    text = (await web.get(path)).text
+    assert f"/apps/example/logs?job={job.spec.id}" in text
+    assert "echo &lt;b&gt;" in text
+    await web.post(f"{path}/report/remove", {})
+    assert "No schedules" in (await web.get(path)).text
+
+
+async def test_review_apps_are_enabled_and_listed(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    await client.create_app(NewApp(name="example", meta={"owner": "shop"}))
+    path = "/apps/example/review-apps"
+    await web.post(f"{path}/enable", {})
+    await controller.backend.review_apps.ensure(await client.app("example"), "fix/cart")
+    await web.post(f"{path}/disable", {})
+    assert "fix/cart" in (await web.get(path)).text
+    assert (await client.app("example")).meta == {"owner": "shop"}
+
+
+async def test_deleted_app_is_restored_and_purged(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    await controller.backend.trash.delete(app.id, "alice")
+    await client.create_app(NewApp(name="example"))
+    assert "alice" in (await web.get("/deleted-apps")).text
+    assert (await web.post(f"/deleted-apps/{app.id}/restore", {"name": "example"})).status == 409
+    await web.post(f"/deleted-apps/{app.id}/restore", {"name": "former"})
+    assert (await client.app("former")).id == app.id
+    await controller.backend.trash.delete(app.id, "alice")
+    await web.post(f"/deleted-apps/{app.id}/purge", {})
+    assert "No deleted apps" in (await web.get("/deleted-apps")).text
