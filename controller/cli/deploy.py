@@ -67,8 +67,12 @@ def deploy_directory(session: Session, directory: Path, commit: str = "", *, sta
 
 def deploy_image(session: Session, reference: str, *, staged_release_id: str = "") -> None:
     """Deploy an image, printing the output. Raises `ServiceError` unless the app was deployed."""
-    body = io.BytesIO(msgspec.json.encode(NewBuild(image_reference=reference, staged_release_id=staged_release_id)))
-    _follow(session, session.app_path("builds"), body, {})
+    deploy_build(session, NewBuild(image_reference=reference, staged_release_id=staged_release_id))
+
+
+def deploy_build(session: Session, build: NewBuild) -> None:
+    """Deploy an image or a git branch, printing the output. Raises `ServiceError` unless the app was deployed."""
+    _follow(session, session.app_path("builds"), io.BytesIO(msgspec.json.encode(build)), {})
 
 
 def source_digest(directory: Path) -> str:

@@ -45,9 +45,17 @@ def find_compose() -> tuple[str, ...]:
 
 
 def read_project(
-    files: Sequence[str] = (), *, name: str = "", profiles: Sequence[str] = (), env_files: Sequence[str] = ()
+    files: Sequence[str] = (),
+    *,
+    name: str = "",
+    profiles: Sequence[str] = (),
+    env_files: Sequence[str] = (),
+    reads_paths: bool = True,
 ) -> ComposeProject:
-    """Read a project. The arguments are Compose's own options. Raises `NotFound` or `Invalid`."""
+    """Read a project. Raises `NotFound` or `Invalid`.
+
+    Without `reads_paths`, every file that it mounts counts as missing. The other arguments are Compose's own options.
+    """
     directory = _project_directory(files)
     command = [*find_compose(), *(f"--env-file={path}" for path in env_files)]
     options = [*(f"--file={path}" for path in files), *(f"--profile={profile}" for profile in profiles)]
@@ -63,7 +71,7 @@ def read_project(
     return msgspec.structs.replace(
         project,
         directory=str(directory),
-        paths={path: _read_path(Path(path), directory) for path in paths},
+        paths={path: _read_path(Path(path), directory, is_readable=reads_paths) for path in paths},
         variables=_read_variables(command, directory, [item.environment for item in sources if item.environment]),
         other_keys=tuple(_other_keys(document, msgspec.to_builtins(project))),
         warnings=warnings,
@@ -126,12 +134,12 @@ def _missing_keys(original: Any, decoded: Any, path: tuple[str, ...] = ()) -> It
             yield from _missing_keys(item, decoded_item, path)
 
 
-def _read_path(path: Path, project_directory: Path) -> LocalPath:
+def _read_path(path: Path, project_directory: Path, *, is_readable: bool) -> LocalPath:
     is_in_project = path.is_relative_to(project_directory) and project_directory != Path("/")
     if _SYSTEM_PATH.fullmatch(str(path)) and not is_in_project:
         return LocalPath("system")
     try:
-        if not path.exists():
+        if not is_readable or not path.exists():
             return LocalPath("missing")
         result, size_bytes = LocalPath("directory" if path.is_dir() else "file"), 0
         for file in _walk(path) if path.is_dir() else [path]:

@@ -9,6 +9,7 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Any, LiteralString, TypeVar
 from urllib.parse import quote, urlsplit
 
+from controller.appconfig.creation import ControllerAccess
 from controller.client import PING_TIMEOUT_S, service_of
 from discovery.client import resolve
 from discovery.wire import clock
@@ -35,7 +36,7 @@ class ControllerPool:
 
     def __init__(self, address: str, peer: ServicePeer | None) -> None:
         self._address = address
-        self._peer = peer
+        self.peer = peer
         self._clients: dict[str, HttpClient] = {}
         self._current = ""
         self._valid_until_s = 0.0
@@ -63,7 +64,7 @@ class ControllerPool:
 
     def _client_at(self, address: str) -> HttpClient:
         if address not in self._clients:
-            self._clients[address] = HttpClient(address, peer=self._peer)
+            self._clients[address] = HttpClient(address, peer=self.peer)
         return self._clients[address]
 
 
@@ -80,6 +81,12 @@ class SessionApi:
     async def http(self) -> HttpClient:
         """Return the underlying client. It must not be closed."""
         return (await self._pool.client()).with_headers(self._headers)
+
+    async def delegate(self) -> ControllerAccess:
+        """Return what a child process needs to send requests as this user."""
+        assert self._pool.peer is not None
+        url, ca_file = (await self._pool.client()).address, str(self._pool.peer.files.ca_file)
+        return ControllerAccess(url=url, ca_file=ca_file, headers=dict(self._headers))
 
     async def get(
         self, path: LiteralString, *segments: object, into: type[T], query: dict[str, str] | None = None

@@ -25,6 +25,7 @@ from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi
 from controller.web.assets import StaticAssets
 from controller.web.background import DetachedTasks
+from controller.web.creations import AppCreations
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
@@ -69,6 +70,7 @@ class WebFrontend:
         self._origins = security.KnownOrigins(SessionApi(pool, {}))
         self.tasks = DetachedTasks()
         self._pacer = UpdatePacer()
+        self.creations = AppCreations()
         self._pages = all_pages()
         self._permissions = {page.path: page.permission for page in self._pages if page.method == "GET"}
 
@@ -88,6 +90,7 @@ class WebFrontend:
             templates=self._templates,
             page_permissions=self._permissions,
             tasks=self.tasks,
+            creations=self.creations,
         )
         try:
             request.origin = await self._origins.origin_of(http.raw)

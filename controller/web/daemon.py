@@ -42,6 +42,7 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
         ):
             yield port
     finally:
+        await frontend.creations.close()
         await pool.close()
 
 

@@ -24,6 +24,7 @@ from controller.auth.permissions import Permission
 from controller.types import App
 from controller.web.api import SessionApi
 from controller.web.background import DetachedTasks
+from controller.web.creations import AppCreations
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
 from discovery.wire.errors import Invalid
@@ -41,6 +42,7 @@ class PageRequest:
     api: SessionApi
     tasks: DetachedTasks
     templates: jinja2.Environment
+    creations: AppCreations
     page_permissions: Mapping[str, Permission]
     """The permission of each page that can be opened, by path pattern."""
     origin: str = ""
