@@ -15,7 +15,7 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.types import App, Artifact, is_web, service_name
+from controller.types import App, is_web, service_name
 from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, ImageDefaults, Port
@@ -33,9 +33,7 @@ def list_checks(session: Session, is_json: bool) -> None:
     """Show the health check of each process type that has a port."""
     release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
-    image = ImageDefaults()
-    if release and release.artifact_ids:
-        image = session.request("GET", f"/artifacts/{release.artifact_ids[-1]}", Artifact).config
+    image = session.request("GET", session.app_path("image"), ImageDefaults)
     checks = {name: image.check_for(process.ports[0]) for name, process in sorted(processes.items()) if process.ports}
     if is_json:
         output.print_json(checks)

@@ -94,7 +94,8 @@ def _deploy_project(session: Session, order: CreationOrder, variables: dict[str,
     try:
         plans = deployer.plan()
     except Invalid as error:
-        return CreationResult(error=error.message, refusals=_lines(remarks.refusals), notes=notes)
+        hint = "change the file below; a project that mounts its own files needs `flynn compose up`"
+        return CreationResult(error=error.message, hint=hint, refusals=_lines(remarks.refusals), notes=notes)
     if plan := "\n".join(format_plan(deployer.translation, plans, deployer.pending_tasks())):
         if plan != order.confirmed_plan:
             return CreationResult(plan=plan, notes=notes)

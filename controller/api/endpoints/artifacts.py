@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps.pulls import check_login
 from controller.auth.permissions import Permission
@@ -15,6 +17,7 @@ from controller.types import (
     RegistryChange,
 )
 from discovery.wire import clock
+from hostd.types import ImageDefaults
 
 endpoints = EndpointGroup()
 
@@ -35,6 +38,15 @@ async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
 async def get_artifact(request: ApiRequest[None]) -> Artifact:
     """Get an artifact."""
     return await request.backend.store.artifact(request.http.path["artifact"])
+
+
+@endpoints.add("GET", "/apps/{app}/image", Permission.RELEASE_READ)
+async def get_image_defaults(request: ApiRequest[None]) -> ImageDefaults:
+    """Get the settings of an app's current image, without its variables and labels, which may hold secrets."""
+    app, store = request.app, request.backend.store
+    if not app.release_id or not (artifact_ids := (await store.release(app.id, app.release_id)).artifact_ids):
+        return ImageDefaults()
+    return replace((await store.artifact(artifact_ids[-1])).config, env={}, labels={})
 
 
 @endpoints.add("GET", "/registries", Permission.REGISTRY_READ)

@@ -38,7 +38,6 @@ from controller.types import (
     AppJob,
     AppProbe,
     AppVolume,
-    Artifact,
     NewApp,
     NewJob,
 )
@@ -244,9 +243,7 @@ def _fixed_ports(config: AppConfig) -> set[str]:
 
 
 def _image(session: Session) -> ImageDefaults:
-    if (release := current_release(session)) is None or not release.artifact_ids:
-        return ImageDefaults()
-    return session.request("GET", f"/artifacts/{release.artifact_ids[-1]}", Artifact).config
+    return session.request("GET", session.app_path("image"), ImageDefaults)
 
 
 def _run_task(session: Session, step: ServiceStep) -> None:

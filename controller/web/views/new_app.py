@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from controller.appconfig.creation import CreationOrder
+from controller.appconfig.envfile import parse_env_file
 from controller.auth.permissions import Permission, has_role
 from controller.auth.types import PrincipalKind, RoleChoice, Team
 from controller.ci.builds import check_git_branch
@@ -54,6 +55,7 @@ async def _find(request: PageRequest) -> AppCreation:
 def _with_source(request: PageRequest, order: CreationOrder, source: str) -> CreationOrder:
     """Return the order with the form's source and variables. Raises `Invalid`."""
     order = replace(order, variables=request.text("variables"), confirmed_plan="")
+    parse_env_file(order.variables.encode(), "the variables")
     if source == "git":
         git = GitBranch(url=request.text("url"), branch=request.text("branch") or "main", token=request.text("token"))
         if (old := order.build.git if order.build else None) and old.url == git.url:
@@ -103,7 +105,7 @@ async def create(request: PageRequest) -> Response:
 
 
 async def _check_compose_access(request: PageRequest, team_name: str) -> None:
-    """Raise `Forbidden` now rather than halfway. The deployer reads images and variables, and runs one-off jobs."""
+    """Raise `Forbidden` now rather than halfway. The deployer compares variables and runs one-off jobs."""
     assert request.viewer is not None
     teams = {team.name: team for team in await request.api.get("/teams", into=list[Team])}
     request.viewer.check(Permission.SECRET_READ, teams.get(team_name))

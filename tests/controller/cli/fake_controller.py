@@ -30,7 +30,7 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http import server
 from hostd.errors import JobNotFound
-from hostd.types import LogLine
+from hostd.types import ImageDefaults, LogLine
 from router.errors import RouteExists, RouteNotFound
 from router.types import Route, RouteStatus
 
@@ -193,8 +193,8 @@ class FakeControllerApi:
             volume_count=volume_count,
         )
 
-    async def get_artifact(self, request: server.RequestContext) -> types.Artifact:
-        return types.Artifact(id=request.path["artifact"], kind="slug", layers=())
+    async def get_image(self, request: server.RequestContext) -> ImageDefaults:
+        return ImageDefaults()
 
     async def list_releases(self, request: server.RequestContext) -> list[types.Release]:
         return self.releases[self.find_app(request.path["app"]).id][::-1]
@@ -500,7 +500,7 @@ class FakeControllerApi:
             ("GET", "/resources/{resource}", self.get_resource, None),
             ("POST", "/resources/{resource}/logins", self.get_resource, None),
             ("DELETE", "/resources/{resource}/logins", self.get_resource, None),
-            ("GET", "/artifacts/{artifact}", self.get_artifact, None),
+            ("GET", "/apps/{app}/image", self.get_image, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
             ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
