@@ -6,7 +6,7 @@
   const byId = (id) => document.getElementById(id);
   const form = byId("variables");
   // What each field contains while it is not edited. That is nothing while the values are hidden.
-  const unedited = new Map([...form.querySelectorAll("[data-name]")].map((field) => [field, ""]));
+  const unedited = new Map([...document.querySelectorAll(".variable [data-name]")].map((field) => [field, ""]));
   let isRevealed = false;
   let changeCount = 0;
 

@@ -10,9 +10,9 @@ from playwright.async_api import Page, expect
 from controller.audit.types import AuditPage
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
-from controller.types import NewApp
+from controller.types import NewApp, NewDeployment
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import running_app
+from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient, PageReply
@@ -109,7 +109,7 @@ async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
     await apply(web, client, type="web", name="A", value="1")
     assert "A" not in await deployed_env(client)
     assert "Value of A" in (await web.get(f"{APP}/variables?type=web")).text
-    assert (await web.post(f"{APP}/releases/{first_id}/rollback", {"base_id": first_id})).status == 409
+    assert (await web.post(f"{APP}/releases/{first_id}/rollback", {"base_id": first_id})).status == 412
 
     host.start_delay_s = 60
     await web.post(f"{APP}/restart", {"target": "web"})
@@ -119,7 +119,16 @@ async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
     assert len(await client.releases("example")) == 2
 
 
-async def test_settings(
+async def test_failures_link_to_their_log_lines(web: PageClient, client: FullControllerClient, host: FakeHost) -> None:
+    app = await running_app(client, host, 1)
+    await client.create_deployment(app.id, NewDeployment(release_id=(await new_release(client, app, "crash", "7")).id))
+    await deployed_env(client)
+    failed_at = int((await client.deployments(app.id))[0].finished_at)
+    assert f"/logs?at={failed_at}" in (await web.get(f"{APP}/releases")).text
+    assert f"&amp;job={host.starts[1].id}" in (await web.get(APP)).text
+
+
+async def test_settings_are_changed_and_deletion_needs_the_name(
     web: PageClient, client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def change(path: str, **form: str) -> str:
