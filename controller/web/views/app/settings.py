@@ -141,4 +141,4 @@ async def delete_app(request: PageRequest) -> Response:
         raise Invalid("the name does not match, so the app was not deleted", hint=f"type `{app.name}`")
     await request.api.send("DELETE", "/apps/{}", app.id, query={"volumes": ""} if request.text("volumes") else {})
     advice = "" if REVIEW_PARENT_META_KEY in app.meta else " It can be restored for 7 days."
-    return request.redirect("/", f"Deleted {app.name}.{advice}")
+    return request.redirect("/deleted-apps" if advice else "/", f"Deleted {app.name}.{advice}")
