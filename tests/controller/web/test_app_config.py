@@ -13,7 +13,7 @@ from controller.resources import service, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import ImageStatus, MemberReport, NewResource
 from controller.state.store import ControllerStore, encode
-from controller.types import NewApp, ProcessType
+from controller.types import CertificateInfo, NewApp, ProcessType
 from hostd.types import MIB, VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
@@ -108,6 +108,29 @@ async def test_routes_are_added_and_removed(web: PageClient, client: FullControl
     for route in await client.routes("example"):
         await web.post(f"{path}/{route.id}/remove", {})
     assert "No routes" in (await web.get(path)).text
+
+
+async def test_expired_certificate_is_shown_with_its_error(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def describe(apps: object) -> list[CertificateInfo]:
+        return [
+            CertificateInfo(
+                name="a.test",
+                app="example",
+                certificate_name="a.test",
+                source="acme",
+                issuer="CA",
+                expires_at=1,
+                error="no <A> record",
+                next_attempt_at=2,
+            )
+        ]
+
+    await client.create_app(NewApp(name="example"))
+    monkeypatch.setattr(controller.backend.certificates, "describe", describe)
+    text = (await web.get("/apps/example/routes")).text
+    assert all(part in text for part in ("Expired", "no &lt;A&gt; record", "Next attempt"))
 
 
 async def test_volume_is_listed_before_its_first_use(web: PageClient, client: FullControllerClient) -> None:

@@ -78,11 +78,15 @@ async def _redeploy_when_ready(api: SessionApi, app: App, name: str) -> None:
     """Redeploy the app once a resource is ready. If this fails, the page finds the old jobs and offers a restart."""
     async with asyncio.timeout(READY_TIMEOUT_S):
         while True:
-            with suppress(Unavailable, DeploymentInProgress, ReleaseOutdated):
+            state = ""
+            with suppress(Unavailable):
                 state = (await api.get("/resources/{}", name, into=ResourceInfo)).state
-                if state == "ready":
+            if state in ("failed", "removed"):
+                return
+            if state == "ready":
+                # Other errors are not retried, because each attempt would leave a release behind.
+                with suppress(DeploymentInProgress, ReleaseOutdated):
                     await _redeploy(api, app.id)
-                if state in ("ready", "failed", "removed"):
                     return
             await asyncio.sleep(POLL_INTERVAL_S)
 
