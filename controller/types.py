@@ -33,6 +33,8 @@ REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
 """Metadata keys of a review app: the ID of its parent, and its branch."""
 COMPOSE_PROJECT_META_KEY = "compose.project"
 """Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
+COMPOSE_SERVICE_META_KEY = "compose.service"
+"""Metadata key of such an app: the name of its main service."""
 DETECTED_PORT_META_KEY = "web.port"
 """Metadata key of a release: the fixed port on which `web` was found to listen. A `PORT` variable takes precedence."""
 APPLIANCE_META_KEY = "appliance"
@@ -44,6 +46,8 @@ REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
 BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
+BUILD_ENV_META_KEY = "build.env"
+"""Metadata key of a release: a digest of its build's variables and images. It is secret, as it confirms a guess."""
 APP_ENV_MAX_BYTES = 100 * 1024
 """The limit for an app's variables as JSON. A build receives them in one variable, which Linux limits to 128 KiB."""
 PULL_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.pull.job")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -45,9 +46,12 @@ from controller.api.targets import resolve_target
 from controller.audit.draft import AuditDraft
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
-from controller.auth.types import PrincipalKind
+from controller.auth.signin.throttle import network_of
+from controller.auth.types import Principal, PrincipalKind
 from discovery.wire.http.server import Application, Endpoint, RequestContext, decode_body, openapi, routes_of
 from discovery.wire.version import VERSION
+
+PUBLIC_BODY_MAX_BYTES = 64 * 1024
 
 _meta_endpoints = EndpointGroup()
 
@@ -134,7 +138,11 @@ async def _authorize(
     is_public = endpoint.permission is Permission.PUBLIC
     principal = ANONYMOUS if is_public else await authenticator.authenticate(http.raw.headers)
     audit.actor, audit.credential = principal.name.partition("/")[0], principal.token_id
-    body = await decode_body(http.raw, endpoint.body_type) if endpoint.body_type else None
+    body = None
+    if endpoint.body_type:
+        body = await _read_body(backend, http, endpoint.body_type, principal, audit)
+        if principal.token_id:  # The client can delay its body until after a revocation.
+            principal = await authenticator.authenticate(http.raw.headers)
     if not is_public:  # A user may have typed a password into any field.
         audit.describe_body(body)
     request = ApiRequest(principal=principal, target=None, body=body, http=http, backend=backend, audit=audit)
@@ -146,6 +154,16 @@ async def _authorize(
     elif not has_role(principal, ROOT_GRANT):
         await tenancy.check_request(endpoint.permission, request)
     return request
+
+
+async def _read_body(
+    backend: ApiBackend, http: RequestContext, into: type[msgspec.Struct], principal: Principal, audit: AuditDraft
+) -> msgspec.Struct:
+    if principal is ANONYMOUS:
+        with backend.unfinished_bodies.count(f"network {network_of(audit.address)}"):
+            return await decode_body(http.raw, into, PUBLIC_BODY_MAX_BYTES)
+    with backend.unfinished_bodies.count(audit.actor) if principal.token_id else nullcontext():
+        return await decode_body(http.raw, into)
 
 
 @cache  # Generating the document takes tens of milliseconds, and unauthenticated clients can request it.

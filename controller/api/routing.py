@@ -29,7 +29,9 @@ from controller.apps.status import AppStatusCache
 from controller.apps.trash import AppTrash
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
-from controller.auth.directory import UserDirectory, team_not_found
+from controller.auth.admission import UnfinishedBodies
+from controller.auth.authenticator import token_principal
+from controller.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.auth.permissions import AccessTarget, Permission, is_allowed
 from controller.auth.signin.service import SigninService
 from controller.auth.types import Principal, Team
@@ -44,7 +46,7 @@ from controller.scheduler.volumes import AppVolumes
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
-from discovery.wire.errors import NotFound
+from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext
 from router.client import Routes
 
@@ -88,6 +90,7 @@ class ApiBackend:
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
         self.signin = SigninService(store, self.directory)
+        self.unfinished_bodies = UnfinishedBodies()
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)
         self.webhooks = WebhookService(store, routes, self.provisioner)
@@ -124,6 +127,14 @@ class ApiRequest(Generic[BodyT]):
     def can(self, permission: Permission, target: AccessTarget = None) -> bool:
         """Return whether the caller holds a permission on an app, a team or the whole cluster."""
         return is_allowed(self.principal, permission, target)
+
+    def confirm_caller(self, snapshot: DirectorySnapshot) -> None:
+        """Raise `Unauthorized` or `Conflict` if the caller's access has changed since the request was authorized.
+
+        A change that creates access calls this within its transaction. Otherwise it could undo a concurrent revocation.
+        """
+        if self.principal.token_id and token_principal(snapshot, self.principal.token_id) != self.principal:
+            raise Conflict("your roles changed during this request", hint="try again")
 
     async def visible_apps(self) -> list[App]:
         """Return the apps that the caller may see, sorted by name."""

@@ -19,6 +19,8 @@ from controller.state.store import app_not_found
 from controller.types import (
     APPLIANCE_META_KEY,
     BUILD_COMMAND,
+    COMPOSE_PROJECT_META_KEY,
+    COMPOSE_SERVICE_META_KEY,
     REVIEW_BRANCH_META_KEY,
     REVIEW_COPY_META_KEY,
     REVIEW_PARENT_META_KEY,
@@ -33,6 +35,8 @@ from controller.types import (
 from discovery.wire.errors import Forbidden
 
 _PLATFORM_META_KEYS = {APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY}
+_COMPOSE_META_KEYS = {COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY}
+"""These decide which app receives a service's code and secrets, so they are set only when an app is created."""
 _REVIEW_SOURCE_META_KEYS = {REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY}
 
 
@@ -80,7 +84,7 @@ async def _check_resource(permission: Permission, request: ApiRequest[Any], name
 
 async def _check_meta(request: ApiRequest[Any], old: Mapping[str, str], new: Mapping[str, str]) -> None:
     changed_keys = {key for key, _ in old.items() ^ new.items()}
-    if keys := changed_keys & _PLATFORM_META_KEYS:
+    if keys := changed_keys & (_PLATFORM_META_KEYS | (_COMPOSE_META_KEYS if request.target_app else set())):
         raise _reserved(f"change the meta key {min(keys)}")
     if any(new.get(key) for key in changed_keys & _REVIEW_SOURCE_META_KEYS):
         _check_can_share(request, request.target_app)
@@ -102,12 +106,19 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
     releases = await store.releases(request.app.id)
     if _host_ports([new]) - _host_ports(releases):  # It could take the traffic of another app's TCP route.
         raise _reserved("give a process a fixed port on the nodes")
+    if _public_ports([new]) - _public_ports(releases):
+        check_permission(request.principal, Permission.ROUTE_WRITE, request.app)  # It bypasses the rules of routes.
     # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
     for artifact_id in set(new.artifact_ids).difference(*(release.artifact_ids for release in releases)):
         app_ids = {app.id for app in await store.apps() if request.can(Permission.RELEASE_CREATE, app)}
         all_releases = await store.list_of(keyspace.RELEASES_PREFIX, Release)
         if not any(release.app_id in app_ids and artifact_id in release.artifact_ids for release in all_releases):
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
+
+
+def _public_ports(releases: Sequence[NewRelease]) -> set[tuple[str, str, int, int]]:
+    ports = ((type, port) for item in releases for type, process in item.processes.items() for port in process.ports)
+    return {(type, port.protocol, port.number, port.target) for type, port in ports if port.is_public}
 
 
 def _host_ports(releases: Sequence[NewRelease]) -> set[tuple[str, int]]:

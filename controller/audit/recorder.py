@@ -33,9 +33,11 @@ READ_PERIOD_S = 300.0
 """Identical reads are recorded once in this period, because pages and commands repeat them."""
 RECENT_READS_MAX = 1000
 NAME_CHARS_MAX, DETAILS_CHARS_MAX = 128, 600
+_TOKEN_SECRET = re.compile(r"(flynn_[0-9a-f]{16})_[0-9a-f]+")
 
 
 def _printable(text: str, chars_max: int) -> str:
+    text = _TOKEN_SECRET.sub(r"\1_(hidden)", text[: chars_max + 1])  # A user may give a token instead of its ID.
     return re.sub(r"[^ -~]", "?", text[:chars_max]) + ("..." if len(text) > chars_max else "")
 
 
@@ -113,9 +115,11 @@ class AuditRecorder:
         if entry.actor == ANONYMOUS_ACTOR:
             return "anonymous"
         partition = "unsuccessful" if entry.outcome in ("refused", "failed") else "history"
+        # An admin can create any number of webhook actors, by creating or renaming apps.
+        payer = f"webhook:{entry.team_id}" if entry.actor.startswith("webhook:") else entry.actor
         quotas = {
-            (partition, entry.actor): ACTOR_QUOTA_BYTES,
-            (partition, entry.actor, entry.action): ACTION_QUOTA_BYTES,
+            (partition, payer): ACTOR_QUOTA_BYTES,
+            (partition, payer, entry.action): ACTION_QUOTA_BYTES,
         }
         used_bytes = self._used_bytes.current()
         if any(used_bytes[key] >= quota_bytes for key, quota_bytes in quotas.items()):

@@ -35,6 +35,7 @@ TOKENS_PER_KIND_MAX = 100
 ROOT_NAME = "root"
 _RESERVED_NAMES = (ROOT_NAME, "anonymous")
 _PRUNED_TOKENS_MAX = 50
+_WRITES_MAX = 100  # The store accepts 128 in one transaction.
 _READ_TIMEOUT_S = 8.0
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,63}")
 
@@ -90,6 +91,10 @@ class DirectorySnapshot:
         return sorted(tokens, key=lambda token: token.created_at)
 
 
+SnapshotCheck = Callable[[DirectorySnapshot], None]
+"""Raises an error to prevent a change from being applied to this state."""
+
+
 class UserDirectory:
     """Reads and changes users, teams and tokens. It does not check permissions."""
 
@@ -117,12 +122,17 @@ class UserDirectory:
         return self._snapshot
 
     async def change(
-        self, plan: Callable[[DirectorySnapshot], Sequence[WriteOperation]], guards: Sequence[Compare] = ()
+        self,
+        plan: Callable[[DirectorySnapshot], Sequence[WriteOperation]],
+        guards: Sequence[Compare] = (),
+        check: SnapshotCheck | None = None,
     ) -> None:
         """Atomically apply the writes that `plan` derives from the current state. A failed guard raises `Conflict`."""
         async with self._write_lock:
             for _ in range(CAS_ATTEMPTS_MAX):
                 snapshot = await self.read()
+                if check:
+                    check(snapshot)
                 if not (writes := plan(snapshot)):
                     return
                 key, revision = keyspace.AUTH_VERSION_KEY, snapshot.version.mod_revision if snapshot.version else 0
@@ -151,21 +161,26 @@ class UserDirectory:
 
     async def remove_user(self, user: User) -> None:
         """Remove a user with all credentials, tokens and SSH keys."""
-        keys = [keyspace.ssh_key(key.fingerprint) for key in await self._store.ssh_keys() if key.user_id == user.id]
-        keys += [
+        keys = [
             prefix + user.id
             for prefix in (keyspace.USERS_PREFIX, keyspace.CREDENTIALS_PREFIX, keyspace.SETUP_LINKS_PREFIX)
         ]
         await self.change(lambda _: [*map(Delete, keys), Delete(keyspace.tokens(user.id), is_prefix=True)])
+        # The SSH keys may not fit into that transaction. Without their owner, they give access to nothing.
+        for key in await self._store.ssh_keys():
+            if key.user_id == user.id:
+                await self._store.raw.delete(keyspace.ssh_key(key.fingerprint))
 
-    async def change_grants(self, name: str, change: Callable[[User], Sequence[RoleGrant]]) -> None:
+    async def change_grants(
+        self, name: str, change: Callable[[User], Sequence[RoleGrant]], check: SnapshotCheck | None = None
+    ) -> None:
         """Replace a user's grants. Raises `UserNotFound`."""
 
         def plan(snapshot: DirectorySnapshot) -> list[WriteOperation]:
             user = snapshot.user(name)
             return [_put_user(replace(user, grants=tuple(change(user))))]
 
-        await self.change(plan)
+        await self.change(plan, check=check)
 
     async def add_team(self, name: str) -> Team:
         """Create a team. Raises `InvalidName` or `AlreadyExists`."""
@@ -188,8 +203,7 @@ class UserDirectory:
         if names := [item.app.name for item in await self._store.trashed_apps() if item.app.team_id == team.id]:
             hint = "purge them with `flynn trash purge APP`, or wait until they expire"
             raise Conflict(f"team {team.name} still has deleted apps: {', '.join(names[:10])}", hint=hint)
-        delete = Delete(keyspace.TEAMS_PREFIX + team.id)
-        await self.change(lambda snapshot: [delete, *_drop_grants(snapshot, lambda grant: grant.team_id == team.id)])
+        await self._remove_grants(lambda grant: grant.team_id == team.id, Delete(keyspace.TEAMS_PREFIX + team.id))
 
     async def forget_purged_apps(self) -> None:
         """Remove the grants and tokens of apps that cannot be restored. Until then, they give access to nothing."""
@@ -198,7 +212,12 @@ class UserDirectory:
         grants += [token.limit for token in current.tokens.values() if token.limit]
         app_ids = {grant.app_id for grant in grants if grant.app_id} - {app.id for app in await self._store.apps()}
         purged_ids = {app_id for app_id in app_ids if await self._store.is_purged(app_id)}
-        await self.change(lambda snapshot: _drop_grants(snapshot, lambda grant: grant.app_id in purged_ids))
+        await self._remove_grants(lambda grant: grant.app_id in purged_ids)
+
+    async def _remove_grants(self, is_selected: Callable[[RoleGrant], bool], *last_writes: WriteOperation) -> None:
+        while len(_drop_grants(await self.read(), is_selected)) > _WRITES_MAX:
+            await self.change(lambda snapshot: _drop_grants(snapshot, is_selected)[:_WRITES_MAX])
+        await self.change(lambda snapshot: [*_drop_grants(snapshot, is_selected), *last_writes])
 
     async def move_app(self, app: App, team: Team | None) -> None:
         """Move an app and its review apps to a team. The new version makes controllers check open streams again."""
@@ -223,6 +242,7 @@ class UserDirectory:
         ttl_s: float = 0,
         address: str = "",
         guards: Sequence[Compare] = (),
+        check: SnapshotCheck | None = None,
     ) -> tuple[AccessToken, str]:
         """Create a token and return it with its secret. `ttl_s` defaults by kind. Raises `UserNotFound`, `Conflict`."""
         assert (limit is not None) == (kind == "api")
@@ -240,7 +260,7 @@ class UserDirectory:
             created_at=now_s,
             expires_at=now_s + (ttl_s or DEFAULT_TOKEN_TTLS_S[kind]),
         )
-        await self.change(lambda snapshot: _add_token(snapshot, token), guards)
+        await self.change(lambda snapshot: _add_token(snapshot, token), guards, check)
         return token, secret
 
     async def revoke_tokens(self, is_selected: Callable[[AccessToken], bool]) -> None:

@@ -8,7 +8,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from controller.errors import ReleaseOutdated
-from controller.types import HIDDEN_VALUE, NewRelease, ProcessType, Release
+from controller.types import BUILD_ENV_META_KEY, HIDDEN_VALUE, NewRelease, ProcessType, Release
 from discovery.wire.errors import Forbidden
 from hostd.types import SecretFile
 
@@ -38,7 +38,8 @@ def redacted(release: Release) -> Release:
         )
         for type, process in release.processes.items()
     }
-    return replace(release, env=dict.fromkeys(release.env, HIDDEN_VALUE), processes=processes)
+    meta = {key: HIDDEN_VALUE if key == BUILD_ENV_META_KEY else value for key, value in release.meta.items()}
+    return replace(release, env=dict.fromkeys(release.env, HIDDEN_VALUE), processes=processes, meta=meta)
 
 
 def with_hidden_values(new: NewRelease, current: NewRelease | None) -> NewRelease:
@@ -53,6 +54,8 @@ def with_hidden_values(new: NewRelease, current: NewRelease | None) -> NewReleas
         old_files = {file.path: file for file in old.files or ()}
         files = tuple(_file(file, old_files) for file in process.files or ())
         processes[type] = replace(process, env=_values(process.env, old.env), files=files or process.files)
+    if new.meta.get(BUILD_ENV_META_KEY) == HIDDEN_VALUE:
+        new = replace(new, meta=new.meta | {BUILD_ENV_META_KEY: current.meta.get(BUILD_ENV_META_KEY, "")})
     return replace(new, env=_values(new.env, current.env), processes=processes)
 
 

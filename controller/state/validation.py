@@ -64,6 +64,7 @@ BUILD_MEMORY_MIN_BYTES = 128 * MIB
 IMAGE_VOLUME_CHARS_MAX = 4096  # for all paths; a node starts no other job while its spawner plans their directories
 PROCESS_TYPES_MAX = 64
 META_ENTRIES_MAX = 64
+SSH_KEY_CHARS_MAX = 4096  # enough for RSA with 16384 bits, the most that OpenSSH accepts
 SYSTEM_META_KEY = "system"
 _ID_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
 _ENV_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
@@ -280,6 +281,8 @@ def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
     """Validate a new release and return its record. The caller must check that its artifacts exist."""
     _check_meta(new.meta)
     check_env(new.env)
+    if re.fullmatch(r"v[0-9]+", new.id):  # A lookup of this ID would find the release with that number.
+        raise Invalid(f"release ID {new.id[:80]!r} looks like a release number", hint="choose another ID, or omit it")
     if len(new.processes) > PROCESS_TYPES_MAX:
         raise Invalid(f"too many process types ({len(new.processes)})", hint=f"use at most {PROCESS_TYPES_MAX}")
     for name, process in new.processes.items():
@@ -390,7 +393,7 @@ def parse_ssh_key(text: str, now_s: float) -> SshKey:
     if "PRIVATE KEY" in text:
         raise Invalid("this is a private key", hint="register the matching .pub file, and keep the private key secret")
     fields = text.strip().split(None, 2)
-    if len(fields) < 2 or "\n" in text.strip():
+    if len(fields) < 2 or len(fields[1]) > SSH_KEY_CHARS_MAX or "\n" in text.strip():
         raise Invalid(
             "not an SSH public key", hint="expected one line: TYPE BASE64 [COMMENT], as in ~/.ssh/id_ed25519.pub"
         )

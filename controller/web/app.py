@@ -19,7 +19,9 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.websockets import WebSocketDisconnect
 
+from controller.auth.admission import UnfinishedBodies
 from controller.auth.permissions import Permission
+from controller.auth.signin.throttle import network_of
 from controller.types import App, DeletedApp
 from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi
@@ -71,6 +73,7 @@ class WebFrontend:
         self.tasks = DetachedTasks()
         self._pacer = UpdatePacer()
         self.creations = AppCreations()
+        self._unfinished_forms = UnfinishedBodies()
         self._pages = all_pages()
         self._permissions = {page.path: page.permission for page in self._pages if page.method == "GET"}
 
@@ -120,7 +123,8 @@ class WebFrontend:
         if page.kind == "websocket" and isinstance(http.raw, Request):
             raise Invalid("this address requires a WebSocket")  # A link must not reach the handler.
         if page.method == "POST":
-            request.form = await _read_form(http, page.form_max_bytes)
+            with self._unfinished_forms.count(network_of(client_address(http.raw))):
+                request.form = await _read_form(http, page.form_max_bytes)
         with self._pacer.open_stream(token) if request.viewer and page.kind != "page" else nullcontext():
             return await page.handler(request)
 

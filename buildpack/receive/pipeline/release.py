@@ -23,6 +23,7 @@ from buildpack.types import BuildResult
 from controller.client import ControllerClient
 from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.types import (
+    BUILD_ENV_META_KEY,
     COMPOSE_PROJECT_META_KEY,
     DETECTED_PORT_META_KEY,
     POSTDEPLOY_PURPOSE,
@@ -48,8 +49,8 @@ from hostd.types import Port
 SHELL_COMMAND = ("/bin/sh", "-c")
 LAUNCHER_COMMAND = ("/bin/sh", "/app/.hostd/start")
 PATHS_CHARS_MAX = 4096  # the controller's limit for a meta value
-_ENV_META_KEY, _PATHS_META_KEY = "build.env", "build.paths"
-"""Release meta keys: a digest of the build's variables and images, and its pathspecs (empty means all files)."""
+_PATHS_META_KEY = "build.paths"
+"""Release meta key: the build's pathspecs (empty means all files)."""
 _KEEPS_BUILDPACK_META_KEY = "build.keeps_buildpack"
 
 
@@ -84,7 +85,7 @@ class Releaser:
         The commit is empty if the app's environment or the platform's images have changed since that build.
         """
         current_release = await self.current_release(app)
-        if current_release is None or current_release.meta.get(_ENV_META_KEY) != self._inputs_digest(
+        if current_release is None or current_release.meta.get(BUILD_ENV_META_KEY) != self._inputs_digest(
             current_release.env
         ):
             return "", []
@@ -237,7 +238,7 @@ class Releaser:
                     "git.branch": source.branch,
                     "git.pusher": source.pusher,
                     **images.release_meta(source.image_reference, result.image_digest),
-                    _ENV_META_KEY: self._inputs_digest(build_output.env),
+                    BUILD_ENV_META_KEY: self._inputs_digest(build_output.env),
                     _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
                     _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
                 },

@@ -10,11 +10,12 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.appconfig import setup
 from controller.apps.rename import begin_rename
 from controller.apps.status import app_statuses
-from controller.auth.permissions import Permission, check_permission, has_role
+from controller.auth.permissions import ROOT_GRANT, Permission, check_permission, has_role
 from controller.auth.types import RoleChoice, Team
 from controller.state import validation
 from controller.state.network_access import check_new_links
 from controller.types import (
+    COMPOSE_PROJECT_META_KEY,
     DEPLOY_TIMEOUT_MAX_S,
     REVIEW_PARENT_META_KEY,
     App,
@@ -26,7 +27,7 @@ from controller.types import (
     Deployment,
     NewApp,
 )
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Conflict, Invalid
 
 endpoints = EndpointGroup()
 
@@ -68,7 +69,16 @@ async def create_app(request: ApiRequest[NewApp]) -> App:
     """Create an app."""
     team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
     check_permission(request.principal, Permission.APP_CREATE, team)
-    return await request.backend.provisioner.create_app(request.body, team_id=team.id if team else "")
+    team_id = team.id if team else ""
+    if (project := request.body.meta.get(COMPOSE_PROJECT_META_KEY)) and not has_role(request.principal, ROOT_GRANT):
+        # A user who sees both teams would deploy the project's code and secrets to this app.
+        members = [
+            app for app in await request.backend.store.apps() if app.meta.get(COMPOSE_PROJECT_META_KEY) == project
+        ]
+        if members and all((app.team_id or "") != team_id for app in members):
+            hint = "choose another project name, or set FLYNN_TEAM to that team"
+            raise Conflict(f"compose project {project[:60]} belongs to another team", hint=hint)
+    return await request.backend.provisioner.create_app(request.body, team_id=team_id)
 
 
 async def _default_team(request: ApiRequest[NewApp]) -> Team | None:

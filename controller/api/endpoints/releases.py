@@ -87,7 +87,9 @@ async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
 
 
 def _for_caller(request: ApiRequest[Any], release: Release) -> Release:
-    return release if redaction.has_secrets(release) and request.disclose_secrets() else redaction.redacted(release)
+    if not redaction.has_secrets(release) and request.can(Permission.SECRET_READ, request.app):
+        return release
+    return release if request.disclose_secrets() else redaction.redacted(release)
 
 
 async def current_release(store: ControllerStore, app: App) -> Release:
@@ -109,12 +111,13 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
     store = backend.store
     release = await store.release(app.id, ref.release_id)
     current = await current_release(store, app) if app.release_id else None
-    if current is None or release.number == current.number or not release.artifact_ids:
+    if current and release.number == current.number:
         return release
-    if release.number > current.number:
-        await store.check_services(app, ownership.services_of([release]))  # It may be left from a failed rename.
-        # Check again, because a volume may have received data since the release was created.
-        await backend.volumes.check_release(app, release)
+    if current is None or release.number > current.number or not release.artifact_ids:
+        await store.check_services(app, ownership.services_of([release]))  # The app may have had another name.
+        if current and release.artifact_ids:
+            # Check again, because a volume may have received data since the release was created.
+            await backend.volumes.check_release(app, release)
         return release
     validation.check_base_release(ref, app)
     for entry in await store.history(app.id):

@@ -16,6 +16,9 @@ from controller.types import (
     SshKey,
 )
 from discovery.wire import clock
+from discovery.wire.errors import Conflict
+
+KEYS_PER_USER_MAX = 20
 
 endpoints = EndpointGroup()
 
@@ -33,6 +36,8 @@ async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
     app_ids = [(await request.find_app(app)).id for app in request.body.apps]
     key = validation.parse_ssh_key(request.body.public_key, clock.now_s())
     key = replace(key, user_id=request.principal.user_id or UNSET)
+    if key.user_id and sum(other.user_id == key.user_id for other in await store.ssh_keys()) >= KEYS_PER_USER_MAX:
+        raise Conflict(f"you already have {KEYS_PER_USER_MAX} SSH keys", hint="remove one with `flynn key remove`")
     return await store.add_ssh_key(replace(key, apps=tuple(dict.fromkeys(app_ids))))
 
 

@@ -33,6 +33,7 @@ from controller.compose.types import ComposeProject, DeployedApp, ProjectState, 
 from controller.resources.types import ResourceInfo
 from controller.types import (
     COMPOSE_PROJECT_META_KEY,
+    COMPOSE_SERVICE_META_KEY,
     App,
     AppChange,
     AppJob,
@@ -47,7 +48,6 @@ from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import ImageDefaults
 from router.types import RouteStatus
 
-_SERVICE_META_KEY = "compose.service"
 _TASK_META_PREFIX = "compose.ran."
 """Prefix, followed by a process type, of the key for the release in which that task last succeeded."""
 _PRUNED_SECTIONS = ("env", "processes", "routes", "links")
@@ -60,7 +60,7 @@ def project_apps(session: Session, project_name: str) -> dict[str, App]:
     """Return the apps that were created for a project, by main service."""
     apps = session.request("GET", "/apps", list[App])
     own_apps = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
-    return {app.meta.get(_SERVICE_META_KEY, app.name): app for app in own_apps}
+    return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
 
 
 def stop_types(session: Session, types: Collection[str]) -> None:
@@ -170,7 +170,7 @@ class ProjectDeployer:
             undo.pop_all()
 
     def _create_app(self, name: str, main: str, undo: ExitStack) -> App:
-        meta = {COMPOSE_PROJECT_META_KEY: self._project.name, _SERVICE_META_KEY: main}
+        meta = {COMPOSE_PROJECT_META_KEY: self._project.name, COMPOSE_SERVICE_META_KEY: main}
         app = self._session.create_app(NewApp(name=name, meta=meta))
         undo.callback(self._session.request, "DELETE", f"/apps/{app.id}", query={"temporary": ""})
         return app

@@ -184,11 +184,11 @@ async def iter_body(ctx: RequestContext) -> AsyncIterator[bytes]:
         raise ConnectionResetError("the client disconnected") from error
 
 
-async def read_body(request: HTTPConnection) -> bytes:
+async def read_body(request: HTTPConnection, max_bytes: int = BODY_MAX_BYTES) -> bytes:
     """Return the body of a request.
 
     Raises:
-        Invalid: The body is larger than `BODY_MAX_BYTES`.
+        Invalid: The body is larger than `max_bytes`.
         DeadlineExceeded: The body did not arrive within `BODY_TIMEOUT_S`.
     """
     assert isinstance(request, Request)
@@ -197,14 +197,14 @@ async def read_body(request: HTTPConnection) -> bytes:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             async for part in request.stream():
                 raw += part
-                if len(raw) > BODY_MAX_BYTES:
-                    raise Invalid(f"the request body is larger than {BODY_MAX_BYTES} bytes")
+                if len(raw) > max_bytes:
+                    raise Invalid(f"the request body is larger than {max_bytes} bytes")
     except TimeoutError as error:
         raise DeadlineExceeded(f"the request body did not arrive within {BODY_TIMEOUT_S:g} s") from error
     return bytes(raw)
 
 
-async def decode_body(request: HTTPConnection, body_type: type[T]) -> T:
+async def decode_body(request: HTTPConnection, body_type: type[T], max_bytes: int = BODY_MAX_BYTES) -> T:
     """Read a JSON request body and decode it. An empty body counts as `{}`.
 
     Raises:
@@ -212,7 +212,7 @@ async def decode_body(request: HTTPConnection, body_type: type[T]) -> T:
         DeadlineExceeded: The body did not arrive in time.
     """
     try:
-        return msgspec.json.decode(await read_body(request) or b"{}", type=body_type)
+        return msgspec.json.decode(await read_body(request, max_bytes) or b"{}", type=body_type)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
 

@@ -95,3 +95,10 @@ async def test_client_cannot_avoid_the_entry_by_disconnecting(raw_store: Store) 
             await asyncio.Event().wait()
     await recorder.flush()
     assert [item.outcome for item in await read_all(raw_store)] == ["interrupted"]
+
+
+async def test_webhooks_of_a_team_share_a_quota(raw_store: Store) -> None:
+    recorder = AuditRecorder(raw_store)
+    partitions = [recorder.add(entry(1, actor=f"webhook:app{number}", team_id="a")) for number in range(1000)]
+    assert (partitions[0], partitions[-1]) == ("history", "excess")
+    assert recorder.add(entry(1, actor="webhook:shop", team_id="b")) == "history"

@@ -57,7 +57,7 @@ async def create_token(request: ApiRequest[NewToken]) -> TokenInfo:
         raise Invalid("the token's lifetime is out of range", hint=f"use 1 second to {TOKEN_TTL_MAX_S / 86400:g} days")
     limit = await resolve_grant(request, new)
     token, secret = await directory.create_token(
-        request.principal.user_id, "api", name=new.name, limit=limit, ttl_s=new.ttl_s
+        request.principal.user_id, "api", name=new.name, limit=limit, ttl_s=new.ttl_s, check=request.confirm_caller
     )
     snapshot = await directory.read()
     return replace(_describe(token, snapshot, await ScopeNames.load(request, snapshot, [limit])), secret=secret)

@@ -175,4 +175,4 @@ async def _replace_grant(request: ApiRequest[Any], new: RoleGrant | None) -> Non
             raise Conflict("you cannot change your own role on the cluster", hint=hint)
         return [grant for grant in (*user.grants, new) if grant and grant is not old]
 
-    await request.backend.directory.change_grants(request.http.path["user"], change)
+    await request.backend.directory.change_grants(request.http.path["user"], change, request.confirm_caller)

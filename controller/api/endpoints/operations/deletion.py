@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission, check_permission
 from controller.errors import AppHasVolumes
+from controller.state import keyspace
 from controller.types import (
     PLACEHOLDER_PROCESS,
     REPOSITORY_KEY_PREFIX,
@@ -15,11 +16,13 @@ from controller.types import (
     DeletedApp,
     NewAppRestore,
 )
+from discovery.wire import clock
 
+TEMPORARY_AGE_MAX_S = 3600.0
 _DELETE_QUERY = {
     "volumes": "also delete the app's volumes; required if any of them holds data",
     "purge": "delete the app and its data permanently, which needs an admin",
-    "temporary": "purge the app if it has no data and has only fetched an image",
+    "temporary": "purge the app if it is under an hour old, has no data and has only fetched an image",
 }
 
 endpoints = EndpointGroup()
@@ -57,7 +60,8 @@ async def _is_temporary(backend: ApiBackend, app: App) -> bool:
     """Return whether an app has nothing worth restoring. This ignores metadata, which a non-admin could change."""
     releases = await backend.store.releases(app.id)
     return not (
-        any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
+        clock.now_s() - app.created_at > TEMPORARY_AGE_MAX_S  # A deployer can make any app look unused.
+        or any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
         or await backend.store.volumes(app.id)
         or await backend.store.resource_env(app.id)
         or await backend.store.raw.get(REPOSITORY_KEY_PREFIX + app.id)
@@ -74,7 +78,9 @@ async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
 @endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE)
 async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
     """Restore a deleted app by its ID."""
-    new = request.body
+    new, old_name = request.body, request.app.name
+    if new.name not in ("", old_name) and not await request.backend.store.raw.get(keyspace.app_name(old_name)):
+        check_permission(request.principal, Permission.APP_RENAME, request.app)
     return await request.backend.trash.restore(request.app.id, new.name, skips_conflicts=new.skips_conflicts)
 
 
