@@ -22,6 +22,7 @@ from starlette.websockets import WebSocketDisconnect
 from controller.auth.admission import UnfinishedBodies
 from controller.auth.permissions import Permission
 from controller.auth.signin.throttle import network_of
+from controller.auth.types import Team
 from controller.types import App, DeletedApp
 from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi
@@ -119,7 +120,9 @@ class WebFrontend:
                 request.target_app = await _find_deleted_app(request.api, http.path["deleted_app"])
             if "app" in http.path:
                 request.target_app = await request.api.get("/apps/{}", http.path["app"], into=App)
-            request.viewer.check(page.permission, request.target_app)
+            elif "team" in http.path:
+                request.target_team = await _find_team(request.api, http.path["team"])
+            request.viewer.check(page.permission, request.target_app or request.target_team)
         if page.kind == "websocket" and isinstance(http.raw, Request):
             raise Invalid("this address requires a WebSocket")  # A link must not reach the handler.
         if page.method == "POST":
@@ -148,6 +151,13 @@ async def _find_deleted_app(api: SessionApi, app_id: str) -> App:
         if deleted.app.id == app_id:
             return deleted.app
     raise NotFound("There is no such deleted app.", hint="It may have been restored or purged.")
+
+
+async def _find_team(api: SessionApi, name: str) -> Team:
+    for team in await api.get("/teams", into=list[Team]):
+        if team.name == name:
+            return team
+    raise NotFound(f"team {name[:64]!r} not found", hint="the Teams page lists your teams")
 
 
 async def _read_form(http: RequestContext, max_bytes: int) -> ImmutableMultiDict[str, str]:

@@ -21,6 +21,7 @@ from starlette.datastructures import ImmutableMultiDict
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from controller.auth.permissions import Permission
+from controller.auth.types import Team
 from controller.types import App
 from controller.web.api import SessionApi
 from controller.web.background import DetachedTasks
@@ -49,6 +50,7 @@ class PageRequest:
     viewer: Viewer | None = None
     """The signed-in user. It is `None` on a public page."""
     target_app: App | None = None
+    target_team: Team | None = None
     form: ImmutableMultiDict[str, str] = field(default_factory=ImmutableMultiDict)
 
     @property
@@ -68,8 +70,9 @@ class PageRequest:
         return "hx-request" in self.http.raw.headers
 
     def can(self, permission: str, app: App | None = None) -> bool:
-        """Return whether the user has a permission on `app`, or else on the page's app or the cluster."""
-        return self.viewer is not None and self.viewer.can(Permission(permission), app or self.target_app)
+        """Return whether the user has a permission on `app`, or else on the page's app, team or cluster."""
+        target = app or self.target_app or self.target_team
+        return self.viewer is not None and self.viewer.can(Permission(permission), target)
 
     def can_open(self, pattern: str) -> bool:
         """Return whether the user may open the page with this path pattern."""

@@ -1,0 +1,81 @@
+"""Teams, and the members of a team or an app."""
+
+from __future__ import annotations
+
+from starlette.responses import Response
+
+from controller.auth.permissions import Permission
+from controller.auth.types import NewTeam, Team, UserInfo
+from controller.types import App
+from controller.web.api import fill_path
+from controller.web.pages import PageGroup, PageRequest
+from controller.web.views.people.scopes import chosen_role
+
+pages = PageGroup()
+
+
+@pages.add("GET", "/teams", Permission.APP_LIST)
+async def show_teams(request: PageRequest) -> Response:
+    teams = await request.api.get("/teams", into=list[Team])
+    return request.render("people/teams.html", teams=teams, apps=await request.api.get("/apps", into=list[App]))
+
+
+@pages.add("POST", "/teams", Permission.TEAM_WRITE)
+async def create_team(request: PageRequest) -> Response:
+    team = await request.api.call("POST", "/teams", into=Team, body=NewTeam(name=request.text("name")))
+    return request.redirect(fill_path("/teams/{}", team.name), f"Team {team.name} created.")
+
+
+@pages.add("GET", "/teams/{team}", Permission.MEMBER_READ)
+async def show_team(request: PageRequest) -> Response:
+    team = request.target_team
+    assert team is not None
+    members = await request.api.get("/teams/{}/members", team.id, into=list[UserInfo])
+    apps = [app for app in await request.api.get("/apps", into=list[App]) if app.team_id == team.id]
+    return request.render("people/team.html", team=team, members=members, apps=apps)
+
+
+@pages.add("POST", "/teams/{team}/delete", Permission.TEAM_WRITE)
+async def delete_team(request: PageRequest) -> Response:
+    await request.api.send("DELETE", "/teams/{}", request.http.path["team"])
+    return request.redirect("/teams", "Team deleted.")
+
+
+@pages.add("POST", "/teams/{team}/members", Permission.MEMBER_WRITE)
+async def set_team_role(request: PageRequest) -> Response:
+    team, user = request.http.path["team"], request.text("user")
+    await request.api.send("PUT", "/teams/{}/members/{}", team, user, body=chosen_role(request))
+    return request.redirect(fill_path("/teams/{}", team), f"Role of {user} saved.")
+
+
+@pages.add("POST", "/teams/{team}/members/remove", Permission.MEMBER_WRITE)
+async def remove_team_role(request: PageRequest) -> Response:
+    team = request.http.path["team"]
+    await request.api.send("DELETE", "/teams/{}/members/{}", team, request.text("user"))
+    return _after_removal(request, fill_path("/teams/{}", team))
+
+
+@pages.add("GET", "/apps/{app}/members", Permission.MEMBER_READ)
+async def show_app_members(request: PageRequest) -> Response:
+    members = await request.api.get("/apps/{}/members", request.app.id, into=list[UserInfo])
+    return request.render("people/app_members.html", members=members)
+
+
+@pages.add("POST", "/apps/{app}/members", Permission.MEMBER_WRITE)
+async def set_app_role(request: PageRequest) -> Response:
+    user = request.text("user")
+    await request.api.send("PUT", "/apps/{}/members/{}", request.app.id, user, body=chosen_role(request))
+    return request.redirect(fill_path("/apps/{}/members", request.app.name), f"Role of {user} saved.")
+
+
+@pages.add("POST", "/apps/{app}/members/remove", Permission.MEMBER_WRITE)
+async def remove_app_role(request: PageRequest) -> Response:
+    await request.api.send("DELETE", "/apps/{}/members/{}", request.app.id, request.text("user"))
+    return _after_removal(request, fill_path("/apps/{}/members", request.app.name))
+
+
+def _after_removal(request: PageRequest, members_url: str) -> Response:
+    """Return to the list of members, unless the user may have just lost access to it."""
+    user = request.text("user")
+    is_own_role = request.viewer is not None and request.viewer.name == user
+    return request.redirect("/" if is_own_role else members_url, f"Role of {user} removed.")
