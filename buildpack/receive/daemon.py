@@ -268,7 +268,8 @@ class GitServer:
                 ):
                     status = await self._serve(process, await connection.pusher(), deadline, access)
         except ServiceError as error:
-            access.outcome, access.error = "refused" if isinstance(error, Forbidden) else "failed", error.code
+            is_refused = isinstance(error, Forbidden) or access.outcome == "refused"
+            access.outcome, access.error = "refused" if is_refused else "failed", error.code
             log.info("refused %s from %s: %s", connection.fingerprint, connection.address, error.message)
             _refuse(process, error)
         except TimeoutError:
@@ -296,7 +297,7 @@ class GitServer:
             "git_lfs" if request.operation else "git_fetch" if request.service == "upload-pack" else "git_push"
         )
         is_read = request.service == "upload-pack" or request.operation == "download"
-        app = await self._app(request.app, pusher, is_read=is_read)
+        app = await self._app(request.app, pusher, access, is_read=is_read)
         if request.service == "upload-pack":
             if not self._hooks.is_receiving(app.id):
                 await self._bundles.update(app.id)
@@ -408,7 +409,7 @@ class GitServer:
         except ServiceError as error:
             log.info("failed to check the repository of app %s: %s", id, error)
 
-    async def _app(self, name: str, pusher: Pusher, *, is_read: bool) -> App:
+    async def _app(self, name: str, pusher: Pusher, access: GitAccess, *, is_read: bool) -> App:
         """Return the app if the key may use it. An app that the key's owner may not see is reported as missing."""
         not_found = AppNotFound(f"there is no app named {name!r}", hint=f"to create it: flynn create {name}")
         try:
@@ -420,6 +421,7 @@ class GitServer:
         if pusher.key.user_id:
             allowed = await self._controller.repository_access(pusher.key, app)
             if not allowed.can_fetch:
+                access.outcome = "refused"  # Only the audit log distinguishes a hidden app from a missing one.
                 raise not_found
             if not (is_read or allowed.can_push):
                 raise KeyNotAllowed(f"you may not push to {name}", hint="ask an admin of the app for the deployer role")

@@ -634,6 +634,10 @@ async def test_key_of_a_user_follows_the_users_role(server: GitTestServer) -> No
     key = server.controller.keys[server.fingerprint("alice")]
     server.controller.keys[key.sha256] = replace(key, user_id="alice")
     assert "there is no app named 'example'" in (await git("ls-remote", url)).text
+    assert "there is no app named 'missing'" in (await git("ls-remote", server.url("missing"))).text
+    accesses = server.controller.git_accesses
+    await async_wait_until("both are reported", lambda: len(accesses) == 2)
+    assert {access.app: access.outcome for access in accesses} == {"example": "refused", "missing": "failed"}
     server.controller.repository_access = GitPermissions(can_fetch=True, can_push=False)
     assert (await git("ls-remote", url)).status == 0
     assert "you may not push to example" in (await git("push", url, "master")).text
