@@ -286,3 +286,22 @@ def test_totp_accepts_the_rfc_6238_vector_only_near_its_time() -> None:
 def test_controller_does_not_load_the_signin_libraries() -> None:
     code = "import sys, controller.daemon; assert not {'webauthn', 'authlib', 'zxcvbn'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+async def test_signin_is_audited_without_credentials(api: SigninClient, alice: dict[str, Any]) -> None:
+    for name in ("alice", "typed-a-password-here"):
+        with pytest.raises(SigninFailed):
+            await api("/signin/password", name=name, password="wrong password")
+    code = alice["recovery_codes"][0]
+    token = await api.sign_in(code)
+    await api("DELETE /me/token", token)
+    entries = (await api("GET /audit", KEY))["entries"]
+    assert {(entry["actor"], entry["action"], entry["outcome"]) for entry in entries if entry["address"]} >= {
+        ("alice", "set_up_account", "ok"),
+        ("alice", "check_password", "refused"),
+        ("anonymous", "check_password", "refused"),
+        ("alice", "sign_in_with_code", "ok"),
+        ("alice", "sign_out", "ok"),
+    }
+    for secret in (PASSWORD, "wrong password", "typed-a-password-here", code, token, alice["totp_secret"]):
+        assert secret not in json.dumps(entries)
