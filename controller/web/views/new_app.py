@@ -20,7 +20,7 @@ from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.viewer import Viewer
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 pages = PageGroup()
 
@@ -105,10 +105,14 @@ async def create(request: PageRequest) -> Response:
 
 
 async def _check_compose_access(request: PageRequest, team_name: str) -> None:
-    """Raise `Forbidden` now rather than halfway. The deployer compares variables and runs one-off jobs."""
+    """Raise `Forbidden` now rather than halfway. The deployer changes routes and compares variables."""
     assert request.viewer is not None
     teams = {team.name: team for team in await request.api.get("/teams", into=list[Team])}
-    request.viewer.check(Permission.SECRET_READ, teams.get(team_name))
+    if not has_role(request.viewer.me.principal, RoleChoice(role="admin", can_read_secrets=True), teams.get(team_name)):
+        raise Forbidden(
+            f"compose needs the admin role on the {'team' if team_name else 'cluster'} and access to its secrets",
+            hint="ask an admin, or deploy each service from its image",
+        )
 
 
 async def _empty_app(request: PageRequest, order: CreationOrder) -> App:
