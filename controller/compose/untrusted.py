@@ -85,6 +85,8 @@ def _parse(text: str) -> dict[str, Any]:
     services = document.get("services") if isinstance(document, dict) else None
     if not (isinstance(services, dict) and services and all(isinstance(item, dict) for item in services.values())):
         raise Invalid("the compose file needs `services`, each with an `image`", hint="paste the whole file")
+    if '"<<":' in json.dumps(document):  # Compose must not merge keys after they were checked.
+        raise Invalid("the compose file has a quoted merge key", hint="write << without quotes")
     return dict(document)
 
 

@@ -50,7 +50,9 @@ def test_values_keep_their_meaning() -> None:
     assert (service.restart, service.ports[0].target, service.env) == ("no", 22, variables | {"C": "🙂"})
 
 
-@pytest.mark.parametrize("text", ["", "[", "a: &a [*a]", "a: !!binary YQ==", "a: !reset b", "a: 1\n---\ninclude: [b]"])
+@pytest.mark.parametrize(
+    "text", ["", "[", "x-a: {'<<': {}}", "a: &a [*a]", "a: !!binary YQ==", "a: !reset b", "a: 1\n---\ninclude: [b]"]
+)
 def test_malformed_file_is_refused(text: str) -> None:
     with pytest.raises(Invalid, match="compose file"):
         read_untrusted_project(text and f"services: {{web: {{image: a}}}}\n{text}", "shop", {}, Remarks())
