@@ -22,6 +22,7 @@ RELEASE_FILES_MAX_BYTES = 384 * 1024
 """The maximum size of all `ProcessType.files` of a release, as JSON. A release must fit into one value of the store."""
 RESOURCE_REFERENCE = re.compile(r"\$\{\{([A-Z][A-Z0-9_]*_URL)\.(user|password|host|port|database)\}\}")
 """In a variable's value, `${{DATABASE_URL.password}}` stands for that part of an attached resource's current URL."""
+DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 HIDDEN_VALUE = "(hidden)"
 """Replaces a secret in a response. In a new release, it stands for the value in the current release."""
 DEPLOY_TIMEOUT_MAX_S = 3600.0

@@ -34,6 +34,7 @@ from hostd.jobs.jobs import JobManager
 from hostd.logs import raw
 from hostd.logs.raw import FrameReader
 from hostd.logs.reader import LogReader
+from hostd.logs.search import search_logs
 from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
@@ -55,6 +56,7 @@ from hostd.types import (
     JoinTokenRequest,
     LogDrainProgress,
     LogLine,
+    LogSearch,
     NewCa,
     NodeReport,
     NodeStatus,
@@ -178,6 +180,15 @@ class HostApi:
         return (
             _follow_job(self._jobs, request.path["id"], read) if request.query_flag("follow") else _read_batches(read)
         )
+
+    async def search_log(self, request: RequestContext) -> Response:
+        search = LogSearch.from_json(request.query.get("search", "{}"))
+        jobs = [job.spec for job in self._jobs.list(_query_labels(request))]
+
+        async def page() -> AsyncIterator[list[LogLine]]:  # As a stream, the search ends if the client leaves.
+            yield await search_logs(self._jobs.logs, jobs, search)
+
+        return await server.send_events(request, page())
 
     async def log(self, request: RequestContext) -> Response:
         labels, prefix = _query_labels(request), request.query.get("prefix", "")
@@ -377,6 +388,10 @@ class HostApi:
             Endpoint(
                 "GET", "/log", self.log, "Read the merged logs of several jobs", LogLine, kind="sse",
                 query=_LABEL_QUERY | tail_query | stream_query | {"prefix": "only lines that start with this text"},
+            ),
+            Endpoint(
+                "GET", "/log/search", self.search_log, "Search the stored logs of several jobs", LogLine, kind="sse",
+                query=_LABEL_QUERY | {"search": "a `hostd.types.LogSearch`, as JSON"},
             ),
         ]  # fmt: skip
 

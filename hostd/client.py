@@ -38,6 +38,7 @@ from hostd.types import (
     JoinTokenRequest,
     LogDrainProgress,
     LogLine,
+    LogSearch,
     NewCa,
     Node,
     NodeReport,
@@ -176,6 +177,11 @@ class HostClient:
         """
         prefix_query = urlencode({"prefix": prefix}) if prefix else ""
         return self._http.events(_path("/log", labels_query(labels), _log_query(follow, lines), prefix_query), LogLine)
+
+    def search_logs(self, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[LogLine]:
+        """Yield one page of the stored lines of all jobs that have all `labels`. Long lines are shortened."""
+        path = _path("/log/search", labels_query(labels), urlencode({"search": search.to_json()}))
+        return self._http.events(path, LogLine)
 
     def events(self, labels: Mapping[str, str] | None = None) -> AsyncIterator[JobEvent]:
         """Yield a `snapshot` event for each job, then `current`, then every change."""

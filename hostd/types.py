@@ -13,7 +13,7 @@ import signal
 from collections import Counter
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network
-from typing import Literal, NamedTuple, NewType
+from typing import Annotated, Literal, NamedTuple, NewType
 
 import msgspec
 
@@ -750,6 +750,17 @@ class LogDrainProgress(msgspec.Struct, frozen=True, kw_only=True):
     dropped_bytes: int = 0
 
 
+SHORT_LINE_LENGTH_MAX = 4000
+
+
+class LogKey(NamedTuple):
+    """A place in the merged log of several jobs. A timestamp alone sorts before all lines with that timestamp."""
+
+    timestamp: Annotated[float, msgspec.Meta(ge=0, le=1e11)]
+    job_id: str = ""
+    sequence: int = 0
+
+
 class LogLine(msgspec.Struct, frozen=True, kw_only=True):
     """One line of a job's log.
 
@@ -763,6 +774,57 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
     stream: int
     text: str
     labels: dict[str, str] = {}
+
+    @property
+    def key(self) -> LogKey:
+        return LogKey(self.timestamp, self.job_id, self.sequence)
+
+    def shortened(self) -> LogLine:
+        """Replace the text beyond `SHORT_LINE_LENGTH_MAX` characters with a note."""
+        if (excess := len(self.text) - SHORT_LINE_LENGTH_MAX) <= 0:
+            return self
+        return msgspec.structs.replace(self, text=f"{self.text[:-excess]} [{excess} more characters in `flynn log`]")
+
+
+class LogSearch(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+    """A page of the lines that contain `text`, ignoring case. Empty fields match every line.
+
+    With `since` (inclusive), the page has the oldest `limit` matches, and otherwise the newest. `before` is exclusive.
+    """
+
+    text: Annotated[str, msgspec.Meta(max_length=200)] = ""
+    job_id: Annotated[str, msgspec.Meta(max_length=63)] = ""
+    stream: Annotated[int, msgspec.Meta(ge=0, le=2)] | None = None
+    since: LogKey | None = None
+    before: LogKey | None = None
+    limit: Annotated[int, msgspec.Meta(ge=1, le=1000)] = 300
+
+    @classmethod
+    def from_json(cls, text: str) -> LogSearch:
+        """Decode a search. Raises `Invalid`."""
+        try:
+            return msgspec.json.decode(text, type=cls)
+        except msgspec.MsgspecError as error:
+            raise Invalid(f"invalid log search: {error}") from None
+
+    def to_json(self) -> str:
+        return msgspec.json.encode(self).decode()
+
+    def matches_output(self, stream: int, text: str) -> bool:
+        return self.stream in (None, stream) and self.text.casefold() in text.casefold()
+
+    def matches(self, line: LogLine) -> bool:
+        return (
+            self.job_id in ("", line.job_id)
+            and self.matches_output(line.stream, line.text)
+            and (self.since is None or line.key >= self.since)
+            and (self.before is None or line.key < self.before)
+        )
+
+    def page_of(self, matches: Sequence[LogLine]) -> list[LogLine]:
+        """Return the matches that belong on the page, oldest first."""
+        lines = sorted(matches, key=operator.attrgetter(*LogKey._fields))
+        return lines[: self.limit] if self.since else lines[-self.limit :]
 
 
 class SignalRequest(StrictStruct, frozen=True, kw_only=True):

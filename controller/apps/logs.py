@@ -15,7 +15,7 @@ from contextlib import asynccontextmanager
 from controller.scheduler.hosts import HostTracker, TrackedHost
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import LogLine
+from hostd.types import LogLine, LogSearch
 
 log = logging.getLogger(__name__)
 _QUEUED_LINES_MAX = 1000
@@ -69,6 +69,23 @@ async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | No
     merged_lines = merge([source for source in await asyncio.gather(*map(read, list(hosts.by_id.values()))) if source])
     tail = merged_lines if lines is None else merged_lines[len(merged_lines) - min(lines, len(merged_lines)) :]
     return [*map(missing_node_warning, sorted(missing_nodes)), *tail]
+
+
+async def search_page(hosts: HostTracker, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[list[LogLine]]:
+    """Yield one batch: a warning for each missing node, then the page that `search` selects, oldest first."""
+    missing_nodes = hosts.down_nodes()
+    matches: list[LogLine] = []
+
+    async def read(host: TrackedHost) -> None:
+        try:
+            await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)  # Detect a dead host before its lease expires.
+            matches.extend([line async for line in host.client.search_logs(labels, search)])
+        except ServiceError as error:
+            log.warning("failed to search the log on host %s: %s", host.id, error.message)
+            missing_nodes.append(host.id)
+
+    await asyncio.gather(*map(read, list(hosts.by_id.values())))
+    yield [*map(missing_node_warning, sorted(missing_nodes)), *search.page_of(matches)]
 
 
 @asynccontextmanager

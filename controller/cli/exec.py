@@ -13,11 +13,9 @@ from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
 from controller.errors import AppJobNotFound
-from controller.types import AppJob
+from controller.types import DEFAULT_SHELL, AppJob
 from discovery.wire.cli import CliCommand
 from hostd.types import ExecSpec
-
-_DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
 
 
 def select_job(session: Session, target: str) -> AppJob:
@@ -94,7 +92,7 @@ def exec_in_job(
     if has_tty:
         env.setdefault("TERM", os.environ.get("TERM", "xterm"))
     spec = ExecSpec(
-        args=job_args(command) or _DEFAULT_SHELL,
+        args=job_args(command) or DEFAULT_SHELL,
         env=env,
         user=user,
         has_tty=has_tty,

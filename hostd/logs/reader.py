@@ -185,19 +185,20 @@ class LogReader:
 
     def read(self) -> list[LogLine]:
         """Return the next lines, or an empty list at the current end of the log."""
-        return [line for block in self.blocks() for line in self._lines(block)]
+        return [line for block in self.blocks() for line in self.lines_of(block)]
 
     def read_lazily(self) -> Iterator[LogLine]:
         """Like `read`, but create each line only when the caller needs it."""
         for block in self.blocks():
-            yield from self._lines(block)
+            yield from self.lines_of(block)
 
     def iterate(self) -> Iterator[LogLine]:
         """Yield all lines up to the current end of the log."""
         while lines := self.read():
             yield from lines
 
-    def _lines(self, block: LineBlock) -> Iterator[LogLine]:
+    def lines_of(self, block: LineBlock) -> Iterator[LogLine]:
+        """Split a block into lines."""
         stream, time_s, end, data = block
         job_id, labels, position = self.job_id, self.labels, end - len(data)
         texts = data.split(b"\n")

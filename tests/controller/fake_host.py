@@ -60,6 +60,7 @@ from hostd.types import (
     JobStats,
     LayerRef,
     LogLine,
+    LogSearch,
     Node,
     NodeReport,
     NodeStats,
@@ -245,6 +246,8 @@ class FakeHost:
             ("GET", "/jobs/{id}/attach", self.attach, None),
             ("GET", "/jobs/{id}/log", self.job_log, None),
             ("GET", "/log", self.log, None),
+            ("GET", "/log/search", self.search_log, None),
+            ("GET", "/jobs/{id}/exec", self.exec, None),
             ("GET", "/events", self.events, None),
             ("GET", "/stats", self.stats, None),
             ("GET", "/usage", self.usage_report, None),
@@ -272,7 +275,7 @@ class FakeHost:
                 handler=handler,
                 summary="",
                 request=request,
-                kind="websocket" if path.endswith("/attach") else "json",
+                kind="websocket" if path.endswith(("/attach", "/exec")) else "json",
             )
             for method, path, handler, request in table
         ]
@@ -391,6 +394,18 @@ class FakeHost:
             await websocket.send_bytes(frames.encode(frames.ExitFrame(42)))
         return RESPONSE_SENT
 
+    async def exec(self, request: RequestContext) -> Response:
+        """Echo the input in upper case, and describe other frames. Ctrl-D exits with status 42."""
+        async with open_websocket(request) as websocket:
+            await websocket.receive()
+            async for frame in iter_frames(websocket):
+                output = frame.payload.upper() if isinstance(frame, frames.DataFrame) else f"\r\n{frame}".encode()
+                if output == b"\x04":
+                    await websocket.send_bytes(frames.encode(frames.ExitFrame(42)))
+                    break
+                await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, output)))
+        return RESPONSE_SENT
+
     async def report(self, _: RequestContext) -> NodeReport:
         free_bytes = 0 if self.is_disk_full else 2**40
         return NodeReport(
@@ -415,6 +430,11 @@ class FakeHost:
         return await send_events(
             request, self._follow(request, lines) if request.query_flag("follow") else _iterate(lines)
         )
+
+    async def search_log(self, request: RequestContext) -> Response:
+        search = LogSearch.from_json(request.query["search"])
+        lines = [line for job in self._matching_jobs(request) for line in self.lines.get(job.spec.id, [])]
+        return await send_events(request, _iterate(search.page_of(list(filter(search.matches, lines)))))
 
     async def _follow(self, request: RequestContext, history: list[LogLine]) -> AsyncIterator[LogLine]:
         for line in history:

@@ -10,11 +10,16 @@ from starlette.responses import Response
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps import logs
 from controller.auth.permissions import Permission
+from discovery.wire.errors import Invalid
 from discovery.wire.http.server import send_events
-from hostd.types import LogLine
+from hostd.types import LogLine, LogSearch
 
 LINES_QUERY = {"follow": "keep streaming new lines", "lines": "start with at most this many of the most recent lines"}
-_LOG_QUERY = LINES_QUERY | {"type": "show only this process type", "job": "show only this job"}
+_LOG_QUERY = LINES_QUERY | {
+    "type": "show only this process type",
+    "job": "show only this job",
+    "search": "show one page of stored lines: a `hostd.types.LogSearch`, as JSON",
+}
 
 endpoints = EndpointGroup()
 
@@ -23,6 +28,8 @@ endpoints = EndpointGroup()
 async def stream_log(request: ApiRequest[None]) -> Response:
     """Stream an app's log."""
     http, max_lines = request.http, _max_lines(request)
+    if "search" in http.query and http.query.keys() & {"job", *LINES_QUERY}:
+        raise Invalid("search cannot be combined with job, lines or follow", hint="use its fields job_id and limit")
     if job_id := http.query.get("job"):
         job = await request.backend.jobs.find(request.app, job_id)
         client = request.backend.hosts.host_of(job.spec.id).client
@@ -30,6 +37,9 @@ async def stream_log(request: ApiRequest[None]) -> Response:
     labels = {"app": request.app.id}
     if "type" in http.query:
         labels["type"] = http.query["type"]
+    if "search" in http.query:
+        search = LogSearch.from_json(http.query["search"])
+        return await send_events(http, logs.search_page(request.backend.hosts, labels, search))
     async with open_log(request, labels) as lines:
         return await send_events(http, lines)
 

@@ -1,0 +1,71 @@
+"""A shell in a running job. The browser exchanges attach frames with the controller's exec endpoint."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+from starlette.responses import Response
+from starlette.websockets import WebSocket
+
+from controller.apps.jobs import relay
+from controller.auth.permissions import Permission
+from controller.types import DEFAULT_SHELL, AppJob
+from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.http.server import RESPONSE_SENT, open_websocket, transport_of
+from hostd.types import ExecSpec
+
+UNACKNOWLEDGED_FRAMES_MAX = 32
+
+pages = PageGroup()
+
+
+class _PacedBrowser:
+    """A browser's WebSocket with flow control, because browsers buffer received messages without a limit.
+
+    The browser acknowledges each frame that it has displayed with an empty message.
+    """
+
+    def __init__(self, websocket: WebSocket) -> None:
+        self._websocket = websocket
+        self._window = asyncio.Semaphore(UNACKNOWLEDGED_FRAMES_MAX)
+
+    async def receive(self) -> Any:
+        while (message := await self._websocket.receive())["type"] == "websocket.receive" and not message.get("bytes"):
+            self._window.release()
+        return message
+
+    async def send_bytes(self, data: bytes) -> None:
+        await self._window.acquire()
+        await self._websocket.send_bytes(data)
+
+
+@pages.add("GET", "/apps/{app}/terminal", Permission.JOB_EXEC, allows_inline_styles=True)  # xterm.js generates styles.
+async def show_terminal(request: PageRequest) -> Response:
+    jobs = await request.api.get("/apps/{}/jobs", request.app.id, into=list[AppJob])
+    running_jobs = [job for job in jobs if job.state in ("up", "starting")]
+    running_jobs.sort(key=lambda job: (job.type != "web", not job.type, job.type, job.state != "up"))
+    return request.render("app/terminal.html", jobs=running_jobs)
+
+
+@pages.add("GET", "/apps/{app}/terminal/{job}", Permission.JOB_EXEC, kind="websocket")
+async def relay_terminal(request: PageRequest) -> Response:
+    """Run a shell until it exits, the browser leaves, or the controller finds the session revoked."""
+    http = request.http
+    spec = ExecSpec(
+        args=DEFAULT_SHELL,
+        env={"TERM": "xterm-256color"},
+        has_tty=True,
+        has_stdin=True,
+        rows=http.query_int("rows", 24, low=1, high=2000),
+        columns=http.query_int("columns", 80, low=1, high=2000),
+    )
+    # Accept first, because a script cannot read why a handshake was refused.
+    async with (
+        open_websocket(http) as browser,
+        request.api.websocket("/apps/{}/jobs/{}/exec", request.app.id, http.path["job"], query={"profile": "1"}) as job,
+    ):
+        await job.send_text(msgspec.json.encode(spec).decode())
+        await relay(_PacedBrowser(browser), job, transport_of(browser).is_closing)
+    return RESPONSE_SENT
