@@ -26,8 +26,9 @@ async def search_logs(logs: LogManager, jobs: Iterable[JobSpec], search: LogSear
             continue
         found: list[LogLine] = []
         for start, end in _ranges(logs.directory(job.id), search):
-            with closing(logs.reader(job.id, job.labels, from_position=start)) as reader:
-                for lines in _matches_until(reader, end, search):
+            # One byte earlier, the reader notices a line whose start was dropped by rotation, and skips it.
+            with closing(logs.reader(job.id, job.labels, from_position=max(0, start - 1))) as reader:
+                for lines in _matches_between(reader, start, end, search):
                     found = search.page_of(found + lines) if lines else found
                     await asyncio.sleep(0)
             if len(found) == search.limit:
@@ -53,8 +54,8 @@ def _ranges(directory: Path, search: LogSearch) -> Iterator[tuple[int, int]]:
         size_bytes *= 2
 
 
-def _matches_until(reader: LogReader, end: int, search: LogSearch) -> Iterator[list[LogLine]]:
-    """Yield the matching lines that end at or before position `end`, in possibly empty batches of bounded work."""
+def _matches_between(reader: LogReader, start: int, end: int, search: LogSearch) -> Iterator[list[LogLine]]:
+    """Yield the matching lines that end in the range (`start`, `end`], in possibly empty batches of bounded work."""
     while blocks := reader.blocks():
         lines = (
             line
@@ -64,7 +65,7 @@ def _matches_until(reader: LogReader, end: int, search: LogSearch) -> Iterator[l
         )
         lines_in_range = takewhile(lambda line: line.sequence <= end, lines)
         while batch := list(islice(lines_in_range, _LINES_PER_BATCH)):
-            yield [line.shortened() for line in batch if search.matches(line)]
+            yield [line.shortened() for line in batch if line.sequence > start and search.matches(line)]
         yield []
         if blocks[-1].end >= end:
             return

@@ -46,7 +46,7 @@
       "div",
       { className: `line ${stream}`, line },
       element("a", { href: `?at=${keyOf(line)}`, title: time }, time.slice(5, -1).replace("T", " ")),
-      element("span", { className: "truncate info", title: `${line.job_id}, ${stream}` }, `${line.labels.type}.${line.job_id.slice(-8)}`),
+      element("span", { className: "truncate info", title: `${line.job_id}, ${stream}` }, `${line.labels.type}.${line.job_id.slice(-10)}`),
       element("span", { className: "text" }, ...highlight(text)),
     );
   }

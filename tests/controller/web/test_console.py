@@ -68,7 +68,7 @@ async def test_terminal_opens_on_request_and_closes_on_revocation(
         await expect(screen).to_contain_text("ResizeFrame")
         text = "more frames than the window of flow control"
         await page.keyboard.type(text)
-        await page.set_viewport_size({"width": 900, "height": 700})
+        await page.set_viewport_size({"width": 1100, "height": 700})
         await expect(screen).to_contain_text(text.upper() + "ResizeFrame")
         await assert_accessible(page)
         await page.keyboard.press("Control+d")

@@ -21,6 +21,7 @@ async def test_pages_cover_rotated_logs_with_split_lines_and_equal_timestamps(
     search: LogSearch, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("hostd.logs.search._FIRST_RANGE_BYTES", 16)
+    monkeypatch.setattr("hostd.logs.writer._FLOOD_THRESHOLD_S", float("-inf"))  # Its message has the real time.
     choose, search = random.Random(1).choice, replace(search, limit=7)
     with closing(LogManager(tmp_path, segment_bytes=4096)) as logs:
         for number in range(1500):
