@@ -6,13 +6,15 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
-from controller.auth.permissions import Permission
+from controller.auth.permissions import ROOT_GRANT, Permission
+from controller.daemon import ControllerDaemon
 from controller.web.app import all_pages
 from controller.web.pages import WebPage
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.dashboard_client import PageClient, PageReply
+from tests.support.users import sign_in
 
 PAGES = all_pages()
 PRIVATE_PAGES = [page for page in PAGES if page.permission is not Permission.PUBLIC]
@@ -67,12 +69,14 @@ async def test_every_page_refuses_other_origins(web: PageClient) -> None:
 
 
 async def test_every_page_survives_empty_input_and_is_protected(
-    web: PageClient, client: FullControllerClient, host: FakeHost
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, 1)
+    team = await controller.backend.directory.add_team("shop")
+    web = replace(web, token=await sign_in(controller, "alice", ROOT_GRANT))  # The cluster key has no account pages.
     failed = []
     for page in sorted(PAGES, key=lambda page: (page.method, page.path == "/signout", "delete" in page.path)):
-        reply = await visit(web, page, app=app.name)
+        reply = await visit(web, page, app=app.name, team=team.name)
         failed += [name_of(page)] if reply.status == 500 else []
         if reply.headers.get_content_type() == "text/html":
             assert "script-src 'self';" in reply.headers["Content-Security-Policy"], name_of(page)
