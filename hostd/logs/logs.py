@@ -23,6 +23,8 @@ class LogManager:
         self._open_logs: dict[str, JobLog] = {}
         self.on_output: Callable[[str, int], None] | None = None
         """Called with the job ID and the new position after each write. It must not block."""
+        self.search_slots = asyncio.Semaphore(2)
+        """Searches run in the event loop, and any viewer can request them. Many at once would stall the node."""
         root.mkdir(parents=True, exist_ok=True, mode=0o700)
 
     def directory(self, job_id: str) -> Path:

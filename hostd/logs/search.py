@@ -26,11 +26,12 @@ async def search_logs(logs: LogManager, jobs: Iterable[JobSpec], search: LogSear
             continue
         found: list[LogLine] = []
         for start, end in _ranges(logs.directory(job.id), search):
-            # One byte earlier, the reader notices a line whose start was dropped by rotation, and skips it.
-            with closing(logs.reader(job.id, job.labels, from_position=max(0, start - 1))) as reader:
-                for lines in _matches_between(reader, start, end, search):
-                    found = search.page_of(found + lines) if lines else found
-                    await asyncio.sleep(0)
+            async with logs.search_slots:
+                # One byte earlier, the reader notices a line whose start was dropped by rotation, and skips it.
+                with closing(logs.reader(job.id, job.labels, from_position=max(0, start - 1))) as reader:
+                    for lines in _matches_between(reader, start, end, search):
+                        found = search.page_of(found + lines) if lines else found
+                        await asyncio.sleep(0)
             if len(found) == search.limit:
                 break
         page = search.page_of(page + found)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from contextlib import closing
 from pathlib import Path
@@ -48,3 +49,12 @@ async def test_long_line_is_searched_whole_and_returned_shortened(tmp_path: Path
         logs.open("a").append(1, b"x" * 104_000 + b"end\n")
         (line,) = await search_logs(logs, JOBS, LogSearch(text="end"))
     assert line.text == "x" * 4000 + " [100003 more characters in `flynn log`]"
+
+
+async def test_many_searches_take_turns(tmp_path: Path) -> None:
+    with closing(LogManager(tmp_path)) as logs:
+        logs.open("a").append(1, b"line\n")
+        searches = [asyncio.ensure_future(search_logs(logs, JOBS, LogSearch())) for _ in range(50)]
+        _, waiting = await asyncio.wait(searches, return_when=asyncio.FIRST_COMPLETED)
+        assert len(waiting) > 40
+        assert all(len(page) == 1 for page in await asyncio.gather(*searches))
