@@ -122,7 +122,7 @@ class WebFrontend:
                 request.target_app = await request.api.get("/apps/{}", http.path["app"], into=App)
             elif "team" in http.path:
                 request.target_team = await _find_team(request.api, http.path["team"])
-            request.viewer.check(page.permission, request.target_app or request.target_team)
+            await request.viewer.require(request.api, page.permission, request.target_app or request.target_team)
         if page.kind == "websocket" and isinstance(http.raw, Request):
             raise Invalid("this address requires a WebSocket")  # A link must not reach the handler.
         if page.method == "POST":

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 from controller.auth.permissions import AccessTarget, Permission, check_permission, is_allowed
 from controller.auth.types import CallerInfo, PrincipalKind
 from controller.web.api import SessionApi
+from discovery.wire.errors import ServiceError
 
 
 @dataclass(frozen=True)
@@ -30,3 +32,11 @@ class Viewer:
     def check(self, permission: Permission, app: AccessTarget) -> None:
         """Raise `Forbidden` unless the user has the permission."""
         check_permission(self.me.principal, permission, app)
+
+    async def require(self, api: SessionApi, permission: Permission, target: AccessTarget) -> None:
+        """Like `check`, but have the controller record a refusal in the audit log."""
+        if not self.can(permission, target):
+            query = {"name": permission.value, "target_id": target.id if target else ""}
+            with suppress(ServiceError):
+                await api.get("/me/permission", into=object, query=query)
+        self.check(permission, target)

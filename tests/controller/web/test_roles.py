@@ -10,6 +10,7 @@ import pytest
 from playwright.async_api import expect
 from starlette.responses import Response
 
+from controller.audit import storage
 from controller.auth.permissions import is_allowed
 from controller.auth.types import ROLES, Principal, PrincipalKind, RoleGrant
 from controller.daemon import ControllerDaemon
@@ -47,9 +48,11 @@ def is_change(page: WebPage) -> bool:
     return page.method == "POST" or page.kind == "websocket"
 
 
+@pytest.mark.parametrize("secrets", [False, True])
 @pytest.mark.parametrize("scope", ["app", "team", "cluster"])
 async def test_each_role_reaches_exactly_its_pages(
     scope: str,
+    secrets: bool,
     web: PageClient,
     controller: ControllerDaemon,
     client: FullControllerClient,
@@ -66,11 +69,7 @@ async def test_each_role_reaches_exactly_its_pages(
         deleted[name] = await controller.backend.provisioner.create_app(NewApp(name=f"old-{name}"), team_id=team.id)
         await controller.backend.trash.delete(deleted[name].id, name)
     app_id, team_id = apps[OWN].id if scope == "app" else "", teams[OWN].id if scope == "team" else ""
-    grants = [
-        RoleGrant(role=role, can_read_secrets=secrets, app_id=app_id, team_id=team_id)
-        for role in ROLES
-        for secrets in (False, True)
-    ]
+    grants = [RoleGrant(role=role, can_read_secrets=secrets, app_id=app_id, team_id=team_id) for role in ROLES]
     visits = [(page, OWN) for page in PRIVATE_PAGES]
     visits += [(page, FOREIGN) for page in PRIVATE_PAGES if re.search(r"\{(app|deleted_app|team|user)\}", page.path)]
 
@@ -94,6 +93,17 @@ async def test_each_role_reaches_exactly_its_pages(
                 assert (not reached) if name == FOREIGN else FOREIGN not in reply.text, case
             if grant.role == "viewer" and not grant.can_read_secrets and is_change(page) and reached:
                 assert page.path.startswith(PERSONAL_SECTIONS), case
+
+
+async def test_refused_page_is_audited(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    await client.create_app(NewApp(name=OWN))
+    viewer = replace(web, token=await sign_in(controller, "alice", RoleGrant(role="viewer")))
+    assert (await viewer.get(f"/apps/{OWN}/terminal")).status == 403
+    await controller.backend.audit.flush()
+    page = await storage.read_page(controller.store.raw, lambda entry: entry.outcome == "refused", 10)
+    assert [(entry.actor, entry.action, entry.app) for entry in page.entries] == [("alice", "job_exec", OWN)]
 
 
 async def test_open_page_closes_when_its_session_is_revoked(web: PageClient, controller: ControllerDaemon) -> None:

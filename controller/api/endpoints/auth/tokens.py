@@ -6,11 +6,14 @@ from msgspec.structs import replace
 
 from controller.api.endpoints.auth.users import ScopeNames, resolve_grant
 from controller.api.routing import ApiRequest, EndpointGroup
+from controller.api.targets import app_by_id
 from controller.auth.authenticator import SNAPSHOT_AGE_MAX_S
 from controller.auth.directory import ROOT_NAME, DirectorySnapshot, check_name
 from controller.auth.permissions import ROOT_GRANT, Permission, check_permission
 from controller.auth.types import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
+
+_PERMISSION_QUERY = {"name": "the permission", "target_id": "the ID of an app or team, or empty for the cluster"}
 
 endpoints = EndpointGroup()
 
@@ -27,6 +30,22 @@ async def get_caller(request: ApiRequest[None]) -> CallerInfo:
         token=_describe(token, snapshot, names) if token else None,
         permissions=tuple(permission for permission in Permission if request.can(permission)),
     )
+
+
+@endpoints.add("GET", "/me/permission", Permission.CALLER_READ, query=_PERMISSION_QUERY)
+async def check_caller_permission(request: ApiRequest[None]) -> None:
+    """Check one permission of the caller. A refusal is recorded in the audit log."""
+    backend, query, audit = request.backend, request.http.query, request.audit
+    try:
+        permission = Permission(query.get("name", ""))
+    except ValueError:
+        raise Invalid("the parameter `name` is not a permission", hint="GET /me lists your permissions") from None
+    target_id = query.get("target_id", "")
+    team = (await backend.directory.read(SNAPSHOT_AGE_MAX_S)).teams.get(target_id)
+    audit.action, audit.team_id = permission.value, team.id if team else ""
+    audit.app = await app_by_id(backend.store, target_id) if target_id else None
+    if not request.can(permission, team or audit.app):  # The error must not name a target that the caller cannot see.
+        raise Forbidden(f"{request.principal.name} lacks the permission {permission}", hint="ask an administrator")
 
 
 @endpoints.add("DELETE", "/me/token", Permission.CALLER_READ)
