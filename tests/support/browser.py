@@ -10,12 +10,13 @@ from playwright.async_api import ConsoleMessage, Page, Request, async_playwright
 
 from tests.support.npm import tools_dir
 
+CHROMIUM = Path("/usr/bin/chromium")
 TIMEOUT_MS = 30_000
 VIEWPORTS = ((390, 844), (1440, 900))
 
 
 @asynccontextmanager
-async def browser_page(origin: str, address: str, token: str = "") -> AsyncIterator[Page]:
+async def browser_page(origin: str, address: str, token: str = "", *, program: Path = CHROMIUM) -> AsyncIterator[Page]:
     """Yield a page that reaches `origin` at `address` (`IP:PORT`), signed in if there is a token.
 
     The block fails after a script error, a violation of the content security policy or a request to another origin.
@@ -43,7 +44,7 @@ async def browser_page(origin: str, address: str, token: str = "") -> AsyncItera
     ]
     async with (
         async_playwright() as playwright,
-        await playwright.chromium.launch(executable_path="/usr/bin/chromium", args=args) as browser,
+        await playwright.chromium.launch(executable_path=program, args=args) as browser,
     ):
         context = await browser.new_context(base_url=origin, viewport={"width": 1440, "height": 900})
         context.on("console", on_console)

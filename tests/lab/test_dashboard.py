@@ -1,0 +1,218 @@
+"""An administrator's first session in headless Chromium, on three nodes.
+
+Every change to the app is made in the browser. Its effect is checked on the page, and also outside the dashboard.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.async_api import Locator, Page, expect
+
+from tests.support.browser import CHROMIUM, assert_accessible, browser_page
+from tests.support.forge import TOKEN, serve_repository
+from tests.support.signin import PASSWORD, totp_code
+from tests.support.waiting import async_wait_until
+from vagrant.lab.cluster import Lab, cache_base_image
+from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.sandbox import ROOT
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(2400)]
+SLOW_STEP_TIMEOUT_MS = 300_000
+APP = "shop"
+SERVER = """
+import os
+from wsgiref.simple_server import make_server
+
+def application(request, start_response):
+    start_response("200 OK", [])
+    return [os.environ.get("BANNER", os.environ["GREETING"]).encode()]
+
+make_server("", int(os.environ["PORT"]), application).serve_forever()
+"""
+FILES = {"server.py": SERVER, "requirements.txt": "", "Procfile": "web: python server.py\n"}
+
+
+@pytest.fixture
+def first_link(lab: Lab) -> str:
+    """Install three nodes, and return the link that `make up` printed."""
+    node = lab.add()
+    (link,) = re.findall(r"https://\S+/setup#\S+", node.run("make", "up", cwd=str(ROOT), timeout_s=1200))
+    cache_base_image(node)
+    for _ in range(2):
+        lab.add_node()
+    return str(link)
+
+
+@pytest.fixture
+def chromium(lab: Lab, first_link: str, tmp_path: Path) -> Path:
+    """A program that starts Chromium in the network namespace of a fourth machine.
+
+    Chromium aborts its requests whenever a network interface changes, as it does on a node with every job.
+    """
+    program = tmp_path / "chromium"
+    program.write_text(f'#!/bin/sh\nexec nsenter --net=/run/netns/{lab.add().link} {CHROMIUM} "$@"\n')
+    program.chmod(0o755)
+    return program
+
+
+@pytest.fixture
+def repository_url(lab: Lab, tmp_path: Path) -> Iterator[str]:
+    with serve_repository(tmp_path, f"198.18.{lab.number}.1") as repository:
+        repository.commit(FILES)
+        yield repository.url
+
+
+def fetch(node: Machine, path: str = "/") -> str:
+    return node.run("curl", "-fsS", "-m", "30", "-H", f"Host: {APP}.flynn.test", f"http://127.0.0.1{path}")
+
+
+async def press(scope: Page | Locator, name: str) -> None:
+    await scope.get_by_role("button", name=name, exact=True).click()
+
+
+async def navigate(page: Page, name: str) -> None:
+    """Follow a link of the main navigation or of the app's tabs, after checking the current page with axe."""
+    await assert_accessible(page)
+    async with page.expect_navigation():
+        await page.get_by_role("navigation").get_by_role("link", name=name, exact=True).click()
+
+
+async def become_administrator(page: Page, link: str) -> None:
+    await page.goto(link, timeout=SLOW_STEP_TIMEOUT_MS)  # the first request starts the dashboard
+    await page.get_by_label("User name").fill("alice")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await page.get_by_label("Code from").fill(totp_code(await page.inner_text("#totp-key")))
+    await press(page, "Save and sign in")
+    await page.get_by_text("I have saved").click()
+    await expect(page.get_by_text("Deploy your first app")).to_be_visible()
+
+
+async def create_app(page: Page, repository_url: str) -> None:
+    await navigate(page, "New app")
+    await page.get_by_label("Name", exact=True).fill(APP)
+    await page.get_by_label("Repository URL").fill(repository_url)
+    await page.get_by_label("Access token").fill(TOKEN)
+    await page.get_by_label("Variables").fill("GREETING=Hello")
+    await press(page, "Deploy")
+    # Only the page of an unfinished deploy has a stream.
+    await expect(page.locator("#output[data-stream]")).to_contain_text("Python", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("#creation-state")).not_to_have_text("Deploying", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("#creation-state"), await page.inner_text("main")).to_have_text("Done")
+    await page.get_by_role("link", name="Go to app").click()
+    await page.wait_for_url(f"/apps/{APP}")
+
+
+async def add_postgres(page: Page) -> None:
+    await navigate(page, "Databases")
+    await press(page, "Add database")
+    await press(page, "Create database")
+    card = page.locator(f"#database-{APP}-postgres")
+    await expect(card).to_contain_text("Ready", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(card.locator(".callout")).to_have_count(0, timeout=SLOW_STEP_TIMEOUT_MS)
+
+
+async def scale(page: Page) -> None:
+    await navigate(page, "Processes")
+    await page.get_by_label("Jobs of web").fill("3")
+    async with page.expect_navigation(timeout=SLOW_STEP_TIMEOUT_MS):
+        await press(page, "Scale web")
+    await expect(page.locator("#jobs .state")).to_have_text(["Up"] * 3, timeout=SLOW_STEP_TIMEOUT_MS)
+
+
+async def search_logs(page: Page, node: Machine) -> None:
+    await navigate(page, "Logs")
+    lines = page.locator("#log .line")
+    for path in ("/cart", "/checkout"):
+        fetch(node, path)
+        await expect(lines.filter(has_text=f"GET {path}")).to_have_count(1)
+    await page.locator("input[name=q]").fill("checkout")
+    await page.keyboard.press("Enter")
+    await expect(lines).to_have_text([re.compile("GET /checkout")])
+    await page.wait_for_load_state()
+
+
+async def see_load(page: Page, node: Machine) -> None:
+    await navigate(page, "Metrics")
+
+    async def shows_load() -> bool:
+        return bool(re.match("[1-9]", await page.inner_text("#chart-requests .peak")))
+
+    await expect(page.locator("#chart-requests canvas")).to_be_visible()
+    assert not await shows_load()
+    assert fetch(node, "/products/[1-600]").count("Hello") == 600
+    await async_wait_until("the chart peaks at one request per second or more", shows_load, 120)
+
+
+async def roll_back(page: Page, node: Machine) -> None:
+    async def expect_release(number: int) -> None:
+        await expect(page.locator(f"#release-{number}")).to_contain_text("Current", timeout=SLOW_STEP_TIMEOUT_MS)
+
+    await navigate(page, "Releases")
+    good_number = int((await page.locator("#history td strong").first.inner_text()).removeprefix("v"))
+    await navigate(page, "Variables")
+    await press(page, "Add variable")
+    await page.get_by_label("New name").fill("BANNER")
+    await page.get_by_label("New value").fill("Closed")
+    await press(page, "Apply changes")
+    await expect_release(good_number + 1)
+    assert fetch(node) == "Closed"
+    await press(page, f"Roll back to v{good_number}")
+    await page.click("#confirm-yes")
+    await expect_release(good_number + 2)
+    assert fetch(node) == "Hello"
+
+
+async def use_terminal(page: Page) -> None:
+    await navigate(page, "Terminal")
+    await press(page, "Open terminal")
+    screen = page.locator(".xterm-rows")
+    await expect(screen).to_contain_text(f"@{APP}-web-")
+    await page.keyboard.type("echo $GREETING-$((6 * 7))-${DATABASE_URL%%:*}\n")
+    await expect(screen).to_contain_text("Hello-42-postgres")
+    await press(page, "Disconnect")
+
+
+async def lose_node(page: Page, node: Machine) -> None:
+    await navigate(page, "Cluster")
+    await expect(page.locator("#nodes .state.ok")).to_have_count(3)
+    cut_power([node])
+    await expect(page.locator(f"#node-{node.name} .state")).to_have_text("Down", timeout=SLOW_STEP_TIMEOUT_MS)
+    await expect(page.locator("#nodes .state.ok")).to_have_count(2)
+    await navigate(page, "Overview")
+    problem = f"Node {node.name} ({node.address}) is down."
+    await expect(page.locator("#problems")).to_contain_text(problem, timeout=SLOW_STEP_TIMEOUT_MS)
+
+
+async def sign_out(page: Page) -> None:
+    (session,) = [cookie["value"] for cookie in await page.context.cookies() if cookie["name"] == "__Host-session"]
+    await press(page, "Sign out")
+    await page.wait_for_url("/signin")
+    await page.context.add_cookies([{"name": "__Host-session", "value": session, "url": page.url, "secure": True}])
+    await page.goto("/cluster")
+    await expect(page).to_have_url(re.compile(r"/signin\?next="))
+
+
+async def test_from_first_link_to_sign_out(lab: Lab, first_link: str, chromium: Path, repository_url: str) -> None:
+    node = lab["a"]
+    async with browser_page(first_link.partition("/setup")[0], f"{node.address}:443", program=chromium) as page:
+        page.set_default_timeout(SLOW_STEP_TIMEOUT_MS / 2)
+        await become_administrator(page, first_link)
+        await create_app(page, repository_url)
+        assert fetch(node) == "Hello"
+        await add_postgres(page)
+        assert "42" in node.run("flynn", "-a", APP, "pg", "psql", "--", "-c", "select 6 * 7")
+        await scale(page)
+        jobs = json.loads(node.run("flynn", "-a", APP, "ps", "--json"))
+        assert sorted(job["host_id"] for job in jobs if job["type"] == "web") == ["a", "b", "c"]
+        await search_logs(page, node)
+        await see_load(page, node)
+        await roll_back(page, node)
+        await use_terminal(page)
+        await lose_node(page, lab["c"])
+        assert fetch(node) == "Hello"
+        await sign_out(page)
