@@ -102,7 +102,8 @@ window.dashboard = {};
   onClick("[data-close]", (button) => button.closest("dialog").close());
   onClick("[data-menu]", (button) => button.setAttribute("aria-expanded", button.ariaExpanded !== "true"));
   const tab = document.querySelector(".tabs [aria-current]");
-  if (tab && innerWidth < 1200) tab.parentElement.scrollLeft = tab.offsetLeft - innerWidth / 3;
+  const revealTab = () => (tab.parentElement.scrollLeft = tab.offsetLeft - innerWidth / 3);
+  if (tab) new ResizeObserver(revealTab).observe(tab.parentElement);
 
   // The theme
 
