@@ -10,7 +10,7 @@ import msgspec
 from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace
 from controller.state.store import ControllerStore
-from controller.types import App, AppState, AppStatus, Formation, is_web
+from controller.types import APPLIANCE_META_KEY, App, AppState, AppStatus, Formation, is_web
 from discovery.wire import clock
 from router.client import POLICIES_PREFIX
 from router.types import AppPolicy, SleepState
@@ -63,6 +63,10 @@ async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping
 
     async def state_of(app: App) -> AppState:
         app_counts = counts.get((app.id, app.release_id), {})
+        if APPLIANCE_META_KEY in app.meta:  # It has no current release, because each member has its own.
+            app_counts = {
+                type: 1 for (app_id, _), processes in counts.items() if app_id == app.id for type in processes
+            }
         if app.id in locks:
             return "deploying"
         if not app_counts and not (app.release_id and (await store.release(app.id, app.release_id)).artifact_ids):

@@ -178,6 +178,8 @@ async def use_terminal(page: Page) -> None:
 
 
 async def lose_node(page: Page, node: Machine) -> None:
+    await navigate(page, "Overview")
+    await expect(page.locator("[id^=app-postgres-] .state")).to_have_text("Up", timeout=SLOW_STEP_TIMEOUT_MS)
     await navigate(page, "Cluster")
     await expect(page.locator("#nodes .state.ok")).to_have_count(3)
     cut_power([node])
