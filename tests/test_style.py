@@ -65,7 +65,7 @@ def test_tree_uses_standard_vocabulary() -> None:
         if (
             (ROOT / name).is_file()
             and not name.startswith(UNCHECKED_PATHS)
-            and not name.endswith((".lock", "-lock.json"))
+            and not name.endswith((".lock", "-lock.json", ".png"))
         ):
             for number, line in enumerate([name, *(ROOT / name).read_text(errors="replace").split("\n")]):
                 findings += [f"{name}:{number}: {advice}" for advice in discouraged_words(line)]
