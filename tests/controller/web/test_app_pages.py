@@ -79,7 +79,8 @@ async def test_only_revealing_reads_secrets(
 ) -> None:
     async def reads() -> list[str]:
         entries = (await client._request("GET", "/audit", AuditPage)).entries
-        return [entry.actor for entry in entries if "secret" in entry.action or "secret" in str(entry.details)]
+        allowed = [entry for entry in entries if entry.outcome != "refused"]
+        return [entry.actor for entry in allowed if "secret" in entry.action or "secret" in str(entry.details)]
 
     await client.create_app(NewApp(name="example"))
     alice = replace(web, token=await sign_in(controller, "alice", RoleGrant(role="viewer", can_read_secrets=True)))
