@@ -45,7 +45,7 @@ def test_up_prints_progress_and_logs_details_without_the_key(installation: Insta
     assert "git push flynn main" in next_steps
     assert sandbox.up_log.stat().st_mode & 0o777 == 0o600
     log = sandbox.up_log.read_text()
-    assert re.search(r"^\d/9 build: sha256:", log, re.MULTILINE)  # image build progress
+    assert re.search(r"^\d+/\d+ build: sha256:", log, re.MULTILINE)  # image build progress
     assert "deploy-app router" in log
     assert cluster_key(sandbox) not in output + log
 

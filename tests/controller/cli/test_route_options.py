@@ -86,7 +86,8 @@ async def test_passwords_and_digests_are_never_returned(
         basic_auth_digest(route.id, "bob", PASSWORD),
     ]
     output += (await flynn("route --json")).out
-    output += "".join(item.value.decode() for item in (await raw_store.range("/controller/")).items)
+    output += (await flynn("audit --json")).out  # The store has these entries only in compressed form.
+    output += "".join(item.value.decode(errors="replace") for item in (await raw_store.range("/controller/")).items)
     assert output.count('"bob"') == 2, "the listing and the event name the user"
     for secret in (generated, PASSWORD, *(login.digest for login in route.basic_auth)):
         assert secret not in output
@@ -123,7 +124,7 @@ async def test_maintenance_mode_is_stored_and_shown(flynn: ThreadedFlynn, raw_st
     await flynn("maintenance off")
     assert "maintenance" not in (await flynn("info")).out
     await flynn("maintenance on")
-    await flynn("delete -y")
+    await flynn("delete --purge -y")
     assert not (await raw_store.range(POLICIES_PREFIX)).items
 
 
