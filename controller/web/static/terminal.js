@@ -5,6 +5,8 @@
   const [DATA, RESIZE, EXIT, ERROR] = [0, 2, 3, 4];
   const STDIN = 0;
   const PAYLOAD_MAX_BYTES = 16384;
+  const BACKLOG_KEPT_BYTES = 131072;
+  const SKIP_PERIOD_MS = 2000;
   const container = document.getElementById("terminal");
   const part = (name) => document.getElementById(`terminal-${name}`);
   const fit = new FitAddon.FitAddon();
@@ -15,6 +17,10 @@
     minimumContrastRatio: 4.5,
     scrollback: 5000,
   });
+  const backlog = []; // Output that waits for xterm.js, oldest first.
+  let backlogBytes = 0;
+  let isWriting = false;
+  let skipUntilMs = 0;
   let socket;
 
   const send = (bytes, target = socket) => target?.readyState === WebSocket.OPEN && target.send(new Uint8Array(bytes));
@@ -44,11 +50,36 @@
     setStatus(reason, tone);
   }
 
+  function takeOutput() {
+    const { payload, unacknowledgedOn } = backlog.shift();
+    backlogBytes -= payload.length;
+    if (unacknowledgedOn) send([], unacknowledgedOn);
+    return payload;
+  }
+
+  function writeNext() {
+    isWriting = backlog.length > 0;
+    if (isWriting) terminal.write(takeOutput(), writeNext);
+  }
+
+  // The sockets between the job and the browser buffer megabytes, which can take a minute to display. After Ctrl+C,
+  // receive at full speed and display only the end, much as a tty flushes its output queue (NOFLSH in termios(3)).
+  function queueOutput(payload, source) {
+    const isSkipping = performance.now() < skipUntilMs;
+    if (isSkipping) send([], source);
+    backlog.push({ payload, unacknowledgedOn: isSkipping ? null : source });
+    backlogBytes += payload.length;
+    while (isSkipping && backlogBytes > BACKLOG_KEPT_BYTES) {
+      takeOutput();
+      skipUntilMs = performance.now() + SKIP_PERIOD_MS;
+    }
+    if (!isWriting) writeNext();
+  }
+
   function onFrame({ data, target }) {
     const bytes = new Uint8Array(data);
     if (bytes[0] === DATA) {
-      const acknowledge = () => send([], target);
-      terminal.write(bytes.subarray(2), acknowledge);
+      queueOutput(bytes.subarray(2), target);
     } else if (bytes[0] === EXIT) {
       disconnect(`The shell exited with status ${new DataView(data).getInt32(1)}`, "neutral");
     } else if (bytes[0] === ERROR) {
@@ -66,6 +97,7 @@
     part("intro").hidden = true;
     container.hidden = false;
     if (!terminal.element) terminal.open(container);
+    while (backlog.length) takeOutput();
     terminal.reset();
     fit.fit();
     socket = new WebSocket(`wss://${location.host}${location.pathname}/${job}?rows=${terminal.rows}&columns=${terminal.cols}`);
@@ -87,7 +119,10 @@
   terminal.loadAddon(fit);
   terminal.parser.registerOscHandler(8, () => true); // A job's output must not create links.
   terminal.attachCustomKeyEventHandler((event) => !(event.key === "Tab" && event.shiftKey));
-  terminal.onData((text) => sendInput(new TextEncoder().encode(text)));
+  terminal.onData((text) => {
+    if (text === "\x03") skipUntilMs = performance.now() + SKIP_PERIOD_MS;
+    sendInput(new TextEncoder().encode(text));
+  });
   terminal.onBinary((text) => sendInput(Uint8Array.from(text, (character) => character.charCodeAt(0))));
   terminal.onResize(sendSize);
   new ResizeObserver(() => fit.fit()).observe(container);

@@ -31,7 +31,7 @@ async def add_schedule(request: PageRequest) -> Response:
         raise Invalid("the command is empty", hint="enter a program or a shell command")
     new = NewSchedule(
         name=request.text("name"),
-        cron_expression=request.text("schedule"),
+        cron_expression=request.text("schedule").strip("'\""),  # The API's hint suggests shell quotes.
         args=(*_SHELL, command) if " " in command else (command,),
         time_zone=request.text("time_zone") or "UTC",
     )

@@ -24,7 +24,7 @@ pages = PageGroup()
 class _PacedBrowser:
     """A browser's WebSocket with flow control, because browsers buffer received messages without a limit.
 
-    The browser acknowledges each frame that it has displayed with an empty message.
+    The browser acknowledges each frame that it displays or skips with an empty message.
     """
 
     def __init__(self, websocket: WebSocket) -> None:
