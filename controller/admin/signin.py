@@ -34,7 +34,7 @@ def _with_store(run_dir: Path, action: Callable[[ControllerStore], Awaitable[T]]
     return asyncio.run(run())
 
 
-@click.group("hostd signin", cls=CliGroup)
+@click.group("hostd signin", cls=CliGroup, example="hostd signin link alice")
 @rootcommand.run_dir_option
 @click.pass_context
 def signin_command(ctx: click.Context, run_dir: Path) -> None:
@@ -70,7 +70,9 @@ def print_link(run_dir: Path, user: str, is_optional: bool) -> None:
     _with_store(run_dir, create)
 
 
-oidc_group = CliGroup("oidc", help="Manage sign-in with an OpenID Connect provider.", default_command="show")
+oidc_group = CliGroup(
+    "oidc", help="Manage sign-in with an OpenID Connect provider.", default_command="show", example="hostd signin oidc"
+)
 signin_command.add_command(oidc_group)
 
 
