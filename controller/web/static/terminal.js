@@ -66,6 +66,7 @@
   // receive at full speed and display only the end, much as a tty flushes its output queue (NOFLSH in termios(3)).
   function queueOutput(payload, source) {
     const isSkipping = performance.now() < skipUntilMs;
+    if (!isSkipping && !backlog.length) return terminal.write(payload, () => send([], source));
     if (isSkipping) send([], source);
     backlog.push({ payload, unacknowledgedOn: isSkipping ? null : source });
     backlogBytes += payload.length;
