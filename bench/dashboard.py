@@ -13,6 +13,8 @@ from contextlib import closing
 from multiprocessing.synchronize import Event
 from threading import Event as ThreadEvent
 
+from playwright.async_api import async_playwright
+
 from bench.idle import running_platform
 from bench.measure import Row, interleave, row
 from bench.support.interrupts import raise_if_interrupted
@@ -21,7 +23,6 @@ from controller.auth.permissions import ROOT_GRANT
 from controller.auth.types import User
 from controller.state.store import ControllerStore, new_id
 from discovery.client import Services, Store
-from tests.support.browser import browser_page
 from vagrant.lab.apps import new_app
 from vagrant.lab.copies import AppCopies
 from vagrant.lab.sandbox import ROOT, Sandbox
@@ -33,6 +34,7 @@ REQUEST_COUNT = 1000
 REQUEST_INTERVAL_S = 0.015
 TIMEOUT_S = 120.0
 DASHBOARD_HOST = "dashboard.flynn.test"
+CHROMIUM_OPTIONS = ("--ignore-certificate-errors", "--no-proxy-server", "--disable-gpu")
 PAINT_SCRIPT = """new Promise(resolve => new PerformanceObserver(list => resolve(list.getEntries().at(-1).startTime))
     .observe({type: "largest-contentful-paint", buffered: true}))"""
 TRANSFER_SCRIPT = "performance.getEntries().reduce((sum, entry) => sum + (entry.transferSize || 0), 0)"
@@ -56,8 +58,14 @@ async def populate(lab: Sandbox) -> list[str]:
 
 async def load_overview(address: str, token: str, count: int) -> list[tuple[float, float]]:
     """Return the paint time in ms and the transfer in KB of `count` loads, each with an empty browser cache."""
-    samples = []
-    async with browser_page(f"https://{DASHBOARD_HOST}", f"{address}:443", token) as page:
+    samples, origin = [], f"https://{DASHBOARD_HOST}"
+    args = [f"--host-resolver-rules=MAP {DASHBOARD_HOST} {address}", *CHROMIUM_OPTIONS]
+    async with (
+        async_playwright() as playwright,
+        await playwright.chromium.launch(executable_path="/usr/bin/chromium", args=args) as browser,
+    ):
+        page = await browser.new_page(base_url=origin, viewport={"width": 1440, "height": 900})
+        await page.context.add_cookies([{"name": "__Host-session", "value": token, "url": origin, "secure": True}])
         devtools = await page.context.new_cdp_session(page)
         for _ in range(count + 1):
             await devtools.send("Network.clearBrowserCache")
