@@ -126,8 +126,6 @@ class ClusterRestore:
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
-        await release_names(self._records)
-        await self._store.delete(f"{BOOTSTRAP_PREFIX}app-{DASHBOARD}")  # the ID of a deleted app cannot be used again
         await update_settings(self._store, lambda current: saved_settings(records, current))
         for record in records:
             if record.key.startswith(BOOTSTRAP_PREFIX) and not record.key.startswith(
@@ -144,6 +142,9 @@ class ClusterRestore:
             manifest=load_manifest(MANIFEST_PATH).without_dashboard(),
             should_configure_cli=True,
         )
+        # A controller must be running first. A repeated restore waits for it to finish this deletion.
+        await release_names(self._records)
+        await self._store.delete(f"{BOOTSTRAP_PREFIX}app-{DASHBOARD}")  # the ID of a deleted app cannot be used again
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
