@@ -6,7 +6,8 @@ the firewall filters their packets.
 
 Deleting a veth waits about 28 ms for an RCU grace period. Jobs therefore do not delete their pairs. The kernel deletes
 each pair together with its namespace. Netlink requests block on the kernel's lock during that cleanup. `Links.connect`
-therefore runs in a worker thread.
+therefore runs in a worker thread. It sends pyroute2's messages on plain sockets, because `IPRoute` needs three times
+the CPU time for each job, and holds the GIL meanwhile.
 """
 
 from __future__ import annotations
@@ -19,32 +20,49 @@ from collections.abc import AsyncIterator, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager, suppress
 from errno import ENODEV, ENXIO
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
+from socket import AF_BRIDGE, AF_INET
 from typing import Any
 
-from pyroute2 import AsyncIPRoute, AsyncNFCTSocket, IPRoute, NetlinkError
+from pyroute2 import AsyncIPRoute, AsyncNFCTSocket, NetlinkError
+from pyroute2.netlink import (
+    NLA_F_NESTED,
+    NLM_F_ACK,
+    NLM_F_CREATE,
+    NLM_F_EXCL,
+    NLM_F_REPLACE,
+    NLM_F_REQUEST,
+    nlmsgerr,
+    rtnl,
+)
 from pyroute2.netlink.nfnetlink.nfctsocket import NFCTAttrTuple
-from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT
+from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
+from pyroute2.netlink.rtnl.ifinfmsg import IFF_UP, ifinfmsg
+from pyroute2.netlink.rtnl.ndmsg import NTF_MASTER, NUD_NOARP, NUD_PERMANENT, ndmsg
+from pyroute2.netlink.rtnl.rtmsg import rtmsg
 
 from netns.errors import KernelError
 from netns.syscalls import closing
 
 JOB_INTERFACE_NAME = "eth0"
-_SIOCGIFMTU, _IFREQ_MTU = 0x8921, struct.Struct("16si20x")
+_SIOCGIFMTU, _SIOCGIFINDEX, _IFREQ_INT = 0x8921, 0x8933, struct.Struct("16si20x")
+_CREATE, _REPLACE = NLM_F_CREATE | NLM_F_EXCL, NLM_F_CREATE | NLM_F_REPLACE
+_ACK_MAX_BYTES = 4096
 _MIN_PREFIX_LENGTH = 8
 _MAIN_TABLE = 254
 _INTERNAL_LINK_KINDS = ("bridge", "veth", "tun", "wireguard")
 """Device kinds that other software uses for containers, virtual machines and VPN clients."""
-_JOB_PORT_OPTIONS = {
-    "isolated": 1,  # no traffic to other isolated ports
-    "mode": 1,  # hairpin: a job can reach its own published ports
-    "locked": 1,  # accept frames only from MAC addresses that have an FDB entry for this port
-    "learning": 0,
-    "unicast_flood": 0,
-    "mcast_flood": 0,
-    "bcast_flood": 0,
-}
+_JOB_PORT_OPTIONS = (
+    ("IFLA_BRPORT_ISOLATED", 1),  # no traffic to other isolated ports
+    ("IFLA_BRPORT_MODE", 1),  # hairpin: a job can reach its own published ports
+    ("IFLA_BRPORT_LOCKED", 1),  # accept frames only from MAC addresses that have an FDB entry for this port
+    ("IFLA_BRPORT_LEARNING", 0),
+    ("IFLA_BRPORT_UNICAST_FLOOD", 0),
+    ("IFLA_BRPORT_MCAST_FLOOD", 0),
+    ("IFLA_BRPORT_BCAST_FLOOD", 0),
+)
 """Options of a job's bridge port. Source: bridge(8), and IFLA_BRPORT_* in linux/if_link.h."""
 
 
@@ -66,10 +84,15 @@ def link_index(name: str) -> int:
 
 
 def device_mtu(name: str) -> int:
-    """Return a device's MTU in bytes, or 0 if the device does not exist. Source: netdevice(7)."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket, suppress(OSError):
-        return int(_IFREQ_MTU.unpack(fcntl.ioctl(any_socket, _SIOCGIFMTU, _IFREQ_MTU.pack(name.encode(), 0)))[1])
+    """Return a device's MTU in bytes, or 0 if the device does not exist."""
+    with socket.socket(AF_INET, socket.SOCK_DGRAM) as any_socket, suppress(OSError):
+        return _query_device(any_socket, _SIOCGIFMTU, name)
     return 0
+
+
+def _query_device(any_socket: socket.socket, request: int, name: str) -> int:
+    """Return an integer property of a device in the socket's namespace. Source: netdevice(7)."""
+    return int(_IFREQ_INT.unpack(fcntl.ioctl(any_socket, request, _IFREQ_INT.pack(name.encode(), 0)))[1])
 
 
 def mac_address(address: IPv4Address) -> str:
@@ -122,7 +145,7 @@ class Links:
     async def _addresses(self, index: int = 0) -> list[IPv4Interface]:
         """Return the IPv4 addresses of a device, or of all devices if `index` is 0."""
         filters = {"index": index} if index else {}
-        entries = await self._dump("addr", family=socket.AF_INET, **filters)
+        entries = await self._dump("addr", family=AF_INET, **filters)
         return [IPv4Interface(f"{entry.get('address')}/{entry['prefixlen']}") for entry in entries]
 
     async def device_network(self, device: str) -> IPv4Network | None:
@@ -137,7 +160,7 @@ class Links:
         Routes through `exclude_device` are skipped. So are routes wider than /8, which act as default routes.
         """
         index, networks = link_index(exclude_device), set()
-        for route in await self._dump("route", family=socket.AF_INET):
+        for route in await self._dump("route", family=AF_INET):
             if route["dst_len"] >= _MIN_PREFIX_LENGTH and route.get("oif") != index:
                 networks.add(IPv4Network(f"{route.get('dst')}/{route['dst_len']}"))
         return frozenset(networks)
@@ -155,8 +178,8 @@ class Links:
                 query = NFCTAttrTuple(proto=socket.IPPROTO_UDP, dport=port)
                 flows = [flow async for flow in await conntrack.dump(tuple_orig=query)]
             for flow in flows:
-                original = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
-                reply = NFCTAttrTuple.from_netlink(socket.AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
+                original = NFCTAttrTuple.from_netlink(AF_INET, flow.get_attr("CTA_TUPLE_ORIG"))
+                reply = NFCTAttrTuple.from_netlink(AF_INET, flow.get_attr("CTA_TUPLE_REPLY"))
                 if original.dport == port and original.daddr in local_addresses and reply.saddr != str(keep):
                     with suppress(NetlinkError):  # the entry has already expired
                         await conntrack.entry("del", tuple_orig=original)
@@ -202,7 +225,7 @@ class Links:
 
     async def egress_mtu(self) -> int:
         """Return the MTU, in bytes, of the default route's device, or 0 if there is no default route."""
-        all_routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
+        all_routes = await self._dump("route", family=AF_INET, table=_MAIN_TABLE)
         routes = [route for route in all_routes if route["dst_len"] == 0 and route.get("oif")]
         if not routes:
             return 0
@@ -216,8 +239,8 @@ class Links:
         `_INTERNAL_LINK_KINDS`, such as network cards, bonds and VLANs. Names that start with `ignored_prefix` are
         skipped, because a host has hundreds of them.
         """
-        routes = await self._dump("route", family=socket.AF_INET, table=_MAIN_TABLE)
-        address_entries = await self._dump("addr", family=socket.AF_INET)
+        routes = await self._dump("route", family=AF_INET, table=_MAIN_TABLE)
+        address_entries = await self._dump("addr", family=AF_INET)
         primary_indexes = {route.get("oif") for route in routes if route["dst_len"] == 0}
         primary_indexes |= {entry["index"] for entry in address_entries if entry.get("local") in addresses}
         names = set()
@@ -258,29 +281,62 @@ def _add_veth(name: str, bridge: str, netns_fd: int, address: IPv4Address, mtu: 
     if not (bridge_index := link_index(bridge)):
         raise KernelError(ENODEV, "RTM_NEWLINK", f"{name} on {bridge}")
     mac = mac_address(address)
-    peer = {"ifname": JOB_INTERFACE_NAME, "address": mac, "mtu": mtu, "net_ns_fd": netns_fd}
-    with IPRoute() as iproute:
+    peer = [("IFLA_IFNAME", JOB_INTERFACE_NAME), ("IFLA_ADDRESS", mac), ("IFLA_MTU", mtu), ("IFLA_NET_NS_FD", netns_fd)]
+    info = [("IFLA_INFO_KIND", "veth"), ("IFLA_INFO_DATA", {"attrs": [("VETH_INFO_PEER", {"attrs": peer})]})]
+    link = [("IFLA_IFNAME", name), ("IFLA_MTU", mtu), ("IFLA_MASTER", bridge_index), ("IFLA_LINKINFO", {"attrs": info})]
+    port = [("IFLA_PROTINFO", {"attrs": _JOB_PORT_OPTIONS}, NLA_F_NESTED)]
+    fdb_entry = {"family": AF_BRIDGE, "state": NUD_NOARP, "flags": NTF_MASTER, "attrs": [("NDA_LLADDR", mac)]}
+    neighbour = {"family": AF_INET, "state": NUD_PERMANENT, "attrs": [("NDA_DST", str(address)), ("NDA_LLADDR", mac)]}
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE) as netlink:
         with _kernel_errors("RTM_NEWLINK", name):
-            iproute.link("add", ifname=name, kind="veth", peer=peer, mtu=mtu, master=bridge_index, state="up")
-            index = link_index(name)
-            iproute.brport("set", index=index, **_JOB_PORT_OPTIONS)
+            _send(netlink, _encode(ifinfmsg(), rtnl.RTM_NEWLINK, _CREATE, flags=IFF_UP, change=IFF_UP, attrs=link))
+            index = _query_device(netlink, _SIOCGIFINDEX, name)
+            _send(netlink, _encode(ifinfmsg(), rtnl.RTM_SETLINK, family=AF_BRIDGE, index=index, attrs=port))
         with _kernel_errors("RTM_NEWNEIGH", f"{address} at {mac}"):
-            iproute.fdb("replace", ifindex=index, lladdr=mac, state=NUD_NOARP, flags=NTF_MASTER)
-            iproute.neigh("replace", ifindex=bridge_index, dst=str(address), lladdr=mac, state=NUD_PERMANENT)
+            _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=index, **fdb_entry))
+            _send(netlink, _encode(ndmsg(), rtnl.RTM_NEWNEIGH, _REPLACE, ifindex=bridge_index, **neighbour))
 
 
 def _configure_namespace(netlink: socket.socket, address: IPv4Interface) -> None:
     """Bring up `lo` and `eth0`, and add the address and the default route, in the namespace of `netlink`."""
     gateway = address.network[1]
-    with IPRoute(use_socket=netlink) as iproute:
-        with _kernel_errors("RTM_NEWLINK", JOB_INTERFACE_NAME):
-            iproute.link("set", ifname="lo", state="up")
-            iproute.link("set", ifname=JOB_INTERFACE_NAME, state="up")
-            index = iproute.link("get", ifname=JOB_INTERFACE_NAME)[0]["index"]
-        with _kernel_errors("RTM_NEWADDR", str(address)):
-            iproute.addr("add", index=index, address=str(address.ip), prefixlen=address.network.prefixlen)
-        with _kernel_errors("RTM_NEWROUTE", f"default via {gateway}"):
-            iproute.route("add", dst="default", gateway=str(gateway), oif=index)
+    for name in ("lo", JOB_INTERFACE_NAME):
+        with _kernel_errors("RTM_SETLINK", name):
+            _send(netlink, _link_up_request(name))
+    with _kernel_errors("RTM_NEWADDR", str(address)):
+        index = _query_device(netlink, _SIOCGIFINDEX, JOB_INTERFACE_NAME)
+        fields = {"family": AF_INET, "prefixlen": address.network.prefixlen, "attrs": [("IFA_LOCAL", str(address.ip))]}
+        _send(netlink, _encode(ifaddrmsg(), rtnl.RTM_NEWADDR, _CREATE, index=index, **fields))
+    with _kernel_errors("RTM_NEWROUTE", f"default via {gateway}"):
+        _send(netlink, _default_route_request(gateway))
+
+
+@lru_cache
+def _link_up_request(name: str) -> bytes:
+    return _encode(ifinfmsg(), rtnl.RTM_SETLINK, flags=IFF_UP, change=IFF_UP, attrs=[("IFLA_IFNAME", name)])
+
+
+@lru_cache
+def _default_route_request(gateway: IPv4Address) -> bytes:
+    route = {"family": AF_INET, "table": _MAIN_TABLE, "proto": rtnl.rt_proto["static"], "type": rtnl.rt_type["unicast"]}
+    return _encode(rtmsg(), rtnl.RTM_NEWROUTE, _CREATE, attrs=[("RTA_GATEWAY", str(gateway))], **route)
+
+
+def _encode(message: Any, request_type: int, request_flags: int = 0, /, **fields: Any) -> bytes:
+    """Fill an empty pyroute2 message, and encode it as a request. Source: rtnetlink(7)."""
+    message.update(fields)
+    message["header"].update(type=request_type, flags=NLM_F_REQUEST | NLM_F_ACK | request_flags)
+    message.encode()
+    return bytes(message.data)
+
+
+def _send(netlink: socket.socket, request: bytes) -> None:
+    """Send a request and check its acknowledgement, which the kernel queues during the send. Raises `NetlinkError`."""
+    netlink.send(request)
+    ack = nlmsgerr(netlink.recv(_ACK_MAX_BYTES, socket.MSG_DONTWAIT))
+    ack.decode()
+    if ack["error"]:
+        raise NetlinkError(-ack["error"])
 
 
 def _disable_ipv6(device: str) -> None:
