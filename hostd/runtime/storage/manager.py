@@ -395,9 +395,8 @@ class StorageStep:
                 self._jobs_dir / spec.id / name / DATA_DIR if name in volumes else self.volumes.path_of(volume.name)
             )
             binds.append(Bind(source=str(source), target=volume.path, is_read_only=volume.is_read_only))
-        volumes_dir = os.path.realpath(self.volumes.path)
         for mount in spec.mounts:
-            source = Path(mount.source)
+            source, volumes_dir = Path(mount.source), os.path.realpath(self.volumes.path)
             if not source.exists():
                 raise InvalidSpec(f"mount source {mount.source} does not exist", hint="create it on the host first")
             if any(os.path.realpath(parent).startswith(f"{volumes_dir}/") for parent in source.parents):
@@ -413,6 +412,8 @@ class StorageStep:
 
     def _idmaps(self, binds: list[Bind]) -> list[str]:
         """Return the paths to idmap: the state directory, mounts inside it, and bind sources outside it."""
+        if not binds:
+            return self._state_mounts
         state_prefixes = (f"{self._state_dir}/", f"{os.path.realpath(self._state_dir)}/")
         bind_sources = {
             bind.source for bind in binds if not bind.source.startswith(state_prefixes) or os.path.ismount(bind.source)

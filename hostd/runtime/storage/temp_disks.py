@@ -184,13 +184,16 @@ class TempDiskPool:
             return is_needed
 
     def _create_disk(self, size_bytes: int) -> TempDisk:
-        with tempfile.TemporaryFile(dir=self._directory) as file:
+        template = self._template(size_bytes)
+        with tempfile.TemporaryFile(dir=self._directory, buffering=0) as file:
             file.truncate(size_bytes)
-            for offset_bytes, content in self._template(size_bytes):
-                os.pwrite(file.fileno(), content, offset_bytes)
+            # Attach the file while it is empty, because recent kernels sync it to the host's disk at this point.
             loop_fd, number = loopdev.attach(file.fileno())
-        with closing(loop_fd):  # Afterwards the mount keeps the device attached.
-            fd = loopdev.mount(number, _MOUNT_OPTIONS)
+            with closing(loop_fd):  # Afterwards the mount keeps the device attached.
+                for offset_bytes, content in template:
+                    os.pwrite(file.fileno(), content, offset_bytes)  # Only this write reports a full host.
+                    os.pwrite(loop_fd, content, offset_bytes)  # udev's probe may have left zeros in the device's cache.
+                fd = loopdev.mount(number, _MOUNT_OPTIONS)
         disk = TempDisk(fd, size_bytes, loopdev.device_number(number))
         try:
             for name, mode in ((UPPER_DIR, 0o755), (WORK_DIR, 0o700), (ROOT_DIR, 0o700), (SECRETS_MOUNT_DIR, 0o700)):

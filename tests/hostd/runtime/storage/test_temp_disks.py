@@ -100,6 +100,22 @@ async def test_disk_has_no_path_on_host(pool: TempDiskPool, tmp_path: Path) -> N
     disk.close()
 
 
+async def test_short_lived_disk_allocates_no_blocks_on_the_host(pool: TempDiskPool) -> None:
+    def discard_count() -> str:  # The host's disk is a temp disk too, so it discards each block that is freed.
+        return Path(f"/sys/dev/block/{host.device}/stat").read_text().split()[11]
+
+    with (
+        contextlib.closing(await pool.take(SIZE_BYTES)) as host,
+        contextlib.closing(TempDiskPool(host.path, size_bytes=SIZE_BYTES)) as nested_pool,
+    ):
+        for _ in range(10):  # The first attempt runs mkfs, and other tests may sync all file systems.
+            before = discard_count()
+            (await nested_pool.take(SIZE_BYTES)).close()
+            if discard_count() == before:
+                return
+    pytest.fail("every temp disk was written to the host's disk")
+
+
 def test_deleted_file_frees_host_space(tmp_path: Path) -> None:
     # Isolate the host's disk usage from other tests.
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", str(tmp_path)], check=True)
