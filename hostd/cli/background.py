@@ -229,5 +229,5 @@ def _request_shutdown(config: HostdConfig, progress: Callable[[str], None]) -> N
 def _shutdown_progress(config: HostdConfig) -> str:
     with contextlib.suppress(ServiceError):
         status = _api_client(config, timeout_s=2.0).request("GET", "/status", into=HostStatus)
-        return f"stopping: {status.running_job_count} jobs left"
+        return f"stopping jobs: {status.running_job_count} left"
     return "stopping"

@@ -154,7 +154,7 @@ def test_conflicting_segment_is_skipped_only_on_an_earlier_timeline(
     assert subprocess.run(args, cwd=tmp_path, check=False).returncode == expected_status
 
 
-def test_patroni_does_not_retry_a_failed_repository_for_every_segment(tmp_path: Path) -> None:
+def test_patroni_and_a_stopping_server_do_not_retry_a_failed_repository(tmp_path: Path) -> None:
     def archive(directory: Path, push_status: int) -> int:
         script, segment = Path(settings.__file__).with_name("archive.sh"), directory / "00000001000000000000001E"
         args = ("sh", script, segment, "sh", "-c", f"exit {push_status}")
@@ -165,3 +165,5 @@ def test_patroni_does_not_retry_a_failed_repository_for_every_segment(tmp_path: 
     assert [archive(from_patroni, 103), archive(from_patroni, 0), archive(from_server, 0)] == [103, 1, 0]
     os.utime(tmp_path / "archive-failed", (0, 0))
     assert archive(from_patroni, 0) == 0
+    (tmp_path / "postmaster.pid").write_text("38\nstopping\n")
+    assert [archive(from_server, 0), archive(from_server, 103), archive(from_server, 0)] == [0, 103, 1]
