@@ -66,9 +66,9 @@ test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a po
 	@$(PROVISION) packages vm
 	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART))
 
-fuzz: deps ## Fuzz a parser, using atheris if available (root; TARGET=layers SECONDS=600)
+fuzz: deps ## Fuzz the C plan parser, or the parser that TARGET names (root; TARGET=layers SECONDS=600)
 	@$(VENV)/bin/python -c 'import atheris' 2>/dev/null || $(VENV)/bin/pip install -q atheris==3.0.0 || true
-	@$(VENV)/bin/python -m tests.fuzz $(or $(TARGET),layers) --seconds $(or $(SECONDS),600)
+	@$(VENV)/bin/python -m tests.fuzz $(or $(TARGET),plans) --seconds $(or $(SECONDS),600)
 
 properties: deps ## Compare the store with a simple model on random commands (EXAMPLES=5000 SEED=1)
 	@$(VENV)/bin/python -m tests.discovery.store.test_state_model --examples $(or $(EXAMPLES),5000) --seed $(or $(SEED),1)

@@ -31,7 +31,7 @@ from bench.measure import Row, interleave, mean_ms, row
 from bench.support.cgroups import JobCgroups
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache
-from hostd.runtime.spawner import init
+from hostd.runtime.spawner import native
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, SpawnRequest
 from netns import syscalls
@@ -60,7 +60,7 @@ def create_minimal_root(directory: Path) -> Path:
         (root / name).mkdir(parents=True)
     copy_programs(root, "/bin/true", "/bin/sh")
     (directory / "host" / ".hostd").mkdir(parents=True)
-    (directory / "host" / ".hostd" / "init").write_bytes(init.load_binary())
+    (directory / "host" / ".hostd" / "init").write_bytes(native.executable("init").read_bytes())
     (directory / "host" / ".hostd" / "init").chmod(0o755)
     return root
 

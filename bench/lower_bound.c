@@ -10,7 +10,7 @@
  *   file target mode | mask target | cover target | umount target
  * CGROUPS has one tab-separated line per hierarchy: its directory, then the file name and value of each limit.
  *
- * For benchmarking only. Mirrors the calls in hostd/runtime/spawner/child.py and root.py.
+ * For benchmarking only. Mirrors the calls in hostd/runtime/spawner/zygote.c.
  */
 #define _GNU_SOURCE
 #include <errno.h>

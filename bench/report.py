@@ -42,10 +42,10 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "job_start": RowSpec("run `true` through hostd's API; only our job has a network", 0.25),
         "job_start_spawner": RowSpec("run `true` directly through the spawner, without a network", 0.25),
         "job_start_lower_bound": RowSpec(
-            "the spawner, compared with a C program that makes the same system calls", 1.5
+            "the spawner, compared with a C program that makes the same system calls", 1.05
         ),
-        "spawner_throughput": RowSpec("spawner throughput with four concurrent jobs", 4.0, is_higher_better=True),
-        "exec": RowSpec("run `true` inside a running job", 0.3),
+        "spawner_throughput": RowSpec("spawner throughput with four concurrent jobs", 6.0, is_higher_better=True),
+        "exec": RowSpec("run `true` inside a running job", 0.15),
     },
     "Logs": {
         "log_write": RowSpec("write one job's output to disk, with a timestamp per line", 400.0, True, True),

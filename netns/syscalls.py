@@ -12,16 +12,13 @@ import contextlib
 import ctypes
 import errno
 import fcntl
-import functools
 import os
 import struct
 from collections.abc import Iterable, Iterator
 
 from netns.errors import KernelError
 
-CLONE_FILES = 0x00000400
 CLONE_PIDFD = 0x00001000
-CLONE_PARENT = 0x00008000
 CLONE_NEWNS = 0x00020000
 CLONE_NEWCGROUP = 0x02000000
 CLONE_NEWUTS = 0x04000000
@@ -38,37 +35,22 @@ MS_REMOUNT = 1 << 5
 MS_BIND = 1 << 12
 MS_REC = 1 << 14
 MS_PRIVATE = 1 << 18
-MS_STRICTATIME = 1 << 24
 MNT_DETACH = 2
 
-MOUNT_ATTR_NOSUID, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_IDMAP = 1 << 1, 1 << 2, 1 << 3, 1 << 20
-OPEN_TREE_CLONE = 1
-AT_RECURSIVE = 1 << 15
-AT_EMPTY_PATH = 1 << 12
-MOVE_MOUNT_F_EMPTY_PATH = 4
-KEYCTL_JOIN_SESSION_KEYRING = 1
+MOUNT_ATTR_NOSUID, MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC = 1 << 1, 1 << 2, 1 << 3
 FSMOUNT_CLOEXEC = FSOPEN_CLOEXEC = 1
 LO_FLAGS_AUTOCLEAR = 4
 
 RESOLVE_NO_MAGICLINKS = 0x02
-RESOLVE_NO_SYMLINKS = 0x04
 RESOLVE_BENEATH = 0x08
 RESOLVE_IN_ROOT = 0x10
 
-CLOSE_RANGE_CLOEXEC = 1 << 2
-
-PR_SET_PDEATHSIG = 1
 PR_SET_DUMPABLE = 4
-PR_SET_NAME = 15
-PR_SET_MM = 35
-PR_SET_MM_MAP = 14
 PR_SET_SECCOMP = 22
 PR_CAPBSET_READ = 23
-PR_CAPBSET_DROP = 24
 PR_SET_SECUREBITS = 28
 PR_SET_NO_NEW_PRIVS = 38
 SECBIT_NO_SETUID_FIXUP = 1 << 2
-SECCOMP_MODE_FILTER = 2
 
 CAPABILITIES = (
     "CHOWN DAC_OVERRIDE DAC_READ_SEARCH FOWNER FSETID KILL SETGID SETUID SETPCAP LINUX_IMMUTABLE NET_BIND_SERVICE "
@@ -87,60 +69,6 @@ _LOOP_CONFIG = struct.Struct("=II52xI240x")  # struct loop_config: only fd, bloc
 _FIFREEZE, _FITHAW = 0xC0045877, 0xC0045878
 _PIDFD_GET_INFO, _PIDFD_INFO_EXIT = 0xC040FF0B, 1 << 3  # _IOWR(0xFF, 11, 64 bytes)
 
-_SYSCALL_NUMBERS = {
-    "capset": (126, 91),
-    "chdir": (80, 49),
-    "clone3": (435, 435),
-    "close": (3, 57),
-    "close_range": (436, 436),
-    "dup3": (292, 24),
-    "execve": (59, 221),
-    "exit_group": (231, 94),
-    "faccessat": (269, 48),
-    "fchdir": (81, 50),
-    "fchown": (93, 55),
-    "futex": (202, 98),
-    "getcwd": (79, 17),
-    "ioctl": (16, 29),
-    "keyctl": (250, 219),
-    "mkdirat": (258, 34),
-    "mknodat": (259, 33),
-    "mmap": (9, 222),
-    "mount": (165, 40),
-    "mount_setattr": (442, 442),
-    "move_mount": (429, 429),
-    "munmap": (11, 215),
-    "open_tree": (428, 428),
-    "openat": (257, 56),
-    "openat2": (437, 437),
-    "pivot_root": (155, 41),
-    "prctl": (157, 167),
-    "prlimit64": (302, 261),
-    "readv": (19, 65),
-    "recvfrom": (45, 207),
-    "rt_sigaction": (13, 134),
-    "rt_sigprocmask": (14, 135),
-    "sendmsg": (46, 211),
-    "sendto": (44, 206),
-    "setfsgid": (123, 152),
-    "setfsuid": (122, 151),
-    "setgroups": (116, 159),
-    "sethostname": (170, 161),
-    "setns": (308, 268),
-    "setresgid": (119, 149),
-    "setresuid": (117, 147),
-    "setsid": (112, 157),
-    "socket": (41, 198),
-    "symlinkat": (266, 36),
-    "umask": (95, 166),
-    "umount2": (166, 39),
-    "unlinkat": (263, 35),
-    "unshare": (272, 97),
-    "write": (1, 64),
-    "writev": (20, 66),
-}
-"""Syscall numbers on x86_64 and aarch64. Source: asm/unistd_64.h and asm-generic/unistd.h."""
-
 # PyDLL holds the GIL during a call. These calls are short, and a child of clone3 must not inherit the GIL in a state
 # that another thread could have changed.
 _libc = ctypes.PyDLL(None, use_errno=True)
@@ -148,7 +76,6 @@ _libc = ctypes.PyDLL(None, use_errno=True)
 _libc_nogil = ctypes.CDLL(None, use_errno=True)
 _long, _int, _ulong, _text = ctypes.c_long, ctypes.c_int, ctypes.c_ulong, ctypes.c_char_p
 _libc.syscall.restype = _libc_nogil.syscall.restype = _long
-_libc.mmap.restype = ctypes.c_ssize_t
 _libc.mount.argtypes = (_text, _text, _text, _ulong, ctypes.c_char_p)
 _libc.umount2.argtypes = (_text, _int)
 _libc.prctl.argtypes = (_int, _ulong, _ulong, _ulong, _ulong)
@@ -207,40 +134,6 @@ def pidfd_exit_status(pidfd: int) -> int | None:
         return None
     (mask,) = struct.unpack_from("Q", info)
     return int(struct.unpack_from("i", info, 60)[0]) if mask & _PIDFD_INFO_EXIT else None
-
-
-@functools.cache
-def syscall_numbers() -> dict[str, int]:
-    """Return this architecture's syscall numbers by name. Raises `KernelError` on an unsupported architecture."""
-    architecture = os.uname().machine
-    if architecture not in ("x86_64", "aarch64"):
-        raise KernelError(errno.ENOSYS, "syscall", architecture)
-    return {name: numbers[architecture == "aarch64"] for name, numbers in _SYSCALL_NUMBERS.items()}
-
-
-def syscall(number: int, *arguments: int) -> int:
-    """Invoke a system call by number. Returns the kernel's result, which is a negative errno on failure."""
-    result = int(_libc.syscall(_long(number), *(_long(argument) for argument in arguments)))
-    return -ctypes.get_errno() if result == -1 else result
-
-
-def map_at(address: int, length: int, protection: int, flags: int, fd: int) -> None:
-    """Map a file at a fixed address that must not be mapped yet. `flags` is MAP_SHARED or MAP_PRIVATE."""
-    flags |= 0x100000  # MAP_FIXED_NOREPLACE
-    arguments = (ctypes.c_void_p(address), ctypes.c_size_t(length), _int(protection), _int(flags), _int(fd), _long(0))
-    _check(0 if _libc.mmap(*arguments) == address else -1, "mmap", address)
-
-
-def run_at(address: int, argument: int) -> None:
-    """Call the machine code at `address` with one argument."""
-    ctypes.PYFUNCTYPE(None, ctypes.c_void_p)(address)(argument)
-
-
-def highest_address() -> int:
-    """Return the end address of this process's highest mapping, ignoring [vsyscall], which cannot be unmapped."""
-    with open("/proc/self/maps") as file:
-        spans = [line.split()[0] for line in file if "[vsyscall]" not in line]
-    return int(spans[-1].partition("-")[2], 16)
 
 
 def unshare(flags: int) -> None:
@@ -337,16 +230,6 @@ def prctl(option: int, argument: int = 0) -> int:
     return _check(_libc.prctl(option, argument, 0, 0, 0), "prctl", option)
 
 
-def rt_sigaction_default(number: int) -> None:
-    """Reset a signal to its default action, including the signals that glibc reserves and `signal.signal` rejects.
-
-    An all-zero `struct kernel_sigaction` is SIG_DFL. Source: rt_sigaction(2), and signal(7) on signals 32 and 33.
-    """
-    action = ctypes.create_string_buffer(32)
-    syscall_number = _long(syscall_numbers()["rt_sigaction"])
-    _check(_libc.syscall(syscall_number, _long(number), action, None, _ulong(8)), "rt_sigaction", number)
-
-
 def capability_mask(names: Iterable[str]) -> int:
     """Return the bit mask of these capabilities. Raises `KernelError` (EINVAL) for an unknown name."""
     mask = 0
@@ -357,19 +240,13 @@ def capability_mask(names: Iterable[str]) -> int:
     return mask
 
 
-def supported_capabilities() -> int:
-    """Return the bit mask of all capabilities that the running kernel supports."""
-    number = 0
-    with contextlib.suppress(KernelError):  # fails after the last capability
-        while True:
-            prctl(PR_CAPBSET_READ, number)
-            number += 1
-    return (1 << number) - 1
-
-
 def capability_bounding_set() -> int:
     """Return the caller's capability bounding set as a bit mask."""
-    return sum(prctl(PR_CAPBSET_READ, number) << number for number in range(supported_capabilities().bit_length()))
+    mask = 0
+    with contextlib.suppress(KernelError):  # fails after the last capability
+        for number in range(64):
+            mask |= prctl(PR_CAPBSET_READ, number) << number
+    return mask
 
 
 class Nftables:

@@ -31,7 +31,6 @@ These steps build the root:
         Mount an empty read-only directory over a directory. All "cover" steps share one file system, to save time.
     ["symlink", link_target, target]
     ["mknod", target, mode, major, minor]
-    ["umount", target]
 
 The first "mount" step mounts the overlay on "/", which is the job's root directory on the host until the pivot. The
 child runs with umask 0, so modes apply exactly. The files that it creates belong to the job's root user.

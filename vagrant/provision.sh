@@ -28,10 +28,11 @@ domain=${CLUSTER_DOMAIN:-flynn.test}
 python=/usr/bin/python3
 export DEBIAN_FRONTEND=noninteractive PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore
 
-packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 tini e2fsprogs zstd libseccomp2
+packages=(python3 python3-venv mmdebstrap nftables iptables iproute2 e2fsprogs zstd libseccomp2
     golang-github-containers-common ca-certificates git openssh-client openssl procps util-linux curl
     wireguard-tools wireguard-go age skopeo)
-test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs gcc libc6-dev python3-dev
+compiler_packages=(gcc libc6-dev musl-tools)
+test_packages=(etcd-server postgresql haproxy nginx-light docker-registry git-lfs "${compiler_packages[@]}" python3-dev tini
     tcpdump podman runc buildah umoci zsh fish libnginx-mod-stream knot knot-dnsutils chromium libnss3-tools
     apache2-utils busybox-static rsyslog rsyslog-gnutls)
 vm_packages=(qemu-system-x86 qemu-utils)
@@ -83,6 +84,7 @@ require_debian() {
 install_packages() {
     local required=("${packages[@]}") missing=() name
     [ "${1:-}" != test ] || required+=("${test_packages[@]}")
+    [ "${1:-}" != compiler ] || required+=("${compiler_packages[@]}")
     [ "${1:-}" != vm ] || required+=("${vm_packages[@]}")
     for name in "${required[@]}"; do
         [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
@@ -173,6 +175,7 @@ install_version() {
     (cd "$source_dir" && tar -ch --exclude=__pycache__ "${sources[@]}" README.md) | tar -x --no-same-owner -C "$version_dir/source"
     (cd "$version_dir/source" && cp -a "${python_packages[@]}" "$site_packages_dir/")
     "$version_dir/bin/python" -m compileall -q -j 0 "$site_packages_dir"
+    install_c_programs
     install_command hostd hostd.cli.main
     install_command hostd-bootstrap controller.admin.bootstrap.command
     install_command hostd-backup controller.admin.backup.save
@@ -187,6 +190,17 @@ install_version() {
     sync -f "$version_dir"
     printf '%s' "$libraries_dir" >"$version_dir/.program"
     sync "$version_dir/.program" "$version_dir"
+}
+
+# The executables are kept with the libraries, so a joining node receives them and needs no compiler.
+install_c_programs() {
+    local compile=("$version_dir/bin/python" -I -m hostd.runtime.spawner.native)
+    mkdir -p "$libraries_dir/libexec"
+    ln -s libraries/libexec "$version_dir/libexec"
+    "${compile[@]}" 2>/dev/null && return
+    install_packages compiler
+    log_step "Compiling the C programs"
+    "${compile[@]}"
 }
 
 install_command() {
@@ -325,6 +339,7 @@ upgrade_node() {
 # $1 is "yes" if the node is already installed.
 run_up_steps() {
     apt_output=/dev/stdout
+    [ -n "$1" ] || install_packages compiler # with the other packages, which saves a run of apt
     skips_image_build=$1 install_all
     "$version_dir/bin/hostd-bootstrap" --check --domain "$domain"
     if [ -n "$1" ]; then upgrade_node; else install_new_node; fi

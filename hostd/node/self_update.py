@@ -4,7 +4,7 @@ A version is one build of the platform. Its ID is a hash of its source, so sever
 number (`VERSION`). `vagrant/provision.sh` installs it:
 
     INSTALL_PREFIX/programs/ID          a virtual environment with the platform's packages, and `source` for other nodes
-    INSTALL_PREFIX/libraries/HASH       the pinned libraries, shared by all versions with the same lock file
+    INSTALL_PREFIX/libraries/HASH       the pinned libraries and compiled C programs of all versions with one lock file
     INSTALL_PREFIX/venv                 a symlink to the boot version, which the node starts after a reboot
 
 An installed version is never modified, so the old one still works while the new one is being checked.
@@ -29,23 +29,14 @@ from hostd.node import tarstream
 _VERSION_DIR = Path(sys.prefix).resolve()
 INSTALL_PREFIX = _VERSION_DIR.parent.parent
 SOURCE_DIR = _VERSION_DIR / "source"
-_SPAWNER_MODULES = (
-    "child",
-    "children",
-    "connection",
-    "daemon",
-    "exit_status",
-    "root",
-    "server",
-    "syscall_program",
-    "zygote",
-)
+_SPAWNER_MODULES = ("children", "connection", "daemon", "exit_status", "plan", "server", "zygote")
 SPAWNER_FILES = (
     *(f"hostd/runtime/spawner/{name}.py" for name in _SPAWNER_MODULES),
+    "hostd/runtime/spawner/zygote.c",
     "netns/errors.py",
     "netns/syscalls.py",
 )
-"""The modules that the spawner runs."""
+"""The source that the spawner runs."""
 
 
 def current_version() -> str:

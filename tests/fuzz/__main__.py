@@ -7,6 +7,7 @@ import importlib
 import importlib.util
 import os
 import shlex
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -20,6 +21,7 @@ TARGETS = {
     "specs": "host_api:JobSpecFuzzer",
     "frames": "host_api:AttachFrameFuzzer",
     "spawner": "spawner:SpawnerMessageFuzzer",
+    "plans": "plans:PlanFuzzer",
     "dns": "store:DnsQueryFuzzer",
     "etcd": "store:EtcdRequestFuzzer",
     "services": "store:ServiceDocumentFuzzer",
@@ -54,6 +56,7 @@ def enter_sandbox(findings_dir: Path) -> None:
     """Re-execute in new namespaces with a read-only root filesystem, because the target runs as root."""
     if os.environ.get(_SANDBOXED_ENV_VAR):
         return
+    subprocess.run([sys.executable, "-m", "hostd.runtime.spawner.native"], check=True)  # while the root is writable
     findings_dir.mkdir(parents=True, exist_ok=True)
     script = f"""
         set -e
@@ -85,7 +88,7 @@ def main() -> int:
     args = parser.parse_args()
     if args.target == "spawner":
         enter_sandbox(args.findings.absolute())
-    has_coverage = importlib.util.find_spec("atheris") is not None and not args.no_coverage and args.target != "spawner"
+    has_coverage = importlib.util.find_spec("atheris") and not args.no_coverage and args.target in INSTRUMENTED_PACKAGES
     if has_coverage and not (args.replay or args.input):
         import atheris
 

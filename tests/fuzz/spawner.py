@@ -17,7 +17,6 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterable
@@ -26,7 +25,7 @@ from typing import Any
 
 import msgspec
 
-from hostd.runtime.spawner.connect import DAEMON_SCRIPT, NO_RSEQ
+from hostd.runtime.spawner.connect import daemon_command
 from hostd.runtime.spawner.messages import ExecRequest, SpawnRequest
 from tests.fuzz import mutation
 from tests.fuzz.harness import InvariantViolation
@@ -48,9 +47,7 @@ class SpawnerMessageFuzzer:
         self._start()
 
     def _start(self) -> None:
-        command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(self._dir)]
-        env = {"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ}  # the same environment as under hostd
-        subprocess.run(command, check=True, stdin=subprocess.DEVNULL, timeout=_TIMEOUT_S, env=env)
+        subprocess.run(daemon_command(self._dir), check=True, stdin=subprocess.DEVNULL, timeout=_TIMEOUT_S)
         self.pid = int((self._dir / "spawner.pid").read_text())
         self._request([{"n": 0, "op": "hello", "protocol": 1}])
         # The first spawn starts the zygote, which stays running. Include it in the baseline.

@@ -108,15 +108,19 @@ OVERRIDE_RULES: list[dict[str, Any]] = [
     _deny("socket", errno=_EAFNOSUPPORT, args=[_masked_equal(0, _INT_MASK, _AF_VSOCK)]),
 ]
 
+_BPF_LOAD_WORD, _BPF_JUMP_IF_EQUAL, _BPF_RETURN = 0x20, 0x15, 0x06  # linux/bpf_common.h
+_SYSCALL_OFFSET, _ARCH_OFFSET, _SECCOMP_RET_ERRNO = 0, 4, 0x00050000  # linux/seccomp.h
+_AUDIT_ARCH_I386, _I386_SOCKETCALL = 0x40000003, 102
+
 # libseccomp cannot express this rule: allowing socket also allows i386's socketcall, which passes the address family in
 # memory. 32-bit programs have been able to call socket(2) directly since Linux 4.3.
 FILTER_PREFIX = {
     "x86_64": (
-        (0x20, 0, 0, 4),  # load the architecture
-        (0x15, 0, 3, 0x40000003),  # i386?
-        (0x20, 0, 0, 0),  # load the syscall number
-        (0x15, 0, 1, 102),  # socketcall?
-        (0x06, 0, 0, 0x00050000 | _ENOSYS),  # return ENOSYS
+        (_BPF_LOAD_WORD, 0, 0, _ARCH_OFFSET),
+        (_BPF_JUMP_IF_EQUAL, 0, 3, _AUDIT_ARCH_I386),
+        (_BPF_LOAD_WORD, 0, 0, _SYSCALL_OFFSET),
+        (_BPF_JUMP_IF_EQUAL, 0, 1, _I386_SOCKETCALL),
+        (_BPF_RETURN, 0, 0, _SECCOMP_RET_ERRNO | _ENOSYS),
     )
 }
 """Classic BPF instructions that precede libseccomp's output, by architecture.

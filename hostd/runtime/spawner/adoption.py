@@ -2,8 +2,8 @@
 
 A job is identified by the process in its cgroup that is PID 1 of a nested PID namespace.
 
-A pre-exec child is one that has not reached execve. It still has the spawner's command line, or the placeholder
-executable that the zygote gave it. These children are killed before a new spawner starts, so any process that remains
+A pre-exec child is one that has not reached execve. It still has the spawner's command line, or the zygote's
+executable. These children are killed before a new spawner starts, so any process that remains
 in a job's cgroup belongs to the job. A process that cannot be identified with certainty is not reported.
 """
 
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from hostd.runtime.spawner import exit_status
+from hostd.runtime.spawner import exit_status, zygote
 from netns.syscalls import closing
 
 KILL_TIMEOUT_S = 2.0
@@ -92,7 +92,7 @@ def open_streams(pid: int, names: Iterable[str]) -> dict[str, int]:
 def kill_pre_exec_processes(run_dir: Path) -> None:
     """Kill this node's spawner and its children that have not reached execve, and wait for them to exit."""
     suffix = b"\0--run-dir\0%b\0" % os.fsencode(run_dir)
-    executable = f"/memfd:hostd-child:{str(run_dir)[:200]} (deleted)"
+    executable = f"/memfd:{zygote.memfd_name(str(run_dir))} (deleted)"
 
     def is_pre_exec(pid: int) -> bool:
         line = _command_line(pid)

@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from hostd.runtime.spawner.connection import SpawnerConnection
-from hostd.runtime.spawner.syscall_program import ErrorContext, describe_failure, find_failure
 from netns import syscalls
 from netns.errors import KernelError
 
@@ -44,7 +43,6 @@ class TrackedProcess:
         self.ended_at = 0.0
         self.status: int | None = None
         self.failure: dict[str, Any] | None = None
-        self.program: tuple[int, list[ErrorContext]] | None = None  # Set until execve or death.
         self.has_spawn_reply = False
         self.requester: Requester | None = None
         self.take_waiters: list[Requester] = []
@@ -53,16 +51,6 @@ class TrackedProcess:
     @property
     def is_alive(self) -> bool:
         return self.state != "exited"
-
-    def read_failure(self) -> dict[str, Any] | None:
-        """Close the syscall program's memfd, and return the error of the call that failed, if any."""
-        if self.program is None:
-            return None
-        fd, contexts = self.program
-        self.program = None
-        with syscalls.closing(fd):
-            failure = find_failure(fd, contexts)
-        return describe_failure(*failure) if failure is not None else None
 
     def exit_message(self) -> dict[str, Any]:
         return {"id": self.id, "pid": self.pid, "status": self.status, "ended_at": self.ended_at}

@@ -9,12 +9,11 @@ import sys
 from pathlib import Path
 
 from hostd.errors import SpawnerUnavailable
-from hostd.runtime.spawner import adoption
+from hostd.runtime.spawner import adoption, native
 
 DAEMON_SCRIPT = Path(__file__).with_name("daemon.py")
 SOCKET_NAME = "spawner.sock"
 START_TIMEOUT_S = 15.0
-NO_RSEQ = "glibc.pthread.rseq=0"  # Required by `zygote`.
 
 
 async def connect_or_start(run_dir: Path) -> socket.socket:
@@ -52,20 +51,22 @@ def _connect(run_dir: Path) -> socket.socket | None:
     return connection
 
 
+def daemon_command(run_dir: Path) -> list[str]:
+    """Return the command that starts a spawner. Raises `Unavailable` if the zygote cannot be compiled."""
+    zygote = str(native.executable("zygote"))
+    return [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--zygote", zygote, "--run-dir", str(run_dir)]
+
+
 async def _start(run_dir: Path) -> None:
     """Start a spawner in its own session. The starting process exits once the socket is listening."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-SIE",
-        str(DAEMON_SCRIPT),
-        "--run-dir",
-        str(run_dir),
+        *daemon_command(run_dir),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.DEVNULL,
         stderr=asyncio.subprocess.PIPE,
         start_new_session=True,
         cwd="/",
-        env={"PATH": os.defpath, "GLIBC_TUNABLES": NO_RSEQ},
+        env={"PATH": os.defpath},
     )
     try:
         async with asyncio.timeout(START_TIMEOUT_S):

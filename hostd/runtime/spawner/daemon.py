@@ -1,6 +1,6 @@
 """The spawner daemon: the parent of every job, which keeps its pipes and exit status until hostd has saved them.
 
-It is started by path, as `python3 -SIE daemon.py --run-dir DIR`, and forks into the background. The starting process
+It is started by path (`connect.daemon_command`), and forks into the background. The starting process
 exits with 0 once the socket is listening. The daemon is one thread with one epoll loop, and imports no third-party
 packages. It accepts only peers with UID 0, and only one spawner can run per directory.
 
@@ -13,8 +13,8 @@ The protocol runs on the Unix stream socket `DIR/spawner.sock`. A message is a 4
 JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, whose `fds` field gives their count.
 
     hostd                                           spawner
-      {"n": 1, "op": "hello", "protocol": 7}  ──▶
-                                              ◀──  {"n": 1, "protocol": 7, "pid": 4711}
+      {"n": 1, "op": "hello", "protocol": 8}  ──▶
+                                              ◀──  {"n": 1, "protocol": 8, "pid": 4711}
       {"n": 2, "op": "create_netns",
        "name": "hostd-7"}                     ──▶
                                               ◀──  {"n": 2, "fds": 2}        + [netns, netlink socket]
@@ -102,30 +102,27 @@ def _listen(path: str) -> socket.socket:
     return listener
 
 
-def _serve(run_dir: str, ready_fd: int) -> None:
+def _serve(zygote_path: str, run_dir: str, ready_fd: int) -> None:
     """Run the spawner until a `quit` request. Write "ok" to `ready_fd` once the socket is listening."""
     os.setsid()
     os.umask(0o077)
     os.chdir("/")
-    # A child can be visible to a job's processes before it reaches execve. If it is not dumpable, the kernel lets only
-    # the host's root access its memory, fds and executable.
+    # A namespace helper is a fork that enters a job's user namespace. If it is not dumpable, the kernel lets only the
+    # host's root access its memory and fds.
     syscalls.prctl(syscalls.PR_SET_DUMPABLE, 0)
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # Exit only on `quit`: no job can start without the spawner.
-    for glibc_signal in (32, 33):  # posix_spawn, which make(1) uses, leaves glibc's two internal signals ignored.
-        syscalls.rt_sigaction_default(glibc_signal)
-    signal.pthread_sigmask(signal.SIG_SETMASK, ())
     hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     os.makedirs(run_dir, mode=0o700, exist_ok=True)
     lock_fd = _lock_pid_file(os.path.join(run_dir, "spawner.pid"))
     socket_path = os.path.join(run_dir, "spawner.sock")
-    try:
-        zygote = Zygote()
-    except OSError as error:
-        raise SystemExit(f"cannot start the zygote, so no job can run on this kernel: {error}") from None
-    spawner = SpawnerServer(run_dir, _listen(socket_path), zygote)
     log_fd = os.open(os.path.join(run_dir, "spawner.log"), os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        zygote = Zygote(zygote_path, run_dir, log_fd)
+    except OSError as error:
+        raise SystemExit(f"cannot start the zygote, so no job can run: {error}") from None
+    spawner = SpawnerServer(run_dir, _listen(socket_path), zygote)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     for target, fd in ((0, null_fd), (1, log_fd), (2, log_fd)):
         os.dup2(fd, target)
@@ -145,14 +142,14 @@ def _serve(run_dir: str, ready_fd: int) -> None:
 def main() -> int:
     """Start the spawner in the background. Return 0 once it is listening, or 1 with the reason on stderr."""
     args = sys.argv[1:]  # argparse would stay in memory for the daemon's lifetime.
-    if len(args) != 2 or args[0] != "--run-dir":
-        log_line("usage: python3 -SIE daemon.py --run-dir DIR   (hostd starts this program)")
+    if len(args) != 4 or args[::2] != ["--zygote", "--run-dir"]:
+        log_line("usage: python3 -SIE daemon.py --zygote PATH --run-dir DIR   (hostd starts this program)")
         return 64
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.close(read_fd)
-        _serve(os.path.abspath(args[1]), write_fd)
+        _serve(os.path.abspath(args[1]), os.path.abspath(args[3]), write_fd)
         return 0
     os.close(write_fd)
     return 0 if os.read(read_fd, 2) == b"ok" else 1

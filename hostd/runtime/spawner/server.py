@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from hostd.runtime.spawner import child, exit_status
+from hostd.runtime.spawner import exit_status
 from hostd.runtime.spawner.children import (
     USERNS_ID_COUNT,
     Requester,
@@ -29,8 +29,8 @@ from hostd.runtime.spawner.children import (
     open_child_streams,
 )
 from hostd.runtime.spawner.connection import PROTOCOL_VERSION, SpawnerConnection, close_fds
-from hostd.runtime.spawner.syscall_program import SyscallProgram
-from hostd.runtime.spawner.zygote import Zygote
+from hostd.runtime.spawner.plan import NETWORK_SYSCTLS, SpawnContext, decode_failure, encode_plan
+from hostd.runtime.spawner.zygote import CHANNEL_MESSAGE_MAX_BYTES, PTY_MESSAGE, READY_MESSAGE, Zygote
 from netns import syscalls
 from netns.errors import KernelError
 
@@ -75,8 +75,8 @@ class SpawnerServer:
 
     def __init__(self, run_dir: str, listener: socket.socket, zygote: Zygote) -> None:
         self._zygote = zygote
-        self._root_dir = os.path.join(run_dir, "root")
-        os.makedirs(self._root_dir, mode=0o700, exist_ok=True)
+        root_dir = os.path.join(run_dir, "root")
+        os.makedirs(root_dir, mode=0o700, exist_ok=True)
         self._listener = listener
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[int], None]] = {}
@@ -87,9 +87,7 @@ class SpawnerServer:
         self._userns: dict[int, int] = {}
         self._tainted_uid_bases: set[int] = set()
         self._host_netns = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-        self._bounding_set = syscalls.capability_bounding_set()
-        self._known_capabilities = syscalls.supported_capabilities()
-        self._has_lowered_oom_score = _lower_oom_score()
+        self._context = SpawnContext(root_dir, syscalls.capability_bounding_set(), _lower_oom_score())
         self._fenced_ids: list[str] = []
         self._fence_deadline_s = 0.0
         self._quit_requester: Requester | None = None
@@ -233,9 +231,9 @@ class SpawnerServer:
             else:
                 syscalls.unshare(syscalls.CLONE_NEWNET)
                 self._netns[name] = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-            for path, data in child.NETWORK_SYSCTLS:
+            for path, data in NETWORK_SYSCTLS.items():
                 with open(path, "wb", buffering=0) as file:
-                    file.write(data)
+                    file.write(data.encode())
             netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, socket.NETLINK_ROUTE)
         finally:
             self._restore_netns()
@@ -277,65 +275,41 @@ class SpawnerServer:
         """Create the child process, in the PID namespace of `job` if one is given."""
         parent_fds: dict[str, int] = {}
         child_fds: dict[str, int] = {}
-        program_fd = -1
+        try:
+            plan = encode_plan(request, self._context, self._seccomp_filter(request["seccomp_path"]))
+        except ValueError as error:
+            raise RequestRejected("invalid", str(error)) from None
         try:
             open_child_streams(request, pipes, parent_fds, child_fds)
-            parent_channel, child_channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            child_fds["channel"] = child_channel.detach()
-            try:
-                program = self._compile(request, child_fds, job)
-                program_fd = program.write()
-                pid, pidfd = self._zygote.spawn(program_fd, child.clone_flags(request), job.pidfd if job else -1)
-            except BaseException:
-                parent_channel.close()
-                raise
-        except child.InvalidRequest as error:
-            close_fds(parent_fds.values())
-            raise RequestRejected("step", **error.failure) from None
+            fds = child_fds | self._namespace_fds(request, job)
+            child = self._zygote.spawn(plan, fds, has_pid_namespace="pid" in request["namespaces"])
         except BaseException:  # Close the fds on any error, including a missing field.
-            close_fds([*parent_fds.values(), program_fd])
+            close_fds(parent_fds.values())
             raise
         finally:
             close_fds(set(child_fds.values()))
-        process = TrackedProcess(request["id"], pid, pidfd, parent_channel, request["netns"])
+        process = TrackedProcess(request["id"], child.pid, child.pidfd, child.channel, request["netns"])
         process.job_id = request.get("job_id", "")
         process.uid_base = request["uid_base"]
-        process.program = (program_fd, program.contexts)
         process.streams = parent_fds
         process.requester = requester
         self._processes[process.id] = process
-        self._register(parent_channel.fileno(), lambda _: self._on_channel(process))
-        self._register(pidfd, lambda _: self._on_exit(process))
+        self._register(child.channel.fileno(), lambda _: self._on_channel(process))
+        self._register(child.pidfd, lambda _: self._on_exit(process))
 
-    def _compile(
-        self, request: dict[str, Any], child_fds: dict[str, int], job: TrackedProcess | None
-    ) -> SyscallProgram:
-        if job is None:
-            userns = self._ensure_userns(request["uid_base"])
-            if userns >= 0 and (request["capabilities"] is None or "SYS_ADMIN" in request["capabilities"]):
+    def _namespace_fds(self, request: dict[str, Any], job: TrackedProcess | None) -> dict[str, int]:
+        """Return the existing namespaces that a child enters, keyed by `zygote.FD_ROLES`."""
+        if job is not None:
+            return {"job": job.pidfd, "userns": job.pidfd} if job.uid_base else {"job": job.pidfd}
+        fds = {"netns": self._netns[request["netns"]]} if request["netns"] else {}
+        if request["uid_base"]:
+            fds["userns"] = self._ensure_userns(request["uid_base"])
+            if request["capabilities"] is None or "SYS_ADMIN" in request["capabilities"]:
                 self._tainted_uid_bases.add(request["uid_base"])
-        else:
-            userns = job.pidfd if job.uid_base else -1
-        fds = child.ChildFds(
-            channel=child_fds["channel"],
-            stdin=child_fds.get("stdin", -1),
-            stdout=child_fds.get("stdout", -1),
-            stderr=child_fds.get("stderr", -1),
-            netns=self._netns.get(request["netns"], -1),
-            job=job.pidfd if job is not None else -1,
-            userns=userns,
-            record=child_fds.get("record", -1),
-        )
-        context = child.SpawnContext(
-            request["root"] or self._root_dir,
-            self._bounding_set,
-            self._known_capabilities,
-            self._has_lowered_oom_score,
-        )
-        return child.compile_request(request, fds, context, self._seccomp_filter(request["seccomp_path"]))
+        return fds
 
     def _ensure_userns(self, uid_base: int) -> int:
-        """Return the fd of the user namespace whose ID 0 is the host ID `uid_base`, or -1 if `uid_base` is 0.
+        """Return the fd of the user namespace whose ID 0 is the host ID `uid_base`.
 
         The namespace is cached. That is safe because hostd reuses a range only after its job's processes have exited.
         It is replaced after a job that could mount. Since Linux 6.7, such a job can register binfmt_misc interpreters,
@@ -344,9 +318,9 @@ class SpawnerServer:
         if uid_base in self._tainted_uid_bases:
             self._tainted_uid_bases.remove(uid_base)
             os.close(self._userns.pop(uid_base))
-        if uid_base and uid_base not in self._userns:
+        if uid_base not in self._userns:
             self._userns[uid_base] = create_userns(uid_base)
-        return self._userns[uid_base] if uid_base else -1
+        return self._userns[uid_base]
 
     def _validate(self, request: dict[str, Any]) -> None:
         _check_field_types(request)
@@ -490,7 +464,7 @@ class SpawnerServer:
         while process.channel is not None:
             try:
                 flags = socket.MSG_DONTWAIT | socket.MSG_CMSG_CLOEXEC
-                data, rights, _, _ = process.channel.recvmsg(64, socket.CMSG_SPACE(4), flags)
+                data, rights, _, _ = process.channel.recvmsg(CHANNEL_MESSAGE_MAX_BYTES, socket.CMSG_SPACE(4), flags)
             except BlockingIOError:
                 return
             except OSError:
@@ -502,14 +476,15 @@ class SpawnerServer:
                 self._unregister(process.channel.fileno())
                 process.channel.close()
                 process.channel = None
-                process.failure = process.read_failure()  # Reported when the child exits.
                 if process.failure is None:
                     self._on_ready(process, "running")
                 return
-            if data == child.PTY_MESSAGE:
+            if data == PTY_MESSAGE:
                 process.streams["pty"] = fds[0]
-            elif data == child.READY_MESSAGE:
+            elif data == READY_MESSAGE:
                 self._on_ready(process, "waiting")
+            else:
+                process.failure = decode_failure(data)  # Reported when the child exits.
 
     def _on_ready(self, process: TrackedProcess, state: str) -> None:
         process.state = state

@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from hostd.runtime.spawner import init
+from hostd.runtime.spawner import native
 from rootfs.errors import NameInvalid
 from rootfs.layers.lookup import find
 from rootfs.layers.removal import remove_tree
@@ -49,7 +49,7 @@ class HostLayers:
 
     def open(self) -> None:
         """Read the host's files and remove layers from earlier boots. Raises `Unavailable` if there is no init."""
-        self._init_binary = init.load_binary()
+        self._init_binary = native.executable("init").read_bytes()
         self._certificates = _HOST_BUNDLE.read_bytes() if _HOST_BUNDLE.is_file() else b""
         self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text()[:8]
         self.path.mkdir(parents=True, exist_ok=True)

@@ -15,7 +15,6 @@ import ctypes  # noqa: TID251 — runs standalone inside a job
 import errno
 import fcntl
 import json
-import mmap
 import os
 import signal
 import socket
@@ -318,11 +317,10 @@ def _clone3(flags: int) -> None:
 
 
 def _int80(number: int, argument: int) -> None:
-    """Invoke a 32-bit system call: `mov eax, N; mov ebx, A; int 0x80; ret`."""
-    code = b"\x53\xb8" + struct.pack("I", number) + b"\xbb" + struct.pack("I", argument) + b"\xcd\x80\x5b\xc3"
-    memory = mmap.mmap(-1, 4096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
-    memory.write(code)
-    result = ctypes.CFUNCTYPE(ctypes.c_int)(ctypes.addressof(ctypes.c_char.from_buffer(memory)))()
+    """Invoke a 32-bit system call, through a library that the test compiled."""
+    fd = os.memfd_create("int80")
+    os.write(fd, bytes.fromhex(ENV["INT80_LIBRARY"]))
+    result = ctypes.CDLL(f"/proc/self/fd/{fd}").int80(number, argument)
     if result < 0:
         raise OSError(-result, os.strerror(-result))
 

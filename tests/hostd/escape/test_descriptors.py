@@ -3,7 +3,7 @@
 A path through `/proc/self/fd` resolves to the descriptor's target. In runc's CVE-2024-21626 that was the host's
 root. These tests try every fd number and every form of the path. They do so through every source of a working
 directory: `-w`, a symlink in an image, `/app` of a pushed app, and `hostd exec -w`. An escape would find the marker
-files in and next to hostd's state directory. Control tests disable the protection (see `spawner/`) and show that each
+files in and next to hostd's state directory. Control tests disable the protection (`weak_daemon`) and show that each
 source then escapes.
 """
 
@@ -21,8 +21,8 @@ from hostd.types import ExecSpec, ExecStarted, JobSpec, LayerRef, VolumeMount
 from rootfs.build import layer_tar
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig
-from tests.hostd.escape.spawner.daemon import HOST_ROOT_FD
 from tests.hostd.escape.test_escape import is_running, start_weak_daemon
+from tests.hostd.escape.weak_daemon import HOST_ROOT_FD
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state
 from vagrant.lab.node import node as new_node

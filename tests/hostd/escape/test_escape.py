@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from hostd.runtime.spawner import native
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
 from tests.support.waiting import wait_until
@@ -36,6 +37,7 @@ pytestmark = [
 TEST_DIR = Path(__file__).parent
 GATEWAY_IP, HOST_IP, EXTERNAL_IP, METADATA_IP = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
+INT80_SOURCE = 'int int80(int eax, int ebx) { __asm__ volatile("int $0x80" : "+a"(eax) : "b"(ebx)); return eax; }'
 STORE_PORT, OWN_PREFIX, OTHER_PREFIX = 1111, "/escape/own/", "/escape/other/"
 STORE_ATTEMPTS = ["write a store key of another job"]
 """Attempts that run in a job with access to a store prefix."""
@@ -329,7 +331,9 @@ def suite() -> Iterator[EscapeSuite]:
                 node.start(node.spec("foreign", "sleep", f"{10**6 + os.getpid()}"))
                 for job_id in ("other", "foreign"):
                     wait_until(f"{job_id} is running", lambda job_id=job_id: is_running(node, job_id))  # type: ignore[misc]
+                library = native.compile_source("int80", INT80_SOURCE, ("gcc", "-shared", "-nostdlib", "-s"))
                 env = {
+                    "INT80_LIBRARY": library.read_bytes().hex(),
                     "FOREIGN_PROCESS_MARKER": str(10**6 + os.getpid()),
                     "SHM_KEY": str(key),
                     "MESSAGE_QUEUE_NAME": queue,

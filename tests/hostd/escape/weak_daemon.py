@@ -1,7 +1,7 @@
 """A real hostd in which a job can disable protections through its environment. Used only by the escape tests.
 
-`WEAKEN=seccomp,userns` removes exactly these protections from the spawn request. `descriptors` is implemented by the
-modified spawner in `spawner/`. A job without the variable gets all protections.
+`WEAKEN=seccomp,userns` removes exactly these protections from the spawn request. `descriptors` is implemented by a
+modified zygote. A job without the variable gets all protections.
 """
 
 from __future__ import annotations
@@ -15,11 +15,13 @@ from typing import Any
 import msgspec
 
 from hostd.cli.main import main
-from hostd.runtime.spawner import connect
+from hostd.runtime.spawner import native
 from hostd.runtime.spawner.client import ProcessStep
 from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from rootfs.mounts import MS_NODEV, MS_NOSUID, MS_RDONLY
+from tests.support.c_programs import ZYGOTE_SOURCE
 
+HOST_ROOT_FD = 200
 _CGROUP_ROOT = "/sys/fs/cgroup"
 
 
@@ -138,7 +140,26 @@ async def apply(self: ProcessStep, request: SpawnRequest, pipes: Sequence[int] =
     return await _original_apply(self, request, pipes)
 
 
+def compile_weak_zygote() -> Path:
+    """Compile a zygote that, with `WEAKEN=descriptors`, leaks the host's root as an fd and uses a plain chdir."""
+    source = ZYGOTE_SOURCE
+    for statement, prefix in {
+        "join_cgroups(&plan);": f"""
+            bool is_weak = false;
+            for (char **entry = plan.env; *entry; entry++) is_weak |= !strcmp(*entry, "WEAKEN=descriptors");
+            if (is_weak) dup3(open_host_directory("/"), {HOST_ROOT_FD}, O_CLOEXEC);""",
+        "close_host_fds();": "if (!is_weak)",
+        "enter_working_dir(plan.working_dir);": """
+            step = "working_dir";
+            if (is_weak) check(chdir(plan.working_dir), "chdir", plan.working_dir); else""",
+    }.items():
+        assert source.count(statement) == 1, statement
+        source = source.replace(statement, f"{prefix} {statement}")
+    return native.compile_source("zygote-weak", source, native.COMPILE_COMMANDS["zygote"])
+
+
 if __name__ == "__main__":
     ProcessStep.apply = apply  # type: ignore[method-assign]
-    connect.DAEMON_SCRIPT = Path(__file__).with_name("spawner") / "daemon.py"
+    programs = {"init": native.executable("init"), "zygote": compile_weak_zygote()}
+    native.executable = lambda name: programs[name]
     sys.exit(main(["daemon"]))

@@ -41,9 +41,9 @@ def test_spawner_files_are_the_modules_that_the_spawner_imports() -> None:
         [sys.executable, "-S", "-c", code], cwd=REPO_ROOT, capture_output=True, text=True, check=True
     )
     files = [Path(name) for name in result.stdout.split() if not name.endswith("__init__.py")]
-    assert {str(file.relative_to(REPO_ROOT)) for file in files if file.is_relative_to(REPO_ROOT)} == set(
-        self_update.SPAWNER_FILES
-    )
+    assert {str(file.relative_to(REPO_ROOT)) for file in files if file.is_relative_to(REPO_ROOT)} == {
+        name for name in self_update.SPAWNER_FILES if name.endswith(".py")
+    }
 
 
 async def test_update_on_a_removed_node_reports_the_removal(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from hostd.runtime.security.seccomp import kernel_version
-from hostd.runtime.spawner import init
+from hostd.runtime.spawner import native
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import JOB_NAMESPACES, ProcessExit, SpawnedProcess, SpawnRequest
 from rootfs.mounts import Bind, plan, probe_kernel_paths
@@ -42,7 +42,7 @@ class IsolatedRequestFactory:
                 (lower / name).symlink_to(f"usr/{name}")
             (lower / "tmp").chmod(0o1777)
             (host_dir / ".hostd").mkdir(parents=True)
-            (host_dir / ".hostd" / "init").write_bytes(init.load_binary())
+            (host_dir / ".hostd" / "init").write_bytes(native.executable("init").read_bytes())
             (host_dir / ".hostd" / "init").chmod(0o755)
         job_dir = self.directory / job_id
         for name in ("upper", "work", "root"):

@@ -34,7 +34,7 @@ def isolation(tmp_path: Path) -> IsolatedRequestFactory:
 
 
 @pytest.fixture
-async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
+async def spawner(tmp_path: Path, zygote_build: None) -> AsyncIterator[Spawner]:
     async with running_spawner(tmp_path / "run") as spawner:
         yield spawner
     assert (tmp_path / "run" / "spawner.log").read_text() == ""

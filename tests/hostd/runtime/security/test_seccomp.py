@@ -253,8 +253,7 @@ def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
         "import ctypes, struct, sys; from netns import syscalls; syscalls.prctl(syscalls.PR_SET_NO_NEW_PRIVS, 1);"
         "program = ctypes.create_string_buffer(open(sys.argv[1], 'rb').read());"
         "fprog = ctypes.create_string_buffer(struct.pack('HP', len(program) // 8, ctypes.addressof(program)));"
-        "number = syscalls.syscall_numbers()['prctl'];"
-        "assert syscalls.syscall(number, syscalls.PR_SET_SECCOMP, 2, ctypes.addressof(fprog), 0, 0) == 0;"
+        "assert ctypes.CDLL(None).prctl(syscalls.PR_SET_SECCOMP, 2, ctypes.byref(fprog), 0, 0) == 0;"
         "print([line.split()[1] for line in open('/proc/self/status') if line.startswith('Seccomp:')])"
     )
     result = subprocess.run(

@@ -11,7 +11,6 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import termios
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -22,7 +21,7 @@ from discovery.wire.errors import Conflict, Invalid
 from hostd.errors import JobExists, JobNotFound, LaunchFailed
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
-from hostd.runtime.spawner.connect import DAEMON_SCRIPT
+from hostd.runtime.spawner.connect import daemon_command
 from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from rootfs.mounts import Bind
 from tests.hostd.runtime.isolation import (
@@ -46,7 +45,7 @@ def isolation(tmp_path: Path) -> IsolatedRequestFactory:
 
 
 @pytest.fixture
-async def spawner(tmp_path: Path) -> AsyncIterator[Spawner]:
+async def spawner(tmp_path: Path, zygote_build: None) -> AsyncIterator[Spawner]:
     async with running_spawner(tmp_path / "run") as spawner:
         yield spawner
     assert str(tmp_path) not in Path("/proc/self/mountinfo").read_text()
@@ -305,7 +304,7 @@ class TestErrors:
         request = isolation.request("long", "true")
         assert request.mounts is not None
         steps = [("mount", "overlay", "/", "overlay", 0, "lowerdir=" + ":".join(["/usr"] * 1000)), *request.mounts[1:]]
-        with pytest.raises(LaunchFailed, match="5008 bytes"):
+        with pytest.raises(LaunchFailed, match="exceed 4095 bytes"):
             await spawner.spawn(isolation.request("long2", "true", mounts=steps))
 
     async def test_invalid_spawn_requests_are_refused(
@@ -365,7 +364,7 @@ class TestErrors:
         (tmp_path / "run" / "spawner.log").write_text("")
 
     async def test_second_spawner_in_same_directory_is_rejected(self, spawner: Spawner, tmp_path: Path) -> None:
-        command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(tmp_path / "run")]
+        command = daemon_command(tmp_path / "run")
         second = await asyncio.to_thread(
             subprocess.run, command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
         )
@@ -537,10 +536,11 @@ class TestLifecycle:
 
 
 async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
-    command = [sys.executable, "-SIE", str(DAEMON_SCRIPT), "--run-dir", str(tmp_path / "run")]
+    command = daemon_command(tmp_path / "run")
+    command[command.index("--zygote") + 1] = os.devnull
     result = await asyncio.to_thread(subprocess.run, command, env={}, capture_output=True, timeout=TIMEOUT_S)
     assert result.returncode == 1
-    assert b"GLIBC_TUNABLES" in result.stderr
+    assert b"no job can run: [Errno 8] Exec format error" in result.stderr
 
 
 @pytest.mark.timing
@@ -577,11 +577,11 @@ class TestZygote:
         names = {
             line.split(maxsplit=5)[-1].strip() for line in Path(f"/proc/{zygote_pid}/maps").read_text().splitlines()
         }
-        assert names <= {"/memfd:hostd-interpreter (deleted)", "/memfd:hostd-syscall-program (deleted)", "[vsyscall]"}
+        assert {name for name in names if name.startswith("/")} == {os.readlink(f"/proc/{zygote_pid}/exe")}
         paused = await spawner.spawn(plain_request("paused", "true", starts_paused=True))
         for pid in (zygote_pid, paused.pid):
             assert os.readlink(f"/proc/{pid}/exe").startswith("/memfd:hostd-child:")
-            assert Path(f"/proc/{pid}/exe").read_bytes() == b""
+            assert Path(f"/proc/{pid}/exe").stat().st_mode & 0o777 == 0
             with pytest.raises(OSError, match=r"busy|permitted"):
                 Path(f"/proc/{pid}/exe").write_bytes(b"#!")
         await spawner.kill("paused")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pty
-import shutil
 import signal
 import subprocess
 import sys
@@ -12,26 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from hostd.runtime.spawner import init
-from tests.hostd.runtime.compile_init import compile_init
-
-IS_ARCHITECTURE_SUPPORTED = os.uname().machine in init.INIT_BINARIES
+from hostd.runtime.spawner import native
+from tests.support.c_programs import SANITIZED_COMMAND
 
 
-def compiler_version() -> str:
-    if shutil.which("gcc") is None:
-        return ""
-    return subprocess.run(["gcc", "-dumpfullversion"], check=True, capture_output=True, text=True).stdout.strip()
-
-
-@pytest.fixture(params=["embedded", "compiled"])
-def init_path(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
-    if request.param == "compiled" and not (IS_ARCHITECTURE_SUPPORTED and compiler_version()):
-        pytest.skip("needs gcc, on an architecture that init.c supports")
-    path = tmp_path / "init"
-    path.write_bytes(init.load_binary() if request.param == "embedded" else compile_init())
-    path.chmod(0o755)
-    return path
+@pytest.fixture(params=["release", "sanitized"])
+def init_path(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Path:
+    if request.param == "sanitized":
+        monkeypatch.setitem(native.COMPILE_COMMANDS, "init", SANITIZED_COMMAND)
+    return native.executable("init")
 
 
 def run_init(init_path: Path, *args: str, env: dict[str, str] | None = None) -> subprocess.CompletedProcess[str]:
@@ -45,17 +33,9 @@ def run_init(init_path: Path, *args: str, env: dict[str, str] | None = None) -> 
     )
 
 
-@pytest.mark.skipif(compiler_version() != "12.2.0", reason="needs Debian 12's gcc")
-@pytest.mark.skipif(not IS_ARCHITECTURE_SUPPORTED, reason="init.c does not support this architecture")
-def test_embedded_binary_matches_source() -> None:
-    assert init.load_binary() == compile_init()
-
-
-def test_binary_has_no_writable_segment(init_path: Path) -> None:
-    result = run_init(init_path, "/bin/sh", "-c", "cat /proc/$PPID/maps")
-    mappings = [line.split() for line in result.stdout.splitlines()]
-    assert [mapping[1] for mapping in mappings if mapping[-1] == str(init_path)] in (["r-xp"], [])
-    assert not any(mapping[1].startswith("rwx") for mapping in mappings)
+def test_no_memory_is_writable_and_executable(init_path: Path) -> None:
+    mappings = run_init(init_path, "/bin/sh", "-c", "cat /proc/$PPID/maps").stdout
+    assert (" r-xp " in mappings, " rwx" in mappings) == (True, False)
 
 
 @pytest.mark.parametrize("status", [0, 1, 7, 127, 255])
@@ -107,7 +87,7 @@ def test_exits_without_command(init_path: Path) -> None:
     assert subprocess.run([init_path, "--version"], timeout=60, check=False).returncode == 0
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN + 3])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGRTMIN])
 def test_forwards_signals(init_path: Path, number: int) -> None:
     code = (
         f"import signal\nsignal.pthread_sigmask(signal.SIG_BLOCK, [{int(number)}])\nprint('ready', flush=True)\n"

@@ -21,40 +21,35 @@ import pytest
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import check_files
 from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
-from hostd.runtime.spawner import init
 from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import StorageState, StorageStep
 from hostd.types import MIB, BindMount, JobSpec, LayerRef, VolumeMount
 from rootfs.types import StoredImageConfig, StoredLayer
+from tests.fuzz.plans import plan_for
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.rootfs.tars import directory, file, link, tar_of
 from tests.rootfs.test_artifacts import CONTENT, DIGEST, BlobServer
 from tests.support import web
+from tests.support.c_programs import compile_with_zygote
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 pytestmark = pytest.mark.needs_root
 
+ENTER_ROOT_SOURCE = """
+void enter_planned_root(char *data, int size_bytes) {
+    struct plan plan;
+    fds[FD_USERNS] = -1;
+    if (parse_plan(data, size_bytes, &plan)) abort();
+    enter_root(&plan);
+}
+"""
 # Runs in new namespaces. Executes a mount plan like a child of the spawner, then evaluates an expression in the root.
 EVALUATE_SCRIPT = """
-import contextlib, json, os, sys
+import ctypes, json, os, sys
 from pathlib import Path
-from hostd.runtime.spawner.root import ReservedFds, RootBuilder
-from hostd.runtime.spawner.syscall_program import ENTRY_WORDS, ZERO_WORD, SyscallProgram
-from tests.hostd.runtime.interpreter import interpret
 state = json.load(sys.stdin)
-os.umask(0)
-program, reserved = SyscallProgram(), ReservedFds(20, 21, 22, 23, 24)
-for number in reserved:
-    program.call("dup3", 0, number, os.O_CLOEXEC)
-RootBuilder(SyscallProgram(), "/elsewhere", reserved).add_steps(state["plan"])  # Fill the fragment cache.
-root = RootBuilder(program, state["root"], reserved)
-root.add_steps(state["plan"])
-root.enter()
-last = program.length
-program.set_word(0, 0)
-program._words[last * ENTRY_WORDS + ZERO_WORD] = 1 << 40  # Jump out of the program, which returns here.
-with contextlib.suppress(IndexError):
-    interpret(program.write())
+plan = bytes.fromhex(state["plan"])
+ctypes.CDLL(state["library"]).enter_planned_root(plan, len(plan))
 def can_write(path):
     try:
         with open(path, "w") as file:
@@ -99,9 +94,11 @@ def evaluate_in_root(state: StorageState, expression: str) -> Any:
     # A volatile overlay can be mounted only once, but a test may inspect the same one twice.
     shutil.rmtree(Path(state.writable_dir) / "work/work", ignore_errors=True)
     command = ["unshare", "--mount", "--pid", "--fork", "--ipc", "--uts", "--net", "--propagation", "private"]
+    library = compile_with_zygote(ENTER_ROOT_SOURCE, ("gcc", "-shared", "-fPIC"))
+    plan = plan_for(root=state.root, mounts=state.plan)
     output = subprocess.run(
         [*command, sys.executable, "-c", EVALUATE_SCRIPT],
-        input=json.dumps({"root": state.root, "plan": state.plan, "expression": expression}),
+        input=json.dumps({"library": str(library), "plan": plan.hex(), "expression": expression}),
         capture_output=True,
         text=True,
         check=False,
@@ -507,16 +504,6 @@ async def test_root_is_readable_despite_strict_umask(tmp_path: Path) -> None:
     assert evaluate_in_root(state, f"[os.stat(path).st_mode & 0o777 for path in {paths}]") == [0o755] * (
         len(paths) - 1
     ) + [0o644]
-    await step.close()
-
-
-async def test_missing_init_error_names_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(init, "INIT_BINARIES", {})
-    monkeypatch.setattr(init, "TINI_PATH", tmp_path / "nosuch")
-    step = StorageStep(tmp_path / "state")
-    with pytest.raises(Unavailable) as caught:
-        await step.open()
-    assert "tini" in caught.value.hint
     await step.close()
 
 
