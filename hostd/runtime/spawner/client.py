@@ -320,9 +320,13 @@ class Spawner:
 
         An unknown ID is ignored. Raises `Conflict` if the process is still running.
         """
+        has_exited = self.has_reported_exit(job_id)
         self._exited_ids.discard(job_id)  # Before the request, because the ID can be reused as soon as it is sent.
         self._untrack(job_id)
-        await self._request("ack", id=job_id)
+        if has_exited and self.is_connected:  # The request cannot fail, and later requests are served after it.
+            self._send({"op": "ack", "id": job_id}, ())
+        else:
+            await self._request("ack", id=job_id)
 
     async def fence(self, job_ids: Sequence[str], after_s: float) -> None:
         """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
@@ -388,10 +392,7 @@ class Spawner:
         number = next(self._request_numbers)
         future: asyncio.Future[dict[str, Any]] = self._loop.create_future()
         self._pending_calls[number] = future
-        self._connection.send({"n": number, "op": op, **fields}, list(fds))
-        if self._connection.has_backlog:
-            self._loop.add_writer(self._connection.sock.fileno(), self._on_writable)
-        self._check_connection()
+        self._send({"n": number, "op": op, **fields}, fds)
         try:
             return await future
         except BaseException:
@@ -400,6 +401,12 @@ class Spawner:
             raise
         finally:
             self._pending_calls.pop(number, None)
+
+    def _send(self, message: dict[str, Any], fds: Sequence[int]) -> None:
+        self._connection.send(message, list(fds))
+        if self._connection.has_backlog:
+            self._loop.add_writer(self._connection.sock.fileno(), self._on_writable)
+        self._check_connection()
 
     def _on_writable(self) -> None:
         self._connection.flush()

@@ -10,7 +10,8 @@ their exit status if the kernel provides it. A child that had not reached execve
 next spawner starts.
 
 The protocol runs on the Unix stream socket `DIR/spawner.sock`. A message is a 4-byte big-endian length followed by
-JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, whose `fds` field gives their count.
+JSON. File descriptors are sent as SCM_RIGHTS with the first byte of a message, whose `fds` field gives their count. A
+request without the number `n` gets no reply.
 
     hostd                                           spawner
       {"n": 1, "op": "hello", "protocol": 8}  ──▶

@@ -203,7 +203,7 @@ class SpawnerServer:
             close_fds(message.get("fds", ()))  # Close the fds that the handler did not consume.
 
     def _reply(self, requester: Requester | None, body: dict[str, Any], fds: list[int] | None = None) -> None:
-        if requester is not None and requester[0].is_open:
+        if requester is not None and requester[0].is_open and requester[1] is not None:
             requester[0].send({"n": requester[1], **body}, fds or [])
             self._update_connection(requester[0])
 
@@ -275,14 +275,19 @@ class SpawnerServer:
         """Create the child process, in the PID namespace of `job` if one is given."""
         parent_fds: dict[str, int] = {}
         child_fds: dict[str, int] = {}
-        try:
-            plan = encode_plan(request, self._context, self._seccomp_filter(request["seccomp_path"]))
-        except ValueError as error:
-            raise RequestRejected("invalid", str(error)) from None
-        try:
+
+        def prepare() -> dict[str, int]:
+            try:
+                plan = encode_plan(request, self._context, self._seccomp_filter(request["seccomp_path"]))
+            except ValueError as error:
+                raise RequestRejected("invalid", str(error)) from None
+            child_fds["plan"] = os.memfd_create("hostd-plan")  # A plan can exceed the size limit of a message.
+            os.write(child_fds["plan"], plan)
             open_child_streams(request, pipes, parent_fds, child_fds)
-            fds = child_fds | self._namespace_fds(request, job)
-            child = self._zygote.spawn(plan, fds, has_pid_namespace="pid" in request["namespaces"])
+            return child_fds | self._namespace_fds(request, job)
+
+        try:
+            child = self._zygote.spawn(prepare, "pid" in request["namespaces"], job.pidfd if job else -1)
         except BaseException:  # Close the fds on any error, including a missing field.
             close_fds(parent_fds.values())
             raise

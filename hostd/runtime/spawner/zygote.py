@@ -11,11 +11,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import functools
 import os
 import signal
 import socket
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from netns import syscalls
@@ -66,42 +67,49 @@ class Zygote:
             self.close()
             raise KernelError(errno.ESRCH, "execve", self._executable)
 
-    def spawn(self, plan: bytes, fds: Mapping[str, int], *, has_pid_namespace: bool) -> ZygoteChild:
-        """Create a child of the caller that carries out `plan`. Raises `OSError`.
+    def spawn(self, prepare: Callable[[], Mapping[str, int]], has_pid_namespace: bool, job_pidfd: int) -> ZygoteChild:
+        """Create a child of the caller, in the PID namespace of `job_pidfd` unless that is -1.
 
-        `fds` is keyed by `FD_ROLES`, and remains the caller's. With "job", the child is in that job's PID namespace.
+        `prepare` runs once, while the zygote clones. It returns the child's fds by `FD_ROLES`, which remain the
+        caller's. Raises `OSError`, or the error of `prepare`.
         """
-        job_fds = [fds["job"]] if "job" in fds else []
+        prepare = functools.cache(prepare)
         try:
-            pid, channel = self._clone(has_pid_namespace, job_fds)
+            return self._spawn_once(prepare, has_pid_namespace, job_pidfd)
         except ConnectionError:  # The zygote was killed. A child that it did not report gets no plan, and exits.
             self.close()
-            pid, channel = self._clone(has_pid_namespace, job_fds)
-        with contextlib.ExitStack() as undo:
-            undo.callback(_kill_and_reap, pid)
-            undo.enter_context(channel)
-            pidfd = os.pidfd_open(pid)
-            undo.callback(os.close, pidfd)
-            _send_plan(channel, plan, fds)
-            undo.pop_all()
-        return ZygoteChild(pid, pidfd, channel)
+            return self._spawn_once(prepare, has_pid_namespace, job_pidfd)
 
-    def _clone(self, has_pid_namespace: bool, job_fds: list[int]) -> tuple[int, socket.socket]:
+    def _spawn_once(
+        self, prepare: Callable[[], Mapping[str, int]], has_pid_namespace: bool, job_pidfd: int
+    ) -> ZygoteChild:
         if not self._pid:
             self._start()
         channel, peer = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        try:
+        with contextlib.ExitStack() as undo:
+            undo.enter_context(channel)
             with peer:
-                socket.send_fds(self._socket, [_NUMBER.pack(has_pid_namespace)], [peer.fileno(), *job_fds])
-            if not (reply := self._socket.recv(_NUMBER.size)):
-                raise ConnectionResetError(errno.ECONNRESET, "the zygote has exited")
-            (pid,) = _NUMBER.unpack(reply)
-            if pid < 0:
-                raise KernelError(-pid, "clone3")
-        except BaseException:
-            channel.close()
-            raise
-        return pid, channel
+                request_fds = [peer.fileno(), job_pidfd] if job_pidfd >= 0 else [peer.fileno()]
+                socket.send_fds(self._socket, [_NUMBER.pack(has_pid_namespace)], request_fds)
+            try:
+                fds = prepare()
+            finally:
+                pid = self._receive_pid()
+                undo.callback(_kill_and_reap, pid)
+            pidfd = os.pidfd_open(pid)
+            undo.callback(os.close, pidfd)
+            roles = sum(1 << FD_ROLES.index(role) for role in fds)
+            socket.send_fds(channel, [_NUMBER.pack(roles)], [fds[role] for role in FD_ROLES if role in fds])
+            undo.pop_all()
+        return ZygoteChild(pid, pidfd, channel)
+
+    def _receive_pid(self) -> int:
+        if not (reply := self._socket.recv(_NUMBER.size)):
+            raise ConnectionResetError(errno.ECONNRESET, "the zygote has exited")
+        pid: int = _NUMBER.unpack(reply)[0]
+        if pid < 0:
+            raise KernelError(-pid, "clone3")
+        return pid
 
     def close(self) -> None:
         """Stop the zygote. The children that it created keep running."""
@@ -122,15 +130,6 @@ def _executable_memfd(name: str) -> int:
         return os.memfd_create(name, flags | _MFD_EXEC)  # Required if vm.memfd_noexec is 1.
     except OSError:  # Linux has the flag since 6.3.
         return os.memfd_create(name, flags)
-
-
-def _send_plan(channel: socket.socket, plan: bytes, fds: Mapping[str, int]) -> None:
-    """Send a plan as a memfd, because it can exceed the size limit of a message."""
-    with syscalls.closing(os.memfd_create("hostd-plan")) as plan_fd:
-        os.write(plan_fd, plan)
-        fds = {**fds, "plan": plan_fd}
-        roles = sum(1 << FD_ROLES.index(role) for role in fds)
-        socket.send_fds(channel, [_NUMBER.pack(roles)], [fds[role] for role in FD_ROLES if role in fds])
 
 
 def _kill_and_reap(pid: int) -> None:

@@ -138,4 +138,5 @@ async def run(spawner: Spawner, request: SpawnRequest) -> tuple[int, str, str]:
     status = (await wait_for_exit_event(spawner, request.id)).status
     assert status is not None
     await spawner.ack(request.id)
+    assert request.id not in {child.id for child in (await spawner.listing()).children}
     return status, out, err

@@ -532,6 +532,9 @@ class TestLifecycle:
             await run(spawner, isolation.request(f"ok{number}", "true"))
             with pytest.raises(LaunchFailed):
                 await spawner.spawn(isolation.request(f"bad{number}", "no-such"))
+            with pytest.raises(Invalid, match="NUL"):
+                await spawner.spawn(isolation.request(f"invalid{number}", "a\0b"))
+        assert len(Path(f"/proc/{spawner.pid}/task/{spawner.pid}/children").read_text().split()) == 1  # the zygote
         assert open_fd_count() == fd_count_before
 
 
@@ -611,6 +614,7 @@ class TestZygote:
         await spawner.kill("running")
         running.close()
         await spawner.ack("running")
+        assert not (await spawner.listing()).children
         assert len(os.listdir(f"/proc/{spawner.pid}/fd")) == open_fd_count
 
     async def test_zygote_exits_with_spawner(self, tmp_path: Path) -> None:
