@@ -306,6 +306,7 @@ static int open_parent(const char *target, const char **name) {
     if (*target != '/') fail(EINVAL, "openat2", target);
     *name = strrchr(target, '/') + 1;
     size_t length = *name - 1 - target;
+    if (!**name) *name = "."; /* "/app/" is "/app/." */
     if (length == 0) return open_target("/");
     const char *path = memcpy(allocate(length, 1), target, length);
     int fd = open_inside(root_fd, path, O_DIRECTORY);

@@ -186,6 +186,12 @@ class TestIsolation:
         assert "Read-only" in err
         assert (tmp_path / "volume" / "x").read_text() == "kept\n"
 
+    async def test_directory_may_have_extra_slashes(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
+        request = isolation.request("slashes", "pwd", working_dir="/new//app/")
+        assert isinstance(request.mounts, list)
+        request.mounts.append(("mkdir", request.working_dir, 0o755))
+        assert await run(spawner, request) == (0, "/new/app\n", "")
+
     async def test_dangling_symlink_is_replaced_by_bind_target(
         self, spawner: Spawner, isolation: IsolatedRequestFactory, tmp_path: Path
     ) -> None:
