@@ -63,6 +63,11 @@ enum fd_role {
     FD_COUNT
 };
 
+/* The zygote's own root and namespaces. A child keeps them until `close_host_fds`. */
+static struct {
+    int root_fd, pidns_fd, mntns_fd, netns_fd;
+} host;
+
 /* The state of a child. An absent fd is -1. */
 static int fds[FD_COUNT];
 static int channel_fd = -1;
@@ -459,8 +464,10 @@ static bool is_isolated(const struct plan *plan) {
     return *plan->root_dir || fds[FD_JOB] >= 0;
 }
 
+/* Write to a file of the host. A child that joins a job starts with the job's root. */
 static void write_file(const char *path, const char *text) {
-    int fd = check(open(path, O_WRONLY | O_CLOEXEC), "open", path);
+    struct open_how how = {.flags = O_WRONLY | O_CLOEXEC, .resolve = RESOLVE_IN_ROOT};
+    int fd = check(syscall(SYS_openat2, host.root_fd, path, &how, sizeof how), "open", path);
     check(write(fd, text, strlen(text)), "write", path);
     close(fd);
 }
@@ -673,9 +680,12 @@ static void reset_signals(void) {
     for (int number = 1; number < NSIG; number++) syscall(SYS_rt_sigaction, number, default_action, NULL, NSIG / 8);
 }
 
-/* Create a child of the spawner, in the PID namespace of `job_fd` unless that is -1. Return its PID or -errno. */
-static int32_t clone_child(bool has_pid_namespace, int child_channel_fd, int job_fd, int own_pidns_fd) {
-    if (job_fd >= 0 && setns(job_fd, CLONE_NEWPID) < 0) return -errno;
+/* Create a child of the spawner, in the PID namespace of `job_fd` unless that is -1. Return its PID or -errno.
+ *
+ * The job sees such a child at once, and anyone may read /proc/PID/mountinfo and /proc/PID/net. The child must
+ * therefore never be in the host's mount or network namespace. */
+static int32_t clone_child(bool has_pid_namespace, int child_channel_fd, int job_fd) {
+    if (job_fd >= 0 && setns(job_fd, CLONE_NEWPID | CLONE_NEWNS | CLONE_NEWNET) < 0) return -errno;
     struct clone_args args = {.flags = CLONE_PARENT | (has_pid_namespace ? CLONE_NEWPID : 0)};
     int32_t result = syscall(SYS_clone3, &args, sizeof args);
     if (result == 0) {
@@ -683,7 +693,11 @@ static int32_t clone_child(bool has_pid_namespace, int child_channel_fd, int job
         run_child();
     }
     if (result < 0) result = -errno;
-    if (job_fd >= 0) check(setns(own_pidns_fd, CLONE_NEWPID), "setns", "pid");
+    if (job_fd >= 0) {
+        check(setns(host.pidns_fd, CLONE_NEWPID), "setns", "pid");
+        check(setns(host.mntns_fd, CLONE_NEWNS), "setns", "mnt");
+        check(setns(host.netns_fd, CLONE_NEWNET), "setns", "net");
+    }
     return result;
 }
 
@@ -695,12 +709,15 @@ int main(void) {
     check(prctl(PR_SET_DUMPABLE, 0L, 0L, 0L, 0L), "prctl", "PR_SET_DUMPABLE");
     check(prctl(PR_SET_PDEATHSIG, SIGKILL, 0L, 0L, 0L), "prctl", "PR_SET_PDEATHSIG");
     check(prctl(PR_SET_NAME, "hostd-zygote", 0L, 0L, 0L), "prctl", "PR_SET_NAME");
-    int own_pidns_fd = check(open("/proc/self/ns/pid", O_RDONLY | O_CLOEXEC), "open", "/proc/self/ns/pid");
+    host.root_fd = open_host_directory("/");
+    host.pidns_fd = check(open("/proc/self/ns/pid", O_RDONLY | O_CLOEXEC), "open", "pid");
+    host.mntns_fd = check(open("/proc/self/ns/mnt", O_RDONLY | O_CLOEXEC), "open", "mnt");
+    host.netns_fd = check(open("/proc/self/ns/net", O_RDONLY | O_CLOEXEC), "open", "net");
     int32_t reply = 0; /* the first reply reports that the zygote is ready */
     while (send(STDIN_FILENO, &reply, sizeof reply, MSG_NOSIGNAL) > 0) {
         uint32_t has_pid_namespace;
         int received[FD_COUNT], count = receive_message(STDIN_FILENO, &has_pid_namespace, received);
-        reply = clone_child(has_pid_namespace, received[0], count > 1 ? received[1] : -1, own_pidns_fd);
+        reply = clone_child(has_pid_namespace, received[0], count > 1 ? received[1] : -1);
         for (int i = 0; i < count; i++) close(received[i]);
     }
     return FAILED_STATUS;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
@@ -167,6 +168,23 @@ async def test_invalid_exec_is_rejected(
     # The spawner is unaffected.
     assert os.readlink(f"/proc/{spawner.pid}/ns/pid_for_children") == os.readlink("/proc/self/ns/pid")
     assert (await run(spawner, plain_request("after", "echo $$")))[1].strip() != "2"
+
+
+async def test_job_never_sees_exec_process_in_host_namespaces(
+    spawner: Spawner, job: SpawnedProcess, tmp_path: Path
+) -> None:
+    """Anyone may read /proc/PID/net and /proc/PID/mountinfo. A FIFO as the cgroup blocks the process's first step."""
+    os.mkfifo(tmp_path / "fifo")
+    request = exec_request("true", id="blocked", cgroup_procs=(f"{tmp_path}/fifo",))
+    script = "for p in /proc/[0-9]*; do (cat $p/mountinfo; stat -c %i $p/net/dev) | cksum; done"
+    async with asyncio.TaskGroup() as tasks:
+        blocked = tasks.create_task(spawner.exec(request))
+        _, views, _ = await tasks.create_task(run_exec(spawner, exec_request("sh", "-c", script)))
+        assert (tmp_path / "fifo").read_text() == "0"
+    blocked.result().close()
+    assert views.splitlines() == views.splitlines()[:1] * 4  # The init, the program, the blocked process and the shell.
+    _, out, _ = await run(spawner, plain_request("after", "readlink /proc/self/ns/mnt /proc/self/ns/net"))
+    assert out.split() == [os.readlink(f"/proc/self/ns/{name}") for name in ("mnt", "net")]
 
 
 async def test_job_cannot_inspect_exec_process_before_execve(spawner: Spawner, job: SpawnedProcess) -> None:
