@@ -76,8 +76,12 @@ static int supervise(pid_t program, const sigset_t *signals) {
         } else if (number > 0 && number != SIGCHLD && number != SIGTTIN && number != SIGTTOU) {
             kill(program, number);
         }
-        for (pid_t reaped; (reaped = waitpid(-1, &status, WNOHANG)) > 0;) {
+        for (pid_t reaped; (reaped = waitpid(-1, &status, WNOHANG | WUNTRACED)) > 0;) {
             if (reaped != program) continue;
+            if (WIFSTOPPED(status)) { /* after Ctrl+Z there is no shell to type `fg` in, and Ctrl+C has no effect */
+                if (WSTOPSIG(status) == SIGTSTP && isatty(STDIN_FILENO)) kill(-program, SIGCONT);
+                continue;
+            }
             has_exited = true;
             exit_status = WIFSIGNALED(status) ? 128 + WTERMSIG(status) : WEXITSTATUS(status);
         }

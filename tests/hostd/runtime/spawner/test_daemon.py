@@ -434,6 +434,13 @@ class TestStreams:
         assert (await wait_for_exit_event(spawner, "int")).status == 128 + signal.SIGINT
         os.close(fds.pty_fd)
 
+    async def test_control_z_does_not_hang_the_job(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
+        fds = await spawner.spawn(isolation.request("tstp", "sh", "-c", "echo ready; read x; exit $x", has_tty=True))
+        assert "ready" in await read_line(fds.pty_fd)
+        os.write(fds.pty_fd, b"\x1a7\n")
+        assert (await wait_for_exit_event(spawner, "tstp")).status == 7
+        os.close(fds.pty_fd)
+
     async def test_non_root_user_owns_terminal(self, spawner: Spawner, isolation: IsolatedRequestFactory) -> None:
         request = isolation.request(
             "tty", "sh", "-c", "stat -c %u $(tty); echo x > $(tty)", has_tty=True, uid=77, gid=77
