@@ -89,33 +89,39 @@ class SpawnerConnection:
             yield message
 
     def send(self, message: dict[str, Any], fds: list[int]) -> None:
-        """Send a message with duplicates of `fds`, queueing it if the socket buffer is full."""
+        """Send a message with `fds`, which remain the caller's. Queue it if the socket buffer is full."""
         if fds:
             message["fds"] = len(fds)
         body = self._encode(message)
-        self._backlog.append((_LENGTH_HEADER.pack(len(body)) + body, [os.dup(fd) for fd in fds]))
-        self._backlog_bytes += _LENGTH_HEADER.size + len(body)
+        data = _LENGTH_HEADER.pack(len(body)) + body
         self.flush()
+        sent_bytes = 0 if self._backlog else self._try_send(data, fds)  # Unlike the backlog, this needs no free fds.
+        if self.is_open and sent_bytes < len(data):
+            self._backlog.append((data[sent_bytes:], [] if sent_bytes else [os.dup(fd) for fd in fds]))
+            self._backlog_bytes += len(data) - sent_bytes
         if self._backlog_bytes > BACKLOG_MAX_BYTES:
             self.is_open = False
 
     def flush(self) -> None:
         """Send as much of the backlog as the socket accepts."""
-        while self._backlog and self.is_open:
+        while self._backlog:
             data, fds = self._backlog[0]
-            rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
-            try:
-                sent_bytes = self.sock.sendmsg([data], rights)
-            except BlockingIOError:
-                return
-            except OSError:
-                self.is_open = False
+            if not (sent_bytes := self._try_send(data, fds)):
                 return
             close_fds(fds)  # They were sent with the first byte.
             self._backlog_bytes -= sent_bytes
             self._backlog.popleft()
             if sent_bytes < len(data):
                 self._backlog.appendleft((data[sent_bytes:], []))
+
+    def _try_send(self, data: bytes, fds: list[int]) -> int:
+        """Return the number of bytes that the socket accepted."""
+        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, array.array("i", fds))] if fds else []
+        try:
+            return self.sock.sendmsg([data], rights) if self.is_open else 0
+        except OSError as error:
+            self.is_open = isinstance(error, BlockingIOError)
+            return 0
 
     def close(self) -> None:
         """Close the socket and the duplicates that were never sent."""

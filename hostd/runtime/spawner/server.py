@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import array
 import contextlib
+import errno
 import gc
 import os
 import select
@@ -484,8 +485,13 @@ class SpawnerServer:
                 if process.failure is None:
                     self._on_ready(process, "running")
                 return
-            if data == PTY_MESSAGE:
+            if data == PTY_MESSAGE and fds:
                 process.streams["pty"] = fds[0]
+            elif data == PTY_MESSAGE:  # The kernel drops an fd that exceeds the receiver's limit.
+                process.failure = {"step": "tty", "errno": errno.EMFILE, "message": "the spawner: Too many open files"}
+                process.send_signal(signal.SIGKILL)
+            elif process.failure is not None:
+                continue
             elif data == READY_MESSAGE:
                 self._on_ready(process, "waiting")
             else:

@@ -13,6 +13,7 @@ import errno
 import fcntl
 import functools
 import os
+import select
 import signal
 import socket
 import struct
@@ -28,6 +29,7 @@ PTY_MESSAGE, READY_MESSAGE = b"pty", b"ready"
 CHANNEL_MESSAGE_MAX_BYTES = 8192
 _NUMBER = struct.Struct("i")
 _MFD_EXEC = 0x10
+_RESUME_AFTER_MS = 100
 
 
 class ZygoteChild(NamedTuple):
@@ -68,7 +70,7 @@ class Zygote:
             raise KernelError(errno.ESRCH, "execve", self._executable)
 
     def spawn(self, prepare: Callable[[], Mapping[str, int]], has_pid_namespace: bool, job_pidfd: int) -> ZygoteChild:
-        """Create a child of the caller, in the PID namespace of `job_pidfd` unless that is -1.
+        """Create a child of the caller, in the namespaces of `job_pidfd` unless that is -1.
 
         `prepare` runs once, while the zygote clones. It returns the child's fds by `FD_ROLES`, which remain the
         caller's. Raises `OSError`, or the error of `prepare`.
@@ -104,6 +106,10 @@ class Zygote:
         return ZygoteChild(pid, pidfd, channel)
 
     def _receive_pid(self) -> int:
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        while not poller.poll(_RESUME_AFTER_MS):  # A stopped zygote would block the spawner, and with it the fence.
+            os.kill(self._pid, signal.SIGCONT)
         if not (reply := self._socket.recv(_NUMBER.size)):
             raise ConnectionResetError(errno.ECONNRESET, "the zygote has exited")
         pid: int = _NUMBER.unpack(reply)[0]

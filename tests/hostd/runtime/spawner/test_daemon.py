@@ -7,6 +7,7 @@ import errno
 import fcntl
 import os
 import re
+import resource
 import signal
 import socket
 import struct
@@ -560,6 +561,17 @@ async def test_zygote_start_failure_reports_reason(tmp_path: Path) -> None:
 
 
 @pytest.mark.timing
+async def test_spawner_survives_running_out_of_fds(spawner: Spawner) -> None:
+    limit = len(os.listdir(f"/proc/{spawner.pid}/fd")) + 9
+    resource.prlimit(spawner.pid, resource.RLIMIT_NOFILE, (limit, limit))
+    requests = [plain_request(f"job-{index}", "true", has_tty=True, starts_paused=True) for index in range(8)]
+    for result in await asyncio.gather(*map(spawner.spawn, requests), return_exceptions=True):
+        if isinstance(result, SpawnedProcess):
+            os.close(result.pty_fd)
+        else:
+            assert "Too many open files" in str(result)
+
+
 async def test_fence_kills_processes_unless_renewed(tmp_path: Path) -> None:
     async with running_spawner(tmp_path / "run") as spawner:
         for job_id in ("fenced", "free"):
@@ -629,6 +641,10 @@ class TestZygote:
         await spawner.ack("running")
         assert not (await spawner.listing()).children
         assert len(os.listdir(f"/proc/{spawner.pid}/fd")) == open_fd_count
+
+    async def test_stopped_zygote_does_not_block_the_spawner(self, spawner: Spawner) -> None:
+        os.kill(self.zygote_pid(spawner), signal.SIGSTOP)
+        assert await run(spawner, plain_request("next", "echo ready")) == (0, "ready\n", "")
 
     async def test_zygote_exits_with_spawner(self, tmp_path: Path) -> None:
         spawner = await Spawner.open(tmp_path / "other")
