@@ -287,8 +287,9 @@ class SpawnerServer:
             open_child_streams(request, pipes, parent_fds, child_fds)
             return child_fds | self._namespace_fds(request, job)
 
+        pids = (process.pid for process in self._processes.values() if process.is_alive)
         try:
-            child = self._zygote.spawn(prepare, "pid" in request["namespaces"], job.pidfd if job else -1)
+            child = self._zygote.spawn(prepare, "pid" in request["namespaces"], job.pidfd if job else -1, pids)
         except BaseException:  # Close the fds on any error, including a missing field.
             close_fds(parent_fds.values())
             raise

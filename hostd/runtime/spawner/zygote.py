@@ -17,7 +17,7 @@ import select
 import signal
 import socket
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from netns import syscalls
@@ -69,17 +69,23 @@ class Zygote:
             self.close()
             raise KernelError(errno.ESRCH, "execve", self._executable)
 
-    def spawn(self, prepare: Callable[[], Mapping[str, int]], has_pid_namespace: bool, job_pidfd: int) -> ZygoteChild:
+    def spawn(
+        self, prepare: Callable[[], Mapping[str, int]], has_pid_namespace: bool, job_pidfd: int, pids: Iterable[int]
+    ) -> ZygoteChild:
         """Create a child of the caller, in the namespaces of `job_pidfd` unless that is -1.
 
         `prepare` runs once, while the zygote clones. It returns the child's fds by `FD_ROLES`, which remain the
-        caller's. Raises `OSError`, or the error of `prepare`.
+        caller's. `pids` are the children that the caller knows of. Raises `OSError`, or the error of `prepare`.
         """
         prepare = functools.cache(prepare)
         try:
             return self._spawn_once(prepare, has_pid_namespace, job_pidfd)
-        except ConnectionError:  # The zygote was killed. A child that it did not report gets no plan, and exits.
+        except ConnectionError:  # The zygote was killed.
             self.close()
+            # A child that it did not report would stay a zombie, and a job with a zombie can never finish exiting.
+            with open("/proc/thread-self/children") as children:
+                for pid in set(map(int, children.read().split())).difference(pids):
+                    _kill_and_reap(pid)
             return self._spawn_once(prepare, has_pid_namespace, job_pidfd)
 
     def _spawn_once(

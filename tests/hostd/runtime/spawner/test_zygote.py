@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import signal
 import socket
 import subprocess
 from pathlib import Path
@@ -13,6 +15,7 @@ import pytest
 from discovery.wire.errors import Unavailable
 from hostd.runtime.spawner import native
 from hostd.runtime.spawner.plan import decode_failure
+from hostd.runtime.spawner.zygote import Zygote
 from tests.fuzz.plans import PlanFuzzer, plan_for
 from tests.support.c_programs import compile_with_zygote
 
@@ -64,3 +67,19 @@ def test_working_directory_outside_root_is_rejected(tmp_path: Path) -> None:
     with channel, peer:
         assert subprocess.run([program], stdin=peer.fileno(), cwd=tmp_path, check=False).returncode == 127
         assert decode_failure(channel.recv(1000))["message"] == 'working directory "/" is outside the root of the job'
+
+
+def test_child_that_a_killed_zygote_did_not_report_is_reaped(tmp_path: Path) -> None:
+    def lose_reply() -> dict[str, int]:
+        zygote._socket.recv(4)
+        os.kill(zygote._pid, signal.SIGKILL)
+        return {"stdin": 0}
+
+    children = Path("/proc/thread-self/children")
+    pids = children.read_text().split()
+    with contextlib.closing(Zygote(str(native.executable("zygote")), str(tmp_path), 2)) as zygote:
+        child = zygote.spawn(lose_reply, False, -1, map(int, pids))
+    child.channel.close()
+    os.close(child.pidfd)
+    os.waitpid(child.pid, 0)
+    assert set(children.read_text().split()) <= set(pids)
