@@ -147,7 +147,7 @@ def compile_weak_zygote() -> Path:
         "join_cgroups(&plan);": f"""
             bool is_weak = false;
             for (char **entry = plan.env; *entry; entry++) is_weak |= !strcmp(*entry, "WEAKEN=descriptors");
-            if (is_weak) dup3(open_host_directory("/"), {HOST_ROOT_FD}, O_CLOEXEC);""",
+            if (is_weak) dup3(host.root_fd, {HOST_ROOT_FD}, O_CLOEXEC);""",
         "close_host_fds();": "if (!is_weak)",
         "enter_working_dir(plan.working_dir);": """
             step = "working_dir";
