@@ -345,7 +345,7 @@ async def _stop_on_event(host: HostService, stop: asyncio.Event) -> None:
 
 async def _stop_when(host: HostService, must_reopen: Callable[[], bool]) -> None:
     while not must_reopen():
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(clock.until_tick_s(1.0))
     host.shut_down(stop_jobs=False)
 
 

@@ -9,3 +9,8 @@ now_s = _time.time  # noqa: TID251 — the only permitted use
 
 monotonic_s = _time.monotonic
 """Returns a monotonic clock, in seconds."""
+
+
+def until_tick_s(interval_s: float) -> float:
+    """Return the time until the next multiple of `interval_s`. Loops that sleep for this long wake up together."""
+    return interval_s - monotonic_s() % interval_s

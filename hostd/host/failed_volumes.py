@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from discovery.wire import clock
 from hostd.conditions import Conditions
 from hostd.errors import JobNotFound
 from hostd.jobs.jobs import JobManager
@@ -31,7 +32,7 @@ async def watch(node_id: str, volumes: VolumeStore, jobs: JobManager, conditions
                 with contextlib.suppress(JobNotFound):
                     if run := jobs.run_of(job_id):
                         run.request_stop(prevent_restart=False)
-        await asyncio.sleep(CHECK_INTERVAL_S)
+        await asyncio.sleep(clock.until_tick_s(CHECK_INTERVAL_S))
 
 
 def _condition(node_id: str, names: tuple[str, ...], job_ids: list[str]) -> Condition:

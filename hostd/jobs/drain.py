@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import struct
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -26,17 +26,35 @@ def count_connections(pid: int, ports: Collection[int]) -> int:
     return sum(state == _TCP_ESTABLISHED and port in ports for state, _, port, _ in _sockets(pid))
 
 
-def is_listening(pids: Iterable[int], port: int) -> bool:
-    """Return whether one of the processes holds a socket that listens on `port`. They must share a namespace."""
+class SharedPortOwner:
+    """Checks whether the processes of one network namespace hold a socket that listens on a port."""
+
+    def __init__(self, pids: Callable[[], Iterable[int]], port: int) -> None:
+        self._pids = pids
+        self._port = port
+        self._last_match: tuple[Path, str] | None = None
+
+    def is_listening(self) -> bool:
+        """Try the descriptor that matched last. A search makes the kernel visit every connection on the host."""
+        with contextlib.suppress(OSError):
+            if self._last_match and str(self._last_match[0].readlink()) == self._last_match[1]:
+                return True
+        self._last_match = _find_listener(self._pids(), self._port)
+        return self._last_match is not None
+
+
+def _find_listener(pids: Iterable[int], port: int) -> tuple[Path, str] | None:
+    """Return the path in /proc and the link target of a descriptor that listens on `port`."""
     links: set[str] | None = None
     for pid in pids:
         if links is None:
             inodes = [inode for state, _, number, inode in _sockets(pid) if state == _TCP_LISTEN and number == port]
             links = {f"socket:[{inode}]" for inode in inodes}
         with contextlib.suppress(OSError):
-            if any(str(fd.readlink()) in links for fd in Path(f"/proc/{pid}/fd").iterdir()):
-                return True
-    return False
+            for fd in Path(f"/proc/{pid}/fd").iterdir():
+                if (link := str(fd.readlink())) in links:
+                    return fd, link
+    return None
 
 
 def is_udp_port_bound(pid: int, port: int) -> bool:

@@ -16,7 +16,9 @@ import asyncio
 import contextlib
 import logging
 import re
+import socket
 import ssl
+import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cache
@@ -48,19 +50,19 @@ _REASON_STATUS_500 = _REASON_SERVER_ERROR + "500"
 _STATUS_500_GRACE_S = 5.0
 """The grace period in which a new job may respond with status 500 while other instances of its service are healthy."""
 _PROBED_PEERS_MAX = 3
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # struct linger
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
     """Probe a port once. Return the reason for the failure, or an empty string if the port is healthy."""
     timeout_s = check.effective_start_timeout_s if check.kind == "http-any" else check.timeout_s
     try:
-        async with asyncio.timeout(timeout_s):
-            if check.kind in ("http", "https", "http-any"):
+        if check.kind in ("http", "https", "http-any"):
+            async with asyncio.timeout(timeout_s):
                 return await _probe_http(host, port, check)
-            if check.kind == "tcp":
-                _, writer = await asyncio.open_connection(host, port)
-                writer.close()
-            return ""
+        if check.kind == "tcp":
+            await _probe_tcp((host, port), timeout_s)
+        return ""
     except TimeoutError:
         return f"no response in {timeout_s:g} s"
     except ConnectionRefusedError:
@@ -69,6 +71,26 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
         return str(error) or type(error).__name__
     except ValueError:  # The status line or its number is too long.
         return "the response is not HTTP"
+
+
+async def _probe_tcp(address: tuple[str, int], timeout_s: float) -> None:
+    """Check that an IPv4 address accepts a connection. Raises `OSError`.
+
+    As in HAProxy's checks, a reset replaces the handshake's last ACK. The job therefore does not wake up, and no socket
+    remains in TIME_WAIT. The probe times out if the job's accept queue is full.
+
+    A handshake within one host normally completes during the first connect(2), and a second call reports its result.
+    Waiting in the event loop would cost more than the connection.
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        connection.connect_ex(address)
+        try:
+            connection.connect(address)
+        except BlockingIOError:
+            async with asyncio.timeout(timeout_s):
+                await asyncio.get_running_loop().sock_connect(connection, address)
 
 
 @cache
@@ -190,18 +212,23 @@ class HealthChecker:
 
     async def _probe(self, check: HealthCheck) -> str:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
-        if not self.is_listening():
-            return "the job is not listening"
-        if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
-            return problem
-        if check.kind == "command" and self.exec_probe is not None:
-            return await self.exec_probe(check)
-        return await probe(self.host, self.port, check)
+        try:
+            if not self.is_listening():
+                return "the job is not listening"
+            if check.requires_connection and (problem := await probe(self.host, self.port, HealthCheck())):
+                return problem
+            if check.kind == "command" and self.exec_probe is not None:
+                return await self.exec_probe(check)
+            return await probe(self.host, self.port, check)
+        except Exception as error:  # one job's check must not end hostd
+            log.exception("failed to probe %s", self.instance.id)
+            return f"the check failed with {error!r}"
 
     async def _has_healthy_peer(self) -> bool:
         instances = await self.registry.instances(self.instance.service)
         peers = [peer for peer in instances if peer.id != self.instance.id][:_PROBED_PEERS_MAX]
-        return "" in [await probe(peer.host, peer.port, self.check) for peer in peers]
+        probes = (probe(peer.host, peer.port, self.check) for peer in peers)
+        return "" in await asyncio.gather(*probes, return_exceptions=True)
 
     async def _wait_until_up(self, *, has_been_up: bool = True) -> None:
         started_at_s = clock.monotonic_s()
@@ -239,7 +266,9 @@ class HealthChecker:
         check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
         failure_count = 0
         while failure_count < self.check.failures_until_down:
-            await asyncio.sleep(self.check.interval_s)
+            # Passing TCP checks share one wake-up. Requests and commands stay spread out, because they load the jobs.
+            is_batched = check.kind == "tcp" and not failure_count
+            await asyncio.sleep(clock.until_tick_s(check.interval_s) if is_batched else check.interval_s)
             problem = await self._probe(check)
             failure_count = failure_count + 1 if problem else 0
         await self.registry.deregister(self.instance.service, self.instance.id)

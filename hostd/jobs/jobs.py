@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import logging
 import secrets
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -384,10 +383,10 @@ class JobManager:
                     await undo(self._context.launcher, job_id)
 
     async def watch_limits(self) -> None:
-        """Poll each job's limit events until cancelled. The jobs are spread evenly over the poll interval."""
-        for elapsed_s in itertools.count():
-            await asyncio.sleep(1)
-            for run in list(self._runs.values())[elapsed_s % LIMIT_POLL_INTERVAL_S :: LIMIT_POLL_INTERVAL_S]:
+        """Poll each job's limit events until cancelled."""
+        while True:
+            await asyncio.sleep(clock.until_tick_s(LIMIT_POLL_INTERVAL_S))
+            for run in self._runs.values():
                 run.poll_limits()
 
     def limit_events(self, job_id: str) -> LimitEvents:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable
 from typing import Any
 from zlib import crc32
 
@@ -361,15 +362,17 @@ class JobRun:
             registry=self._context.registry,
             on_change=lambda is_up, reason: self._health_changes.put_nowait((index, is_up, reason)),
             is_up=job.is_up,
-            is_listening=lambda: self._is_listening(index, port),
+            is_listening=self._listener_check(index, port),
             on_timeout=self._on_health_timeout,
             exec_probe=ExecProbe(self._execs, self.spec.id),
         )
 
-    def _is_listening(self, index: int, port: Port) -> bool:
+    def _listener_check(self, index: int, port: Port) -> Callable[[], bool]:
         if port.check.kind == "udp":
-            return drain.is_udp_port_bound(self._job.pid, self._target_port(index))
-        return not port.is_shared or drain.is_listening(self._context.cgroups.pids(self.spec.id), port.number)
+            return lambda: drain.is_udp_port_bound(self._job.pid, self._target_port(index))
+        if port.is_shared:
+            return drain.SharedPortOwner(lambda: self._context.cgroups.pids(self.spec.id), port.number).is_listening
+        return lambda: True
 
     async def _record_health_changes(self) -> None:
         while (item := await self._health_changes.get()) is not None:

@@ -120,7 +120,7 @@ class NodeChecks:
             disk = os.statvfs(self._config.state_dir)
             self._conditions.set("disk", disk_condition(self._config, disk, self._conditions.get("disk")))
             self._check_memory()
-            await asyncio.sleep(RESOURCE_CHECK_INTERVAL_S)
+            await asyncio.sleep(clock.until_tick_s(RESOURCE_CHECK_INTERVAL_S))
 
     def _check_memory(self) -> None:
         match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)

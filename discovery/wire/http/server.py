@@ -30,6 +30,7 @@ from starlette.routing import BaseRoute, Route, Router, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
+from discovery.wire import clock
 from discovery.wire.acceptor import Acceptor, close_server
 from discovery.wire.attach import frames
 from discovery.wire.connlimit import ConnectionLimit
@@ -601,5 +602,5 @@ async def listen_tcp(
 async def close_distrusted_forever(context: ReloadingContext) -> None:
     """Close connections whose CA is no longer trusted, until cancelled."""
     while True:
-        await asyncio.sleep(TRUST_CHECK_INTERVAL_S)
+        await asyncio.sleep(clock.until_tick_s(TRUST_CHECK_INTERVAL_S))
         context.close_distrusted()

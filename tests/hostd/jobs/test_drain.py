@@ -34,10 +34,13 @@ def test_exited_process_has_no_connections() -> None:
 def test_only_the_socket_owner_counts_as_listening() -> None:
     with socket.create_server(("127.0.0.1", 0), reuse_port=True) as server:
         port = server.getsockname()[1]
-        assert drain.is_listening([os.getpid()], port)
-        assert not drain.is_listening([os.getppid()], port)
-        assert not drain.is_listening([], port)
-    assert not drain.is_listening([os.getpid()], port)
+        owner = drain.SharedPortOwner(lambda: [os.getpid()], port)
+        assert owner.is_listening()
+        assert owner.is_listening()  # from the last match
+        assert not drain.SharedPortOwner(lambda: [os.getppid()], port).is_listening()
+        assert not drain.SharedPortOwner(list, port).is_listening()
+    with open_listener():  # reuses the descriptor number
+        assert not owner.is_listening()
 
 
 @pytest.mark.parametrize(("host", "is_reachable"), [("0.0.0.0", True), ("::", True), ("127.0.0.1", False)])

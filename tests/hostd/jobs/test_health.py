@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 
@@ -62,6 +63,14 @@ async def test_closed_port_fails_with_a_reason() -> None:
     async with health_server() as port:
         assert await probe("127.0.0.1", port, FAST_CHECK) == ""
     assert await probe("127.0.0.1", port, FAST_CHECK) != ""
+
+
+async def test_tcp_probe_fails_on_a_full_accept_queue_but_does_not_fill_it() -> None:
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        host, port = server.getsockname()
+        assert [await probe(host, port, FAST_CHECK) for _ in range(3)] == ["", "", ""]
+        with socket.create_connection((host, port)):
+            assert await probe(host, port, FAST_CHECK) == "no response in 0.5 s"
 
 
 async def test_unresponsive_server_fails_after_the_timeout() -> None:
@@ -139,12 +148,15 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
 async def test_busy_job_stays_up_after_its_first_response() -> None:
     registry, changes = InMemoryRegistry(), asyncio.Queue[bool]()
     check = HealthCheck(kind="http-any", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
-    connection_count = 0
+    probe_count = 0
     is_busy = False
 
+    def count_probe() -> bool:
+        nonlocal probe_count
+        probe_count += 1
+        return True
+
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connection_count
-        connection_count += 1
         if not is_busy:
             writer.write(await reader.readline())
         writer.close()
@@ -158,19 +170,21 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
         registry=registry,
         on_change=lambda is_up, _: changes.put_nowait(is_up),
+        is_listening=count_probe,
     )
     async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         assert await changes.get()
-        is_busy, initial_count = True, connection_count
-        await async_wait_until("five more probes have connected", lambda: connection_count >= initial_count + 5)
+        is_busy, initial_count = True, probe_count
+        await async_wait_until("five more probes have run", lambda: probe_count >= initial_count + 5)
         assert changes.empty()
         assert registry.registered_ids == {"h-1"}
         checker_task.cancel()
     tcp_server.close()
 
 
-async def test_down_timeout_is_reported() -> None:
+@pytest.mark.parametrize("is_listening", [lambda: True, lambda: 1 / 0], ids=["closed port", "unexpected exception"])
+async def test_down_timeout_is_reported(is_listening: Callable[[], bool]) -> None:
     timeouts: asyncio.Queue[str] = asyncio.Queue()
     async with health_server() as port:
         pass
@@ -183,6 +197,7 @@ async def test_down_timeout_is_reported() -> None:
         registry=InMemoryRegistry(),
         on_change=lambda *_: None,
         is_up=True,
+        is_listening=is_listening,
         on_timeout=timeouts.put_nowait,
     )
     async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
