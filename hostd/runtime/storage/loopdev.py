@@ -88,14 +88,12 @@ def has_errors(number: int) -> bool:
         return False
 
 
-def files_with_errors() -> set[tuple[int, int]]:
-    """Return the device and inode numbers of the backing file of each loop device that `has_errors`."""
-    files = set()
-    for directory in Path("/sys/fs/ext4").glob("loop*"):
-        if (suffix := directory.name.removeprefix("loop")).isdigit() and has_errors(int(suffix)):
-            with contextlib.suppress(OSError), closing(open_device(int(suffix), os.O_RDONLY)) as loop_fd:
-                files.add(syscalls.loop_file(loop_fd))  # Fails if the device has just been freed.
-    return files
+def is_attached_to(number: int, path: Path) -> bool:
+    """Return whether `path` is the backing file of a loop device."""
+    with contextlib.suppress(OSError), closing(open_device(number, os.O_RDONLY)) as loop_fd:
+        file_stat = path.stat()
+        return syscalls.loop_file(loop_fd) == (file_stat.st_dev, file_stat.st_ino)
+    return False
 
 
 def open_device(number: int, access: int = os.O_RDWR) -> int:

@@ -53,6 +53,7 @@ class VolumeStore:
         self.path = state_dir / "volumes"
         self._snapshots_dir = state_dir / "snapshots"
         self._users: dict[str, dict[str, bool]] = {}
+        self._loop_numbers: dict[str, int] = {}
         self._busy_volumes: set[str] = set()
         self._operation_lock = threading.Lock()
         self._usage_lock = threading.Lock()
@@ -221,14 +222,21 @@ class VolumeStore:
 
     def failed_names(self) -> tuple[str, ...]:
         """Return the volumes that jobs use and that an I/O error has made read-only, sorted."""
-        used_names, names = sorted(self._users), []
-        if used_names and (failed_files := loopdev.files_with_errors()):
-            for name in used_names:
-                with contextlib.suppress(OSError):  # Its first job may not have created it yet.
-                    info = (self.path / name).stat()
-                    if (info.st_dev, info.st_ino) in failed_files:
-                        names.append(name)
-        return tuple(names)
+        numbers = {name: self._loop_number(name) for name in sorted(self._users)}
+        self._loop_numbers = {name: number for name, number in numbers.items() if number is not None}
+        return tuple(name for name, number in self._loop_numbers.items() if loopdev.has_errors(number))
+
+    def _loop_number(self, name: str) -> int | None:
+        """Return a volume's loop device, if any. The last result is tried first, because a search visits every job."""
+        path, number = self.path / name, self._loop_numbers.get(name)
+        if number is not None and loopdev.is_attached_to(number, path):
+            return number
+        with contextlib.suppress(OSError):  # The volume may just have been deleted.
+            if path.is_file() and (attached := loopdev.find_attached(path)):
+                loop_fd, number = attached
+                os.close(loop_fd)
+                return number
+        return None
 
     def resize(self, name: str, size_bytes: int) -> int:
         """Grow an unused volume to at least `size_bytes` and return its new size.
