@@ -15,6 +15,9 @@ from errno import EEXIST, EINVAL, ENOENT
 from ipaddress import IPv4Address
 from typing import Any
 
+from pyroute2.netlink import NLM_F_REQUEST
+from pyroute2.netlink.nfnetlink.nftsocket import NFT_MSG_GETGEN, AsyncNFTSocket, nft_gen_msg
+
 from netns.errors import KernelError
 from netns.nat import (
     JOB_SOURCE_PORTS,
@@ -346,6 +349,13 @@ class NftNat:
     def _cache_mappings(self, mappings: Iterable[PortMapping]) -> None:
         for mapping in mappings:
             self._mappings_by_job[mapping.job_id] = (*self._mappings_by_job.get(mapping.job_id, ()), mapping)
+
+
+async def generation() -> int:
+    """Return the counter that every nftables transaction in this network namespace advances."""
+    async with AsyncNFTSocket() as netlink:
+        (reply,) = [reply async for reply in await netlink.request_get(nft_gen_msg(), NFT_MSG_GETGEN, NLM_F_REQUEST)]
+    return int(reply.get("NFTA_GEN_ID"))
 
 
 def is_active(name: str) -> bool:

@@ -128,6 +128,7 @@ class NetworkStep:
         self._wakeup = asyncio.Event()
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu_bytes = 0
+        self._last_repair: tuple[int, frozenset[str]] | None = None  # the nftables generation and the uplinks
         self._orphaned_links: frozenset[str] = frozenset()
         self._names_being_created: set[str] = set()
         self._resources = AsyncExitStack()
@@ -172,6 +173,16 @@ class NetworkStep:
     async def _ensure_kernel_state(self) -> None:
         """Make the kernel's firewall rules, bridge and sysctls match the desired state."""
         links, nat = self._connections
+        await self._ensure_rules(nat, await self._uplinks(links))
+        await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu_bytes)
+        sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))
+        assert self._firewalls is not None
+        await self._firewalls.ensure()
+
+    async def _ensure_rules(self, nat: Nat, uplinks: frozenset[str]) -> None:
+        """Rewrite the rules, unless nothing has changed since the last time. Only nftables can report that."""
+        if self._last_repair and (await nat_nft.generation(), uplinks) == self._last_repair:
+            return
         await nat.ensure_base_rules()
         await self.install_isolation()
         if await nat.members() != self._members:
@@ -179,11 +190,11 @@ class NetworkStep:
         await self._ensure_port_mappings(nat)
         if self._jobs:  # After a restart, the running jobs keep their rules until `reconcile` adopts them.
             await self._set_policies(nat)
-        await nat.set_uplinks(await self._uplinks(links))
-        await links.ensure_bridge(self._config.bridge, self._gateway, self._mtu_bytes)
-        sysctls.ensure(_desired_sysctls(self._config), _sysctl_backup_file(self._config))
-        assert self._firewalls is not None
-        await self._firewalls.ensure()
+        await nat.set_uplinks(uplinks)
+        if self._is_running:  # Until then, `reconcile` may not have adopted the running jobs.
+            await self._unpublish_orphans()
+            if nat.backend == "nft":
+                self._last_repair = await nat_nft.generation(), uplinks
 
     async def _uplinks(self, links: Links) -> frozenset[str]:
         """Return the devices from which the host must not forward, unless it was a router before hostd started."""
@@ -194,6 +205,7 @@ class NetworkStep:
 
     async def install_isolation(self) -> None:
         """Apply the current network policy to the current jobs. Raises `KernelError`."""
+        self._last_repair = None  # If this fails, the next repair retries it.
         await self.isolation.install(self._connections[1], self._members)
 
     async def _set_policies(self, nat: Nat) -> None:
@@ -297,9 +309,9 @@ class NetworkStep:
                 if monotonic_s() - repaired_at_s >= interval_s:
                     repaired_at_s = monotonic_s()
                     await self._ensure_kernel_state()
-                    await self._unpublish_orphans()
                     if repaired_at_s - swept_at_s >= _SWEEP_INTERVAL_S:
                         swept_at_s = repaired_at_s
+                        self._last_repair = None  # Another program may have changed a rule during that repair.
                         await self._remove_orphaned_links()
                         await self.find_problems()
             except Exception:  # noqa: BLE001 — the next iteration retries
@@ -506,6 +518,7 @@ class NetworkStep:
             await change()
         except KernelError as error:
             _log.warning("failed to change the firewall rules; restoring them and retrying: %s", error)
+            self._last_repair = None
             await self._ensure_kernel_state()
             await change()
 

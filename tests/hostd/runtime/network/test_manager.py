@@ -21,7 +21,7 @@ from hostd.config import HostdConfig
 from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_node_network
 from hostd.types import Port
-from netns import nat_legacy, sysctls
+from netns import nat_legacy, nat_nft, sysctls
 from netns.links import link_index
 from router.haproxy.ports import ListeningSockets
 from tests.netns import namespaces, topology
@@ -286,6 +286,22 @@ async def test_flushed_rules_are_restored(
     with topology.serve(55000, spawner.netns_of(state.netns_name)):
         topology.connect(topology.NODE_IP, 55000).close()
     assert step.sysctls()["ipv4.ip_forward"] == "1"
+
+
+async def test_rules_are_rewritten_only_after_a_change(config: HostdConfig, step: NetworkStep) -> None:
+    if step.backend != "nft":
+        pytest.skip("legacy iptables has no generation counter")
+    async with asyncio.TaskGroup() as group:
+        run_task = group.create_task(step.run())
+        await async_wait_until("the pool is full", lambda: step.pool_size == 2)
+        await step.prepare()
+        generation = await nat_nft.generation()
+        await step.prepare()
+        assert await nat_nft.generation() == generation
+        run_command("nft flush ruleset")
+        await step.prepare()
+        assert nat_nft.is_active(config.nat_name)
+        run_task.cancel()
 
 
 async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawner: topology.InProcessSpawner) -> None:
