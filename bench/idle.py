@@ -18,7 +18,7 @@ from pathlib import Path
 from bench.measure import Row, pss_mib, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from vagrant.lab.apps import set_up_user
-from vagrant.lab.sandbox import Sandbox, open_sandbox
+from vagrant.lab.sandbox import ROOT, Sandbox, open_sandbox
 
 SETTLE_S = 30.0
 """A new node unpacks its images in the background, which can take 15 seconds."""
@@ -81,11 +81,11 @@ def measure_cpu_percent(processes: Sequence[PlatformProcess]) -> list[float]:
 
 
 @contextmanager
-def running_platform() -> Iterator[Sandbox]:
-    """Start a complete node in a sandbox."""
-    with open_sandbox() as lab, forward_interrupts():
+def running_platform(checkout: Path = ROOT, suffix: str = "") -> Iterator[Sandbox]:
+    """Start a complete node in a sandbox. A second one in the same process needs a `suffix`."""
+    with open_sandbox(suffix) as lab, forward_interrupts():
         set_up_user(lab)
-        result = lab.make("up")
+        result = lab.try_run("make", "up", cwd=checkout)
         if result.status:
             raise RuntimeError(f"make up failed: {result.text[-4000:]}")
         yield lab

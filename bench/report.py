@@ -57,6 +57,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "job_memory_docker": RowSpec("the same, compared with Docker excluding dockerd and containerd"),
         "idle_500_pss": RowSpec("memory of hostd and the spawner with 500 idle jobs", 1.0),
         "idle_500_cpu": RowSpec("CPU usage of hostd and the spawner with 500 idle jobs", 1.0),
+        "idle_apps_cpu": RowSpec("CPU usage of hostd with 100 running apps that get no requests", 0.3),
         "stats_500": RowSpec("one `GET /stats` request for 500 jobs", 1.0),
         "noisy_neighbours_p99": RowSpec(
             "p99 latency of a service during the first five minutes of five hostile jobs", 2.0
