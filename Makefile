@@ -62,9 +62,9 @@ wake-test: images ## Wake sleeping apps during reloads and deployments, and chec
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
 	@PARTITIONS=all $(PYTEST) -rP tests/lab/test_partitions.py
 
-test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd)
+test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd; ARCH=arm64)
 	@$(PROVISION) packages vm
-	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART))
+	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
 
 fuzz: deps ## Fuzz the C plan parser, or the parser that TARGET names (root; TARGET=layers SECONDS=600)
 	@$(VENV)/bin/python -c 'import atheris' 2>/dev/null || $(VENV)/bin/pip install -q atheris==3.0.0 || true

@@ -1,10 +1,13 @@
 """Run tests in a Debian virtual machine with its own kernel, systemd and cgroup v2: `make test-vm`.
 
-Usage: python -m tests.vm [--part NAME] [--memory-mib N] [--monitor PATH] [--shell COMMAND | pytest arguments...]
+Usage: python -m tests.vm [--arch NAME] [--part NAME] [options] [--shell COMMAND | pytest arguments...]
 
 The VM is emulated in software, so it needs no KVM and runs about ten times slower than the host. Its root disk is built
 with mmdebstrap from the host's Debian sources, and cached. A second disk holds the checkout, its virtual environment
-and the cached images, at the same paths as on the host. The VM has no network and cannot modify host files.
+and the images. The VM has no network and cannot modify host files. It compiles the platform's C programs itself.
+
+For a foreign architecture, Debian packages are only extracted, because their installation scripts cannot run on the
+host. Such a run therefore covers neither `make up` nor the image builder.
 
 Needs root and an image cache (`make images`). Exits with pytest's status, or with 70 if the VM itself failed.
 """
@@ -22,14 +25,18 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from importlib import metadata
 from pathlib import Path
 
-from rootfs.build import sources
+from rootfs.build import layer_tar, python_layers, recipes, sources
+from rootfs.build.images import build_images
+from rootfs.oci.documents import ARCHITECTURE as HOST_ARCH
+from rootfs.oci.store import ImageStore
 
 ROOT = Path(__file__).parents[2]
 VM_CACHE_DIR = Path("/var/cache/hostd/vm")
-IMAGE_CACHE_DIR = Path("/var/cache/hostd/images")
+IMAGE_NAMES = ("base", "system")
 EXIT_VM_ERROR = 70
 TIMEOUT_MULTIPLIER_ENV = {"HOSTD_TEST_TIMEOUT_MULTIPLIER": "3"}
 """Extend the tests' deadlines, because every instruction is emulated."""
@@ -54,6 +61,7 @@ TEST_PARTS = {
     ),
     "kernel": (
         *(f"tests/hostd/runtime/{name}" for name in ("spawner", "cgroup", "test_exec.py", "network")),
+        "tests/hostd/runtime/security/test_seccomp.py",
         *KERNEL_TESTS[1:],
     ),
     "jobs": (),
@@ -65,14 +73,21 @@ QEMU_CLOCK_ARGS = ("-smp", "1", "-icount", "shift=1,sleep=on")
 
 Use one CPU. With this clock, QEMU runs two CPUs alternately, at a tenth of the speed.
 """
-QEMU_CPU_MODEL = "max,-erms,-fsrm"
-"""Disable the fast string instructions. They are emulated byte by byte, which is slow."""
+MACHINE_BY_ARCH = {"amd64": "x86_64", "arm64": "aarch64"}
+QEMU_CPU_ARGS = {"amd64": ("-cpu", "max,-erms,-fsrm"), "arm64": ("-machine", "virt", "-cpu", "cortex-a72")}
+"""CPUs without the features that are slow to emulate: fast string instructions and pointer authentication."""
+CONSOLE_BY_ARCH = {"amd64": "ttyS0", "arm64": "ttyAMA0"}
 GUEST_PACKAGES = (
-    "systemd systemd-sysv dbus udev kmod initramfs-tools linux-image-cloud-amd64 python3 python3-venv "
+    "systemd systemd-sysv dbus udev kmod python3 python3-venv "
     "nftables iptables iproute2 tini zstd libseccomp2 golang-github-containers-common ca-certificates e2fsprogs "
     "git openssh-client openssl procps util-linux curl wireguard-tools wireguard-go mmdebstrap strace gcc libc6-dev "
-    "skopeo"
+    "musl-tools skopeo"
 ).split()
+ALTERNATIVES = {
+    "usr/bin/awk": "mawk",
+    **{f"usr/sbin/iptables{suffix}": "xtables-nft-multi" for suffix in ("", "-save", "-restore")},
+}
+"""Symlinks that the packages' installation scripts would create."""
 ROOT_OVERLAY_DIR = Path(__file__).with_name("disk")
 """Files that are copied over the root file system from mmdebstrap."""
 TARGET_BY_UNIT = {"vm-payload.service": "local-fs.target", "vm-tests.service": "multi-user.target"}
@@ -93,35 +108,77 @@ def cache_key() -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def build_root_disk() -> Path:
-    """Build the root disk, kernel and initrd unless they are cached, and return their directory.
+def install_debian(tree: Path, arch: str, packages: Sequence[str]) -> None:
+    """Create a root file system with the host's Debian release."""
+    suite = sources.codename()
+    variant_args = ["--variant=minbase"]
+    if arch != HOST_ARCH:
+        merge_usr = 'for name in bin sbin lib; do mkdir -p "$1/usr/$name"; ln -s "usr/$name" "$1"; done'
+        variant_args = ["--variant=extract", "--include=?priority(required)", f"--setup-hook={merge_usr}"]
+    _run(
+        "mmdebstrap", *variant_args, f"--architectures={arch}", "--mode=root", "--format=directory",
+        '--aptopt=Acquire::Languages "none"', '--aptopt=APT::Install-Recommends "false"',
+        *(f"--aptopt={line}" for line in sources.apt_options()),
+        f"--include={','.join(packages)}", suite, str(tree),
+        *(source.line() for source in sources.debian_sources(suite)),
+    )  # fmt: skip
+    if arch != HOST_ARCH:
+        for name in ("passwd", "group"):
+            shutil.copy(tree / f"usr/share/base-passwd/{name}.master", tree / "etc" / name)
+        for name, target in ALTERNATIVES.items():
+            (tree / name).symlink_to(target)
+        for modules_dir in tree.glob("lib/modules/*"):
+            _run("depmod", "--basedir", str(tree), modules_dir.name)
+        _run(sys.executable, "-m", "compileall", "-q", str(tree / f"usr/lib/python{python_layers.PYTHON_VERSION}"))
+
+
+def build_foreign_images(store_dir: Path, arch: str) -> None:
+    """Create the images for a foreign architecture. Both contain only the packages of `base`."""
+    store, all_recipes = ImageStore(store_dir), recipes.load()
+    with tempfile.TemporaryDirectory(dir=store_dir.parent) as directory:
+        tree, layer_file = Path(directory, "tree"), Path(directory, "layer")
+        install_debian(tree, arch, all_recipes["base"].packages)
+        layer = layer_tar.pack_tree(tree, layer_file)
+        store.add_blob(layer_file)
+    for name in IMAGE_NAMES:
+        store.set_image(name, [layer], recipes.image_config(all_recipes, name))
+
+
+def install_foreign_wheels(venv: Path, arch: str) -> None:
+    """Replace the libraries that have extension modules with their builds for `arch`."""
+    requirements = [
+        f"{library.name}=={library.version}"
+        for library in (*python_layers.deps(), metadata.distribution("hypothesis"))
+        if any(file.suffix == ".so" for file in library.files or [])
+    ]
+    _run(
+        sys.executable, "-m", "pip", "install", "--no-deps", "--only-binary=:all:", "--upgrade",
+        *(f"--platform=manylinux_2_{minor}_{MACHINE_BY_ARCH[arch]}" for minor in range(17, 37)),
+        f"--target={venv}/lib/python{python_layers.PYTHON_VERSION}/site-packages", *requirements,
+    )  # fmt: skip
+
+
+def build_root_disk(arch: str) -> Path:
+    """Build the root disk, the kernel and any foreign images unless they are cached, and return their directory.
 
     Raises:
         VmError: mmdebstrap or mkfs failed. The message includes the end of its output.
     """
-    cache_dir = VM_CACHE_DIR / cache_key()
+    cache_dir = VM_CACHE_DIR / arch / cache_key()
     if cache_dir.exists():
         return cache_dir
     print("vm: building the root disk, which takes two minutes", flush=True)
-    with tempfile.TemporaryDirectory(dir=VM_CACHE_DIR, prefix="new-") as name:
+    with tempfile.TemporaryDirectory(dir=cache_dir.parent, prefix="new-") as name:
         directory, tree = Path(name), Path(name) / "tree"
-        suite = sources.codename()
-        source_lines = [source.line() for source in sources.debian_sources(suite)]
-        _run(
-            "mmdebstrap", "--variant=minbase", "--mode=root", "--format=directory",
-            '--aptopt=Acquire::Languages "none"', '--aptopt=APT::Install-Recommends "false"',
-            "--dpkgopt=path-exclude=/usr/share/doc/*", "--dpkgopt=path-exclude=/usr/share/locale/*",
-            "--dpkgopt=path-exclude=/usr/share/man/*",
-            *(f"--aptopt={line}" for line in sources.apt_options()),
-            f"--include={','.join(GUEST_PACKAGES)}", suite, str(tree), *source_lines,
-        )  # fmt: skip
+        install_debian(tree, arch, [*GUEST_PACKAGES, f"linux-image-cloud-{arch}"])
+        if arch != HOST_ARCH:
+            build_foreign_images(directory / "images", arch)
         shutil.copytree(ROOT_OVERLAY_DIR, tree, dirs_exist_ok=True)
         for unit, target in TARGET_BY_UNIT.items():
             wants = tree / "etc/systemd/system" / f"{target}.wants"
             wants.mkdir(parents=True, exist_ok=True)
             (wants / unit).symlink_to(f"/etc/systemd/system/{unit}")
-        for filename in ("vmlinuz", "initrd.img"):
-            shutil.copy(next(iter(sorted((tree / "boot").glob(f"{filename}-*")))), directory / filename)
+        shutil.copy(next(tree.glob("boot/vmlinuz-*")), directory / "vmlinuz")
         _create_disk(directory / "root.raw", tree, "6G")
         shutil.rmtree(tree)
         directory.rename(cache_dir)
@@ -130,12 +187,12 @@ def build_root_disk() -> Path:
 
 
 @contextlib.contextmanager
-def lock_cache() -> Iterator[None]:
-    """Take the lock on the VM cache, and delete outdated disks and the leftovers of killed runs."""
-    VM_CACHE_DIR.mkdir(parents=True, exist_ok=True)
-    with (VM_CACHE_DIR / ".lock").open("a") as lock:
+def lock_cache(cache_dir: Path) -> Iterator[None]:
+    """Take the lock on an architecture's cache, and delete outdated disks and the leftovers of killed runs."""
+    cache_dir.mkdir(parents=True, exist_ok=True)
+    with (cache_dir / ".lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        for entry in VM_CACHE_DIR.iterdir():
+        for entry in cache_dir.iterdir():
             if entry.is_dir() and entry.name != cache_key():
                 shutil.rmtree(entry, ignore_errors=True)
         yield
@@ -151,7 +208,7 @@ def _create_disk(path: Path, tree: Path, size: str) -> None:
     _run("mkfs.ext4", "-q", "-F", "-E", "lazy_itable_init=1,root_owner=0:0", "-d", str(tree), str(path), size)
 
 
-def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path:
+def create_payload_disk(directory: Path, arch: str, command: str, cuts_power: bool) -> Path:
     """Create the disk that holds the checkout, its virtual environment, and the images that the tests use."""
     tree = directory / "payload"
     root = tree / "root"
@@ -165,19 +222,20 @@ def create_payload_disk(directory: Path, command: str, cuts_power: bool) -> Path
             shutil.copy2(ROOT / name, root / name)
     # Compile the bytecode on the host. The emulated machine would otherwise spend most of its time compiling.
     _run(sys.executable, "-m", "compileall", "-q", "-j", "2", str(root))
-    ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm")
+    ignore = shutil.ignore_patterns("mypy", "mypy-*", "ruff*", "state", "npm", "libexec", "playwright", "botocore")
     shutil.copytree(ROOT / ".venv", root / ".venv", symlinks=True, ignore=ignore, copy_function=_link_or_copy)
-    images = tree / "images"
-    images.mkdir()
-    for kind in ("base", "system", "deps", "code", "tools"):
-        if newest := sorted(IMAGE_CACHE_DIR.glob(f"{kind}-*.tar.zst"), key=lambda path: path.stat().st_mtime)[-1:]:
-            for path in IMAGE_CACHE_DIR.glob(newest[0].name.removesuffix(".tar.zst") + "*"):
-                _link_or_copy(str(path), str(images / path.name))
-            # A layer's metadata file may have the shorter name.
-            for path in IMAGE_CACHE_DIR.glob(newest[0].name.split(".")[0].rsplit("-", 1)[0] + "*.json"):
-                if not (images / path.name).exists():
-                    _link_or_copy(str(path), str(images / path.name))
-    values = {"ROOT": str(ROOT), "COMMAND": command, "CUTS_POWER": "1" if cuts_power else "", **TIMEOUT_MULTIPLIER_ENV}
+    if arch == HOST_ARCH:
+        build_images(tree / "images", names=IMAGE_NAMES, progress=lambda text: None)
+    else:
+        shutil.copytree(build_root_disk(arch) / "images", tree / "images", copy_function=_link_or_copy)
+        install_foreign_wheels(root / ".venv", arch)
+    values = {
+        "ROOT": str((ROOT / ".venv").resolve().parent),  # The environment's scripts contain this path.
+        "COMMAND": command,
+        "CUTS_POWER": "1" if cuts_power else "",
+        "HOSTD_TEST_IMAGE_STORE": "/payload/images",
+        **TIMEOUT_MULTIPLIER_ENV,
+    }
     (tree / "vm.env").write_text("".join(f"export {name}={shlex.quote(value)}\n" for name, value in values.items()))
     disk = directory / "payload.raw"
     _create_disk(disk, tree, "6G")
@@ -192,7 +250,7 @@ def _link_or_copy(source: str, target: str) -> str:
     return target
 
 
-def boot(directory: Path, root_disk: Path, payload_disk: Path, memory_mib: int, monitor: str) -> int:
+def boot(directory: Path, arch: str, root_disk: Path, payload_disk: Path, memory_mib: int, monitor: str) -> int:
     """Run the VM until it powers off, print its console output, and return the exit status of its command.
 
     If the guest resets itself to simulate a power cut, it loses its page cache and is booted again. The virtual disks
@@ -203,13 +261,15 @@ def boot(directory: Path, root_disk: Path, payload_disk: Path, memory_mib: int, 
     """
     command = [
         "setpriv", "--pdeathsig", "KILL",
-        "qemu-system-x86_64", "-accel", "tcg,thread=single,tb-size=1536", "-cpu", QEMU_CPU_MODEL, *QEMU_CLOCK_ARGS,
+        f"qemu-system-{MACHINE_BY_ARCH[arch]}", "-accel", "tcg,thread=single,tb-size=1536",
+        *QEMU_CPU_ARGS[arch], *QEMU_CLOCK_ARGS,
         "-m", str(memory_mib), "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio",
         *(["-monitor", f"unix:{monitor},server,nowait"] if monitor else []),
-        "-kernel", str(directory / "vmlinuz"), "-initrd", str(directory / "initrd.img"),
-        "-append",
-        "root=/dev/vda rw console=ttyS0 mitigations=off quiet panic=-1 systemd.show_status=false systemd.getty_auto=0",
-        "-drive", f"file={root_disk},format=qcow2,if=virtio,cache=unsafe",
+        "-kernel", str(directory / "vmlinuz"),
+        "-append", f"root=/dev/nvme0n1 rootwait rw console={CONSOLE_BY_ARCH[arch]} mitigations=off quiet panic=-1 "
+        "systemd.show_status=false systemd.getty_auto=0 systemd.condition-first-boot=false",
+        # Debian's cloud kernels have the NVMe driver built in, so they need no initrd.
+        "-drive", f"file={root_disk},format=qcow2,if=none,id=root,cache=unsafe", "-device", "nvme,drive=root,serial=0",
         "-drive", f"file={payload_disk},format=raw,if=virtio,cache=unsafe",
         "-device", "virtio-rng-pci",
     ]  # fmt: skip
@@ -254,6 +314,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(
         prog="python -m tests.vm", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
+    parser.add_argument("--arch", default=HOST_ARCH, choices=MACHINE_BY_ARCH, help="the guest's architecture")
     parser.add_argument("--part", default="", choices=["", *TEST_PARTS], help="run only this part")
     parser.add_argument("--memory-mib", type=int, default=3072, help="memory of the virtual machine")
     parser.add_argument("--monitor", default="", help="path of a socket for the QEMU monitor")
@@ -270,13 +331,14 @@ def main() -> int:
     has_systemd_tests = not arguments.shell and SYSTEMD_TESTS in selected_args
     first_boot_command = arguments.shell or pytest_command + selected_args
     command = f"if [ $VM_TESTS_BOOT = 1 ]; then {first_boot_command}; else {pytest_command} {SYSTEMD_TESTS}; fi"
+    cache_dir = VM_CACHE_DIR / arguments.arch
     try:
-        with lock_cache(), tempfile.TemporaryDirectory(dir=VM_CACHE_DIR, prefix="run-") as name:
-            directory = build_root_disk()
+        with lock_cache(cache_dir), tempfile.TemporaryDirectory(dir=cache_dir, prefix="run-") as name:
+            directory = build_root_disk(arguments.arch)
             root = Path(name) / "root.qcow2"
             _run("qemu-img", "create", "-q", "-f", "qcow2", "-b", str(directory / "root.raw"), "-F", "raw", str(root))
-            disk = create_payload_disk(Path(name), command, has_systemd_tests)
-            return boot(directory, root, disk, arguments.memory_mib, arguments.monitor)
+            disk = create_payload_disk(Path(name), arguments.arch, command, has_systemd_tests)
+            return boot(directory, arguments.arch, root, disk, arguments.memory_mib, arguments.monitor)
     except VmError as error:
         print(f"vm: {error}", file=sys.stderr)
         return EXIT_VM_ERROR

@@ -16,7 +16,7 @@ import pytest
 
 from hostd.types import Job, VolumeMount
 from tests.support.waiting import wait_until
-from vagrant.lab.node import IMAGE_CACHE_DIR, LabNode, sh
+from vagrant.lab.node import LabNode, copy_images, sh
 
 BOOT_NUMBER = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
@@ -87,10 +87,8 @@ def is_running(node: SystemdNode, name: str) -> bool:
 
 @first_boot
 def test_unit_starts_hostd_and_waits_for_readiness(node: SystemdNode) -> None:
-    from rootfs.build.images import build_images
-
     STATE_DIR.mkdir(mode=0o700)
-    build_images(STATE_DIR / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
+    copy_images(STATE_DIR)
     UNIT_FILE.write_text((ROOT / "vagrant/hostd.service").read_text().replace("@VENV@", str(ROOT / ".venv")))
     Path("/etc/hostd").mkdir()
     Path("/etc/hostd/hostd.toml").write_text(f'state_dir = "{STATE_DIR}"\nhost_ip = "192.0.2.1"\nhost_id = "testvm"\n')

@@ -190,11 +190,14 @@ def _command_line(entry: Path) -> bytes:
         return b""
 
 
-def _copy_images(node: LabNode) -> None:
+def copy_images(state_dir: Path) -> None:
+    """Give a node the `base` and `system` images. The VM of `make test-vm` cannot build them, and brings its own."""
     from rootfs.build.images import build_images
 
-    build_images(node.state_dir / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
-    _link_layers(node.state_dir)
+    if store_dir := os.environ.get("HOSTD_TEST_IMAGE_STORE"):
+        shutil.copytree(store_dir, state_dir / "images")
+    else:
+        build_images(state_dir / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
 
 
 def _link_layers(state_dir: Path) -> None:
@@ -253,7 +256,8 @@ def node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
         ):
             sh(*lab_node.netns_command(*command.split()))
         lab_node.state_dir.mkdir(mode=0o700)
-        _copy_images(lab_node)
+        copy_images(lab_node.state_dir)
+        _link_layers(lab_node.state_dir)
         yield lab_node
     finally:
         output = ""
