@@ -42,6 +42,7 @@ path-include=/usr/share/doc/*/copyright
 _OVERLAY_SCRIPT = """
 set -eu
 root=$1
+export LIBMOUNT_FORCE_MOUNT2=always # Debian 13's mount prefers fsconfig(2), which limits an option to 255 bytes
 mount -t overlay overlay -o "lowerdir=$2,upperdir=$3,workdir=$4,volatile,redirect_dir=off,metacopy=off" "$root"
 shift 4
 """
@@ -132,7 +133,7 @@ class DebianInstaller:
 
 def _run_with_progress(command: list[str], environment: dict[str, str], progress: ReportProgress) -> list[str]:
     """Run a command and report its steps as progress. Return its last lines of output if it failed, else []."""
-    output_tail: collections.deque[str] = collections.deque(["(no output)"], maxlen=15)
+    output_tail: collections.deque[str] = collections.deque(maxlen=15)
     with subprocess.Popen(
         command,
         env=environment,
@@ -147,4 +148,4 @@ def _run_with_progress(command: list[str], environment: dict[str, str], progress
             output_tail.append(line.rstrip())
             if line.startswith("I: ") and line.rstrip().endswith("..."):
                 progress(line.removeprefix("I: ").strip())
-    return list(output_tail) if process.returncode != 0 else []
+    return list(output_tail or ["(no output)"]) if process.returncode != 0 else []

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from rootfs.build import debian
 from tests.e2e.debian13 import debian13_command, make_debian13
 from tests.e2e.readme import README_PATH, shell_script
 from vagrant.lab.sandbox import ROOT, cgroups, network_state
@@ -85,6 +86,14 @@ def test_readme_commands_work_on_debian_13() -> None:
         assert "Hello from Flynn on port" in result.out
         assert network_state(sandbox.name) == before
         assert not [path for path in cgroups() if sandbox.name in path.parts]
+
+
+def test_image_build_mounts_several_lower_trees_on_debian_13() -> None:
+    """The README test shares the host's image cache, so it does not get here. These paths are as long as real ones."""
+    lower_dirs, root, upper, work = [f"/{letter * 130}" for letter in "ab"], "/merged", "/upper", "/workdir"
+    script = f"mkdir {' '.join(lower_dirs)} {root} {upper} {work}\n{debian._OVERLAY_SCRIPT}"
+    with make_debian13() as sandbox:
+        sandbox.run(*debian13_command(sandbox, "sh", "-c", script, "sh", root, ":".join(lower_dirs), upper, work))
 
 
 def test_purge_empties_a_state_directory_that_is_a_mount_point(tmp_path: Path) -> None:
