@@ -2,9 +2,9 @@
 
 A job is identified by the process in its cgroup that is PID 1 of a nested PID namespace.
 
-A pre-exec child is one that has not reached execve. It still has the spawner's command line, or the zygote's
-executable. These children are killed before a new spawner starts, so any process that remains
-in a job's cgroup belongs to the job. A process that cannot be identified with certainty is not reported.
+A pre-exec child is one that has not reached execve. It still has the spawner's command line or the zygote's executable.
+These children are killed before a new spawner starts, so any process that remains in a job's cgroup belongs to the job.
+A process that cannot be identified with certainty is not reported.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The spawner daemon: the parent of every job, which keeps its pipes and exit status until hostd has saved them.
 
-It is started by path (`connect.daemon_command`), and forks into the background. The starting process
-exits with 0 once the socket is listening. The daemon is one thread with one epoll loop, and imports no third-party
-packages. It accepts only peers with UID 0, and only one spawner can run per directory.
+It is started by path (`connect.daemon_command`), and forks into the background. The starting process exits with 0 once
+the socket is listening. The daemon is one thread with one epoll loop, and imports no third-party packages. It accepts
+only peers with UID 0, and only one spawner can run per directory.
 
 The spawner outlives hostd. A restarted hostd finds all processes, their unread output and their unacknowledged exit
 statuses. The processes in turn outlive the spawner. hostd registers each with the next spawner (`adopt`), which reports
