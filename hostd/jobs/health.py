@@ -18,7 +18,6 @@ import logging
 import re
 import socket
 import ssl
-import struct
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cache
@@ -50,7 +49,6 @@ _REASON_STATUS_500 = _REASON_SERVER_ERROR + "500"
 _STATUS_500_GRACE_S = 5.0
 """The grace period in which a new job may respond with status 500 while other instances of its service are healthy."""
 _PROBED_PEERS_MAX = 3
-_RESET_ON_CLOSE = struct.pack("ii", 1, 0)  # struct linger
 
 
 async def probe(host: str, port: int, check: HealthCheck) -> str:
@@ -76,15 +74,12 @@ async def probe(host: str, port: int, check: HealthCheck) -> str:
 async def _probe_tcp(address: tuple[str, int], timeout_s: float) -> None:
     """Check that an IPv4 address accepts a connection. Raises `OSError`.
 
-    As in HAProxy's checks, a reset replaces the handshake's last ACK. The job therefore does not wake up, and no socket
-    remains in TIME_WAIT. The probe times out if the job's accept queue is full.
+    The handshake is completed, so that the probes themselves fill the accept queue of a hung job and then time out.
 
     A handshake within one host normally completes during the first connect(2), and a second call reports its result.
     Waiting in the event loop would cost more than the connection.
     """
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
         connection.connect_ex(address)
         try:
             connection.connect(address)
