@@ -52,7 +52,7 @@ async def test_old_jobs_keep_running_if_a_replacement_crashes(client: FullContro
     app = await deployed_app(client, web=(ProcessType(args=("up-after", "1")), 1))
     before = up_ids(host)
     deployment = await client.restart(app.id)
-    await async_wait_until("the replacement starts", lambda: len(host.starts) == 2)
+    await async_wait_until("the replacement runs", lambda: len(host.running_jobs()) == 2)
     host.end(host.starts[-1].id, exit_status=7)
     deployment, _ = await wait_finished(client, deployment)
     assert "ended with status 7" in deployment.error
