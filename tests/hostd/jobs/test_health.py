@@ -146,15 +146,12 @@ async def test_status_500_is_accepted_only_if_no_other_instance_is_healthy(
 async def test_busy_job_stays_up_after_its_first_response() -> None:
     registry, changes = InMemoryRegistry(), asyncio.Queue[bool]()
     check = HealthCheck(kind="http-any", interval_s=0.1, timeout_s=0.5, start_timeout_s=0.5, failures_until_down=1)
-    probe_count = 0
+    connection_count = 0
     is_busy = False
 
-    def count_probe() -> bool:
-        nonlocal probe_count
-        probe_count += 1
-        return True
-
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connection_count
+        connection_count += 1
         if not is_busy:
             writer.write(await reader.readline())
         writer.close()
@@ -168,13 +165,12 @@ async def test_busy_job_stays_up_after_its_first_response() -> None:
         instance=Instance(id="h-1", service="s", host="127.0.0.1", port=port),
         registry=registry,
         on_change=lambda is_up, _: changes.put_nowait(is_up),
-        is_listening=count_probe,
     )
     async with asyncio.timeout(15 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
         checker_task = group.create_task(checker.run())
         assert await changes.get()
-        is_busy, initial_count = True, probe_count
-        await async_wait_until("five more probes have run", lambda: probe_count >= initial_count + 5)
+        is_busy, initial_count = True, connection_count
+        await async_wait_until("five more probes have connected", lambda: connection_count >= initial_count + 5)
         assert changes.empty()
         assert registry.registered_ids == {"h-1"}
         checker_task.cancel()
