@@ -3,8 +3,9 @@ SHELL := /bin/bash
 PROVISION := vagrant/provision.sh
 VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
+TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge deps check test test-fast test-vm lab fault-injection-test database-failover-test scenario-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -27,19 +28,23 @@ check: deps ## Check lint, types, imports and documents (part of make test)
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
 
 test-fast: deps ## Run the tests that do not need root
-	@$(PYTEST) -q -m "not needs_root and not e2e and not scenario"
+	@$(PYTEST) -q -m "not needs_root and not cluster and not slow"
 
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
+ifeq ($(shell id -u),0)
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build mariadb postgres restic valkey
+endif
 
-# Most tests are mainly idle, so five files run in parallel. Tests marked `timing` run afterwards, one at a
-# time and without the overhead of coverage. Only tests marked `flaky` are retried.
-test: images ## Install the test dependencies and run the tests (root)
-	@$(PYTEST) -n 5 --dist loadfile --no-loadscope-reorder -p tests.support.watchdog -m "not timing and not scenario" \
-		--cov --cov-report=
-	@$(PYTEST) -m "timing and not scenario"
-	@echo "Line coverage: $$($(VENV)/bin/coverage report --format=total)% (details: $(VENV)/bin/coverage report)"
+# The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.
+test: images ## Install the test dependencies and run the first tier (ten minutes; without root, only a part)
+	@$(TIER) test $(ARGS)
+
+test-cluster: images ## Test the operations that can lose data or take a cluster down (root, twenty minutes)
+	@$(TIER) test-cluster $(ARGS)
+
+test-all: images ## Run all other tests, and resume after an interruption (root, hours; PART=NAME)
+	@$(TIER) test-all $(addprefix --part=,$(PART)) $(ARGS)
 
 apps: images ## Deploy about thirty sample apps and check that each serves (root, an hour; APP="flask next" or BROKEN=50)
 	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
@@ -53,14 +58,11 @@ fault-injection-test: images ## Run the fault-injection test, which checks recov
 database-failover-test: images ## Fail PostgreSQL over under constant writes, and check every commit (root, hours; ROUNDS=200 SEED=1 FAULTS="kill power")
 	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
 
-scenario-test: images ## Test node removal, key rotation, updates and unhealthy nodes in the lab (root, an hour; ONLY=PATTERN)
-	@$(PYTEST) -m scenario tests/lab tests/e2e $(if $(ONLY),-k '$(ONLY)')
-
 wake-test: images ## Wake sleeping apps during reloads and deployments, and check every request (root, 10 minutes; WAKES=1000 SEED=1)
-	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m scenario -rP tests/lab/test_sleep.py
+	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m slow -rP tests/lab/test_sleep.py
 
 partition-test: images ## Test every network partition of three nodes (root, 10 minutes)
-	@PARTITIONS=all $(PYTEST) -rP tests/lab/test_partitions.py
+	@PARTITIONS=all $(PYTEST) -m slow -rP tests/lab/test_partitions.py
 
 test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd; ARCH=arm64)
 	@$(PROVISION) packages vm

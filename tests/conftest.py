@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import gc
+import random
 import signal
 from collections.abc import Generator
 from typing import Any
@@ -47,9 +48,16 @@ def _parse_without_gc(*arguments: Any, **options: Any) -> Any:
 ast.parse = _parse_without_gc
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run the slow end-to-end tests first, and check the `flaky` markers."""
-    items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--shuffle-files", metavar="SEED", help="run the test files in a random order")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Run the slow end-to-end tests first unless the files are shuffled, and check the `flaky` markers."""
+    if seed := config.option.shuffle_files:
+        items.sort(key=lambda item: random.Random(f"{seed} {item.nodeid.partition('::')[0]}").random())
+    else:
+        items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
     flaky_markers = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
     if len(flaky_markers) > MAX_FLAKY_TESTS:
         raise pytest.UsageError(f"{len(flaky_markers)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")

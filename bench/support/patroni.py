@@ -110,7 +110,7 @@ class StockPatroni:
 def running_etcd(lab: Lab) -> Iterator[str]:
     """Run etcd outside the lab's machines, and yield its address."""
     client_port, peer_port = free_ports(2)
-    address = f"198.18.{lab.number}.1:{client_port}"
+    address = f"{lab.gateway}:{client_port}"
     command = [
         "etcd", "--data-dir", str(lab.directory / "etcd"), "--listen-peer-urls", f"http://127.0.0.1:{peer_port}",
         "--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}",

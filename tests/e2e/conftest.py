@@ -1,29 +1,21 @@
-"""Fixtures for the end-to-end tests: one node, installed by `make up` in a sandbox and shared by the package."""
+"""Fixtures for the end-to-end tests: one node in a sandbox. It is installed once, and each module gets a copy."""
 
 from __future__ import annotations
 
 import os
+import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from vagrant.lab.apps import set_up_user
 from vagrant.lab.registry import LabRegistry, open_registry
-from vagrant.lab.sandbox import Sandbox, host_state, network_state, open_sandbox
+from vagrant.lab.sandbox import Sandbox, open_sandbox, sh
 
-
-@dataclass(frozen=True)
-class Installation:
-    """The sandbox after `make up`, the command's output, and the kernel state before it ran."""
-
-    sandbox: Sandbox
-    network_before: dict[str, str]
-    host_before: dict[str, str]
-    output: str
+COPY_TIMEOUT_S = 300.0
 
 
 @pytest.fixture(scope="package", autouse=True)
@@ -49,32 +41,47 @@ def fair_cpu_for_builds() -> Iterator[None]:
 
 
 @pytest.fixture(scope="package")
-def installation() -> Iterator[Installation]:
-    if os.getuid() != 0:
-        pytest.skip("needs root to create namespaces, cgroups and firewall rules")
-    with open_sandbox() as sandbox:
+def installed_sandbox() -> Iterator[tuple[Sandbox, Path]]:
+    """A sandbox with a stopped node, and a copy of its files after `make up`. The files contain their own paths."""
+    with open_sandbox() as sandbox, tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as saved_dir:
         set_up_user(sandbox)
-        network_before, host_before = network_state(sandbox.name), host_state([sandbox.directory.name, sandbox.name])
         up_result = sandbox.make("up")
         assert up_result.status == 0, up_result.text
-        yield Installation(sandbox, network_before, host_before, up_result.text)
+        sandbox.run("hostd", "down")
+        copy_installation(sandbox.directory, Path(saved_dir))
+        yield sandbox, Path(saved_dir)
 
 
-@pytest.fixture(scope="package")
-def sandbox(installation: Installation) -> Sandbox:
-    return installation.sandbox
+def copy_installation(source_dir: Path, target_dir: Path) -> None:
+    """Replace a directory's content with a sandbox's files. Code and images never change, so they are linked."""
+    sh("find", str(target_dir), "-mindepth", "1", "-delete", timeout_s=COPY_TIMEOUT_S)
+    sh("cp", "-al", f"{source_dir}/.", str(target_dir), timeout_s=COPY_TIMEOUT_S)
+    state_paths = [path for path in (source_dir / "state").iterdir() if path.name not in ("images", "layers")]
+    for path in (source_dir / "home", *state_paths):
+        sh("cp", "-a", "--remove-destination", str(path), str(target_dir / path.parent.relative_to(source_dir)))
+
+
+@pytest.fixture(scope="module")
+def sandbox(installed_sandbox: tuple[Sandbox, Path]) -> Iterator[Sandbox]:
+    """A running node without apps or SSH keys."""
+    sandbox, saved_dir = installed_sandbox
+    copy_installation(saved_dir, sandbox.directory)
+    sandbox.run("hostd", "up")
+    sandbox.run("hostd", "bootstrap")  # waits until the platform responds
+    yield sandbox
+    sandbox.run("hostd", "down")
 
 
 @pytest.fixture
 def registered_key(sandbox: Sandbox) -> Iterator[None]:
-    """Register the user's SSH key for one test. The walkthrough expects to start without it."""
+    """Register the user's SSH key for one test."""
     key_add = sandbox.try_run("flynn", "key-add")
     yield
     if key_add.status == 0:
         sandbox.run("flynn", "key", "remove", key_add.out.split()[1])
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def registry(sandbox: Sandbox) -> Iterator[LabRegistry]:
     """A registry without a password that the sandbox's jobs can reach. It starts with the image `tiny`."""
     with open_registry(sandbox.gateway) as lab_registry:

@@ -11,7 +11,7 @@ from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 APP_JSON = {
     "addons": ["papertrail"],
     "env": {"KEY": {"generator": "secret"}, "TOKEN": {"description": "From the vendor"}},
@@ -86,7 +86,6 @@ def test_image_starts_with_its_configuration_in_one_deployment(sandbox: Sandbox,
         sandbox.try_run("flynn", "registry", "remove", registry.address)
 
 
-@pytest.mark.scenario
 def test_failed_apply_creates_no_app_or_fails_again(sandbox: Sandbox, registry: LabRegistry) -> None:
     def failed_apply(image: str) -> str:
         file, web = sandbox.directory / "broken.yaml", {"command": ANSWERS_500}

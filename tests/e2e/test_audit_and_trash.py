@@ -10,7 +10,7 @@ from tests.e2e.apps import sample_app
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("registered_key")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.usefixtures("registered_key")]
 FORGED_ADDRESS, CLIENT_ADDRESS = "192.0.2.66", "127.0.0.7"
 FORGING_CURL = ("curl", "-sk", "-H", f"X-Forwarded-For:{FORGED_ADDRESS}", "-H", f"X-Client-Address:{FORGED_ADDRESS}")
 

@@ -18,7 +18,7 @@ from tests.support.forge import TOKEN, ForgeRequest, ServedRepository, pull_even
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow]
 FLYNN = ("flynn", "-a", "ci")
 BUILD_TIMEOUT_S = 180
 
@@ -130,7 +130,6 @@ def test_webhook_deploys_the_branch_and_review_apps(sandbox: Sandbox, forge: Lab
     assert TOKEN not in sandbox.run(*FLYNN, "webhook").out + sandbox.run(*FLYNN, "log").out
 
 
-@pytest.mark.scenario
 @pytest.mark.parametrize("service", ["gitreceive", "controller"])
 def test_interrupted_and_queued_deliveries_are_resumed(sandbox: Sandbox, forge: LabForge, service: str) -> None:
     forge.repository.commit({"index.html": "one", "Procfile": "release: echo sleeping; exec sleep 600"})

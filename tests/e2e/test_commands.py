@@ -14,7 +14,7 @@ from tests.e2e.test_walkthrough import HttpLoad
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import ProcessResult, Sandbox, sh
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import ProcessResult, Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 @dataclass
@@ -141,7 +141,6 @@ def test_refused_files_change_nothing(project: ComposeDirectory) -> None:
     project.sandbox.run("flynn", "-a", "shop-b", "delete", "--purge", "-y")
 
 
-@pytest.mark.scenario
 def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: ComposeDirectory) -> None:
     text = """
         services:
@@ -161,7 +160,6 @@ def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: C
     assert ("Retrying client" in output, "does not answer HTTP" in output) == (True, True)
 
 
-@pytest.mark.scenario
 def test_migration_runs_before_the_services_that_share_its_volume(project: ComposeDirectory) -> None:
     text = """
         x-app: &app
@@ -185,7 +183,6 @@ def test_migration_runs_before_the_services_that_share_its_volume(project: Compo
     project.fail(V="crash")
 
 
-@pytest.mark.scenario
 def test_built_service_and_tcp_profile_survive_a_killed_client(project: ComposeDirectory) -> None:
     text = """
         services:
@@ -222,7 +219,6 @@ def test_built_service_and_tcp_profile_survive_a_killed_client(project: ComposeD
     assert "flynn -a shop-mail delete" in project.compose("up", WORD="two")
 
 
-@pytest.mark.scenario
 def test_databases_become_resources_and_survive_a_rotation(project: ComposeDirectory, registry: LabRegistry) -> None:
     text = """
         services:

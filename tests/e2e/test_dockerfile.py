@@ -14,6 +14,7 @@ from vagrant.lab.sandbox import Sandbox
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.needs_root,
+    pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.usefixtures("registered_key"),
     pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc to build the test server without a registry"),

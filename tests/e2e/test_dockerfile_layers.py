@@ -14,7 +14,7 @@ from vagrant.lab.apps import commit
 from vagrant.lab.registry import LabRegistry
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 # Each RUN checks the instructions before it.
 DOCKERFILE = r"""# syntax=docker/dockerfile:1.10
@@ -108,7 +108,6 @@ def test_buildkit_syntax_builds_and_cache_survives_an_interrupted_build(sandbox:
     )
 
 
-@pytest.mark.scenario
 def test_image_with_120_layers_runs(sandbox: Sandbox, repository: Path) -> None:
     """Half of the layers are equal, and one is empty."""
     steps = "".join(f"COPY page /www/{number}\nCOPY page /page\n" for number in range(59))

@@ -1,7 +1,6 @@
 """Faults on one node: killed daemons, a full disk, an interrupted installation, and an upgrade.
 
-These tests share the walkthrough's node, but use their own apps and SSH key and remove them at the end. Every fault is
-triggered by an event, such as a line of output or a job's state, and never by a timer.
+Every fault is triggered by an event, such as a line of output or a job's state, and never by a timer.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import ROOT, ProcessResult, Sandbox, cgroups, open_sandbox, sh
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 DOMAIN = "faulty.flynn.test"
 SYSTEM_JOB_COUNTS = {"controller": 1, "blobstore": 1, "router": 1, "gitreceive": 1}
 RECOVERY_TIMEOUT_S = 30.0

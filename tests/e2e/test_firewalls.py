@@ -13,7 +13,7 @@ from tests.netns import firewalls
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox, sh
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -77,6 +77,7 @@ def test_progress_has_one_line_per_step_and_a_bar_on_a_terminal(tmp_path: Path) 
 
 
 @pytest.mark.timeout(2400)  # the first run builds the Debian 13 images
+@pytest.mark.slow
 def test_readme_commands_work_on_debian_13() -> None:
     with make_debian13() as sandbox:
         before = network_state(sandbox.name)
@@ -88,6 +89,7 @@ def test_readme_commands_work_on_debian_13() -> None:
         assert not [path for path in cgroups() if sandbox.name in path.parts]
 
 
+@pytest.mark.slow
 def test_image_build_mounts_several_lower_trees_on_debian_13() -> None:
     """The README test shares the host's image cache, so it does not get here. These paths are as long as real ones."""
     lower_dirs, root, upper, work = [f"/{letter * 130}" for letter in "ab"], "/merged", "/upper", "/workdir"

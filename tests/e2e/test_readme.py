@@ -7,16 +7,18 @@ import re
 import pytest
 
 from tests.e2e.readme import README_PATH, TIMEOUT_S, shell_script
-from vagrant.lab.sandbox import ROOT, Sandbox
+from vagrant.lab.apps import set_up_user
+from vagrant.lab.sandbox import ROOT, cgroups, network_state, open_sandbox
 
 pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 
 
-def test_every_readme_command_succeeds(sandbox: Sandbox) -> None:
-    result = sandbox.try_run("bash", "-c", shell_script(README_PATH.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
-    sandbox.make("up")  # the README ends with make down
-    sandbox.try_run("flynn", "-a", "hello", "delete", "--purge", "-y", "--with-volumes")
-    if key := re.search(r"^Key (\S+) added$", result.out, re.MULTILINE):
-        sandbox.run("flynn", "key", "remove", key[1])
-    assert result.status == 0, result.text
-    assert len(re.findall(r"Hello from Flynn on port \d+", result.out)) == 2
+def test_every_readme_command_succeeds() -> None:
+    with open_sandbox("-readme") as sandbox:
+        set_up_user(sandbox)
+        network_before = network_state(sandbox.name)
+        result = sandbox.run("bash", "-c", shell_script(README_PATH.read_text()), cwd=ROOT, timeout_s=TIMEOUT_S)
+        assert len(re.findall(r"Hello from Flynn on port \d+", result.out)) == 2
+        # The README ends with `make down`.
+        assert network_state(sandbox.name) == network_before
+        assert not [path for path in cgroups() if sandbox.name in path.parts]

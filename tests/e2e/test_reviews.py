@@ -9,7 +9,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.apps import commit
 from vagrant.lab.sandbox import Sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.usefixtures("registered_key")]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.usefixtures("registered_key")]
 REVIEW_APP = "static-review-fix-title"
 
 

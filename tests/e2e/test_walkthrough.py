@@ -17,18 +17,43 @@ import termios
 import threading
 import time
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import Installation
 from tests.support.waiting import wait_until
-from vagrant.lab.apps import commit, new_app
-from vagrant.lab.sandbox import ROOT, Sandbox, host_state, network_state
+from vagrant.lab.apps import commit, new_app, set_up_user
+from vagrant.lab.sandbox import ROOT, Sandbox, host_state, network_state, open_sandbox
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 EXAMPLES_DIR = ROOT / "examples"
+
+
+@dataclass(frozen=True)
+class Installation:
+    """The sandbox after `make up`, the command's output, and the kernel state before it ran."""
+
+    sandbox: Sandbox
+    network_before: dict[str, str]
+    host_before: dict[str, str]
+    output: str
+
+
+@pytest.fixture(scope="module")
+def installation() -> Iterator[Installation]:
+    with open_sandbox("-w") as sandbox:
+        set_up_user(sandbox)
+        network_before, host_before = network_state(sandbox.name), host_state([sandbox.directory.name, sandbox.name])
+        up_result = sandbox.make("up")
+        assert up_result.status == 0, up_result.text
+        yield Installation(sandbox, network_before, host_before, up_result.text)
+
+
+@pytest.fixture(scope="module")
+def sandbox(installation: Installation) -> Sandbox:
+    return installation.sandbox
 
 
 def cluster_key(sandbox: Sandbox) -> str:
@@ -64,7 +89,6 @@ def test_repeated_up_keeps_system_jobs(sandbox: Sandbox) -> None:
         ids_by_app = {job["spec"]["labels"].get("app_name", ""): str(job["spec"]["id"]) for job in jobs}
         return {app: ids_by_app[app] for app in ("controller", "router", "gitreceive", "blobstore")}
 
-    assert sandbox.make("up").status == 0  # the running jobs may be from another version
     before = system_jobs()
     second_up = sandbox.make("up")
     assert second_up.status == 0, second_up.text

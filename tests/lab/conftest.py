@@ -1,4 +1,4 @@
-"""Fixtures: one lab per test module, and its first node with an app."""
+"""Fixtures: one private lab per test module, and the clusters that can be cloned into it."""
 
 from __future__ import annotations
 
@@ -10,25 +10,11 @@ from pathlib import Path
 import pytest
 
 from tests.lab.observers import SingletonMonitor
+from tests.lab.snapshots import start_node, start_three_nodes
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
-from vagrant.lab.sandbox import host_state, sh
+from vagrant.lab.sandbox import entered_namespace, host_state, sh
 
-DEPLOY_HELLO_SCRIPT = """
-set -e
-ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
-export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
-mkdir hello
-cd hello
-echo Hello >index.html
-git init -q -b main
-git add .
-git commit -q -m Hello
-flynn key-add
-flynn create hello
-git push flynn main
-flynn scale web=2
-"""
 DEPLOY_PAGE_SCRIPT = """
 set -e
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
@@ -46,11 +32,13 @@ flynn scale web=3 clock=singleton
 
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
+    """A lab without machines. The module's tests run in its gateway's network namespace."""
     with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as directory:
         lab = Lab(Path(directory) / "lab")
-        lab.open()
+        lab.open_private()
         try:
-            yield lab
+            with entered_namespace(lab.gateway_netns):
+                yield lab
         finally:
             lab_markers = [directory, *(machine.link for machine in lab.machines())]
             cut_power(lab.machines())
@@ -66,19 +54,21 @@ def lab() -> Iterator[Lab]:
 @pytest.fixture(scope="module")
 def node(lab: Lab) -> Machine:
     """A one-node cluster that runs the app `hello`."""
-    machine = lab.add_node()
-    machine.run("bash", "-c", DEPLOY_HELLO_SCRIPT)
-    return machine
+    return start_node(lab)
 
 
 @pytest.fixture(scope="module")
-def monitor(lab: Lab, node: Machine) -> Iterator[SingletonMonitor]:
-    """Add two nodes and deploy the app `page`, whose singleton `clock` process reports to the returned monitor."""
-    for _ in range(2):
-        lab.add_node()
-    monitor = SingletonMonitor(f"198.18.{lab.number}.1")
+def three_nodes(lab: Lab) -> list[Machine]:
+    """A three-node cluster that runs the app `hello`."""
+    return start_three_nodes(lab)
+
+
+@pytest.fixture(scope="module")
+def monitor(lab: Lab, three_nodes: list[Machine]) -> Iterator[SingletonMonitor]:
+    """Deploy the app `page` on three nodes. Its singleton `clock` process reports to the returned monitor."""
+    monitor, source_dir = SingletonMonitor(lab.gateway), Path(__file__).with_name("page")
     with monitor.listening():
-        node.run("bash", "-c", DEPLOY_PAGE_SCRIPT, "bash", str(Path(__file__).with_name("page")), monitor.address)
+        three_nodes[0].run("bash", "-c", DEPLOY_PAGE_SCRIPT, "bash", str(source_dir), monitor.address)
         yield monitor
 
 
@@ -93,7 +83,3 @@ def has_full_formation(machine: Machine, excluded_nodes: Collection[str] = ()) -
     """Return whether `page` has its full formation, with no job on the nodes in `excluded_nodes`."""
     web_nodes, clock_nodes = job_nodes(machine)
     return (len(web_nodes), len(clock_nodes)) == (3, 1) and not {*web_nodes, *clock_nodes} & {*excluded_nodes}
-
-
-def is_serving(machine: Machine) -> bool:
-    return machine.try_run("curl", "-s", "-m", "5", "-H", "Host: hello.flynn.test", "http://127.0.0.1").out == "Hello\n"

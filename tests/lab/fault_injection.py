@@ -124,7 +124,7 @@ class ClusterWorkload:
         self.journal: list[str] = []
         self.scale, self.version, self.pushed_version = ExpectedValue("3"), ExpectedValue("0"), ExpectedValue("0")
         self.env_operations: list[ClientOperation] = []
-        self.monitor = SingletonMonitor(f"198.18.{lab.number}.1")
+        self.monitor = SingletonMonitor(lab.gateway)
         self.etcd = etcd
 
     def nodes(self) -> list[Machine]:
@@ -671,7 +671,7 @@ def main() -> int:
     faults = [fault for fault in arguments.faults if not (is_on_etcd and fault == "store")]
     if arguments.nodes < 3:  # the other faults need a majority of healthy nodes
         faults = ["power"]
-    with etcd_cluster(lab.directory, f"198.18.{lab.number}.1") if is_on_etcd else nullcontext() as etcd:
+    with etcd_cluster(lab.directory, lab.gateway) if is_on_etcd else nullcontext() as etcd:
         problems = run(
             lab, [None] * arguments.rounds, seed=arguments.seed, node_count=arguments.nodes, etcd=etcd, faults=faults
         )

@@ -27,7 +27,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.scenario, pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 TIMEOUT_S = 240
 NODE_PROBLEM_KINDS = {"node-down", "node-unreachable", "store", "leader", "app-degraded"}
 FALLBACK_LIFETIME_S = 150
@@ -196,7 +196,7 @@ def check_renewal_by_ari(acme: AcmeLab) -> None:
 
 
 def check_late_dns(acme: AcmeLab) -> None:
-    wrong_address = f"198.18.{acme.lab.number}.99"
+    wrong_address = f"{acme.lab.subnet_prefix}.99"
     acme.add_route("late.test", wrong_address)
     acme.wait_for_error("late.test", f"late.test points to {wrong_address}, which does not respond on port 80")
     assert wrong_address in acme.node.run("flynn", "-a", "hello", "cert")
@@ -315,12 +315,12 @@ def enable(acme: AcmeLab) -> None:
 
 
 def test_certificates_survive_every_fault_without_a_failed_request_or_a_second_order(
-    lab: Lab, node: Machine, tmp_path: Path
+    lab: Lab, three_nodes: list[Machine], tmp_path: Path
 ) -> None:
-    nodes = [node, lab.add_node(), lab.add_node()]
+    nodes, node = three_nodes, three_nodes[0]
     node.run("flynn", "-a", "hello", "scale", "web=3")
     with ExitStack() as stack:
-        knot = stack.enter_context(running_knot(tmp_path / "knot", f"198.18.{lab.number}.1", 53))
+        knot = stack.enter_context(running_knot(tmp_path / "knot", lab.gateway, 53))
         ca, fallback = (
             stack.enter_context(
                 running_pebble(

@@ -14,12 +14,10 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def lose_the_leader(lab: Lab, node: Machine, mail: MailReceiver) -> None:
-    for _ in range(2):
-        lab.add_node()
     wait_until("all nodes are voters", lambda: "1 more may fail" in node.run("flynn", "node"), 120)
     wait_until("there is no problem", lambda: "No problems" in node.try_run("flynn", "problems").out, 120)
     node.run("flynn", "alert", "add", "ops", mail.url, "--from", "lab@example.test", "--to", "ops@example.test")
@@ -36,6 +34,6 @@ def lose_the_leader(lab: Lab, node: Machine, mail: MailReceiver) -> None:
     assert len(mail.subjects(subject)) == 2, mail.subjects()
 
 
-async def test_lost_leader_node_is_reported_once(lab: Lab, node: Machine, tmp_path: Path) -> None:
-    async with mail_receiver(tmp_path, "smtp+insecure", f"198.18.{lab.number}.1") as mail:
-        await asyncio.to_thread(lose_the_leader, lab, node, mail)
+async def test_lost_leader_node_is_reported_once(lab: Lab, three_nodes: list[Machine], tmp_path: Path) -> None:
+    async with mail_receiver(tmp_path, "smtp+insecure", lab.gateway) as mail:
+        await asyncio.to_thread(lose_the_leader, lab, three_nodes[0], mail)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving, start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
-from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1500)]
 BACKUP_FILE = "/root/cluster.tar.zst"
 USER_FILES = (".flynnrc", ".ssh", "hello")
 ADD_VOLUME_SCRIPT = """
@@ -66,9 +66,7 @@ def saved_files(lab: Lab, node: Machine, tmp_path_factory: pytest.TempPathFactor
     directory = tmp_path_factory.mktemp("saved")
     for name in (Path(BACKUP_FILE).name, *USER_FILES):
         copy_path(Path(f"/proc/{node.pid}/root/root/{name}"), directory / name)
-    cut_power([node, other_node])
-    for machine in (node, other_node):
-        shutil.rmtree(machine.directory)
+    lab.remove(node, other_node)
     return directory
 
 
@@ -79,8 +77,9 @@ def copy_path(source: Path, target: Path) -> None:
         shutil.copy2(source, target)
 
 
+@pytest.mark.cluster
 def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> None:
-    new_node = lab.add_node()
+    new_node = start_empty_node(lab)
     home = Path(f"/proc/{new_node.pid}/root/root")
     copy_path(saved_files / Path(BACKUP_FILE).name, home / Path(BACKUP_FILE).name)
     assert (home / ".flynnrc").read_text() != (saved_files / ".flynnrc").read_text()
@@ -103,7 +102,7 @@ def test_fresh_node_restores_the_lost_cluster(lab: Lab, saved_files: Path) -> No
 
 
 def test_plain_directory_volume_can_be_exported_and_imported(lab: Lab) -> None:
-    machine = lab.machines()[0] if lab.machines() else lab.add_node()
+    machine = lab.machines()[0] if lab.machines() else start_empty_node(lab)
     run_command = ("hostd", "run", "--image", "base")
     machine.run(
         *run_command, "-v", "one:/data", "--", "sh", "-c", "mkdir /data/x; echo hello >/data/x/y; chown 5:6 /data/x/y"

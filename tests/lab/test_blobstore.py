@@ -6,14 +6,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ProcessResult
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1500)]
 SWITCH_TO_S3_SCRIPT = """
 read AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
 export AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
@@ -24,7 +24,7 @@ PUSH_SCRIPT = "cd hello && EMAIL=me@lab.test git commit -q --allow-empty -m Agai
 
 @pytest.fixture(scope="module")
 def s3(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with s3_server(tmp_path_factory.mktemp("s3"), f"198.18.{lab.number}.1") as server:
+    with s3_server(tmp_path_factory.mktemp("s3"), lab.gateway) as server:
         yield server
 
 

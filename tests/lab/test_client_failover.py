@@ -8,13 +8,13 @@ import tomllib
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 FIRST_PUSH_SCRIPT = """
 set -e
@@ -32,8 +32,8 @@ git push flynn main
 """
 
 
-def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, node: Machine) -> None:
-    second_node, third_node = lab.add_node(), lab.add_node()
+def test_flynn_and_git_push_work_without_the_first_node(lab: Lab, three_nodes: list[Machine]) -> None:
+    node, second_node, third_node = three_nodes
     client = lab.add(is_empty=True)
     script = client.root / "usr/local/bin/flynn"
     script.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {ROOT}/.venv/bin/python -m controller.cli.main "$@"\n')

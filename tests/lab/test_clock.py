@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from discovery.types import StoreStatus
+from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 READ_CERTIFICATES_COMMAND = ("cat", "/var/lib/hostd/tls/server.pem", "/var/lib/hostd/tls/member.pem")
 
 
@@ -20,7 +21,7 @@ def can_reach_api(source: Machine, target: Machine) -> bool:
 
 
 def test_node_100_days_behind_stays_in_the_cluster(lab: Lab) -> None:
-    first_node, second_node = lab.add_node(), lab.add_node()
+    first_node, second_node = start_empty_node(lab), lab.add_node()
     wait_until("the platform runs on the new node", lambda: "router" in second_node.run("hostd", "ps"), 120)
     wait_until("its layers are unpacked", lambda: not list(second_node.root.glob("var/lib/hostd/layers/new-*")), 120)
     certificates_before = second_node.run(*READ_CERTIFICATES_COMMAND)

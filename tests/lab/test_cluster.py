@@ -10,13 +10,13 @@ from functools import partial
 import pytest
 
 from hostd.types import NodeStatus
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ProcessResult
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1200)]
 PORT_SCAN_SCRIPT = """
 import json, socket, sys
 open_ports = []

@@ -21,7 +21,7 @@ from vagrant.lab.cluster import Lab, cache_base_image
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(2400)]
 SLOW_STEP_TIMEOUT_MS = 300_000
 APP = "shop"
 SERVER = """
@@ -62,7 +62,7 @@ def chromium(lab: Lab, first_link: str, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def repository_url(lab: Lab, tmp_path: Path) -> Iterator[str]:
-    with serve_repository(tmp_path, f"198.18.{lab.number}.1") as repository:
+    with serve_repository(tmp_path, lab.gateway) as repository:
         repository.commit(FILES)
         yield repository.url
 

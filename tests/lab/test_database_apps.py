@@ -10,10 +10,9 @@ from hostd.types import Job
 from tests.e2e.apps import APPS_DIR
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.support.waiting import wait_until
-from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 GIT_ENV = ("env", "EMAIL=me@lab.test", "GIT_SSH_COMMAND=ssh -o StrictHostKeyChecking=accept-new")
 DEPLOY_SCRIPT = """
 set -e
@@ -36,8 +35,8 @@ CHECKSUM_SQL = "SELECT sum(length(data)), md5(string_agg(id || md5(data), '' ORD
 
 
 @pytest.fixture(scope="module")
-def nodes(lab: Lab, node: Machine) -> list[Machine]:
-    return [node, lab.add_node(), lab.add_node()]
+def nodes(three_nodes: list[Machine]) -> list[Machine]:
+    return three_nodes
 
 
 @pytest.fixture(scope="module")

@@ -10,13 +10,13 @@ import pytest
 
 from controller.resources.types import ResourceInfo
 from hostd.types import Job
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving, start_empty_node
 from tests.lab.test_backup import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
-from vagrant.lab.machine import Machine, cut_power
+from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 FLYNN_COMMAND = ("flynn", "-a", "hello")
 PSQL_COMMAND = (*FLYNN_COMMAND, "pg", "psql", "--", "-At", "-c")
 REDIS_COMMAND = (*FLYNN_COMMAND, "redis", "console", "--")
@@ -64,15 +64,15 @@ def database_urls(machine: Machine) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def nodes(lab: Lab, node: Machine) -> list[Machine]:
+def nodes(three_nodes: list[Machine]) -> list[Machine]:
     """Three nodes, with an app that has a note in each kind of database."""
-    machines = [node, lab.add_node(), lab.add_node()]
+    node = three_nodes[0]
     for args in (["postgres"], ["redis"], ["mysql", "--as", "MYSQL_URL"]):
         node.run(*FLYNN_COMMAND, "resource", "add", *args, timeout_s=BUILD_TIMEOUT_S)
     wait_until_replicated(node)
     for command in (PSQL_COMMAND, MYSQL_COMMAND):
         node.run(*command, "CREATE TABLE note (body text); INSERT INTO note VALUES ('')")
-    return machines
+    return three_nodes
 
 
 def test_rotation_restarts_every_member_and_keeps_the_data(nodes: list[Machine]) -> None:
@@ -107,11 +107,9 @@ def test_backup_of_three_nodes_is_restored_on_one(lab: Lab, nodes: list[Machine]
     assert "databases: 3" in node.run("hostd", "backup", BACKUP_FILE)
     assert "/member-" not in node.run("tar", "--zstd", "-tf", BACKUP_FILE)
     shutil.copy(node.root / BACKUP_FILE.lstrip("/"), tmp_path / "backup")
-    cut_power(nodes)
-    for machine in nodes:
-        shutil.rmtree(machine.directory)
+    lab.remove(*nodes)
 
-    node = lab.add_node()
+    node = start_empty_node(lab)
     shutil.copy(tmp_path / "backup", node.root / BACKUP_FILE.lstrip("/"))
     script = ("bash", "-c", INTERRUPTED_RESTORE_SCRIPT, "-", BACKUP_FILE, "^Loading database ")
     node.run(*script, timeout_s=BUILD_TIMEOUT_S)

@@ -19,12 +19,12 @@ from vagrant.lab.databases import member_jobs
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 
 @pytest.fixture(scope="module")
 def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcdCluster]:
-    with etcd_cluster(tmp_path_factory.mktemp("etcd"), f"198.18.{lab.number}.1") as cluster:
+    with etcd_cluster(tmp_path_factory.mktemp("etcd"), lab.gateway) as cluster:
         yield cluster
 
 

@@ -28,7 +28,7 @@ from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import connect_from, member_jobs, signal_supervisors
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 ADD_ARGS = ("resource", "add", "postgres", "--dedicated", "--memory", "512M", "--disk", f"{VOLUME_BYTES // MIB}M")
 INTERRUPTED_COMMAND_SCRIPT = """
 pattern=$1

@@ -15,12 +15,13 @@ import pytest
 from discovery.wire.tls import certificates
 from tests.discovery.etcd.test_patroni import POSTGRES_BIN_DIRS, UNPRIVILEGED_USER, start_unprivileged
 from tests.lab.app_databases import DatabaseApp
+from tests.lab.snapshots import start_empty_node
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 PASSWORD, ENCODED_PASSWORD = "hunter/p@ss", "hunter%2Fp%40ss"
 ROLES_SQL = f"CREATE ROLE heroku_admin SUPERUSER; CREATE ROLE analyst; CREATE USER u7 PASSWORD '{PASSWORD}'"
 # The layout follows published dumps of Heroku databases, and heroku/cli#1648 for the unreadable table.
@@ -54,7 +55,7 @@ ACCOUNTS_SQL = "SELECT id, token, email::text FROM account ORDER BY id"
 
 @pytest.fixture(scope="module")
 def node(lab: Lab) -> Machine:
-    return lab.add_node()
+    return start_empty_node(lab)
 
 
 @pytest.fixture(scope="module")
@@ -62,7 +63,7 @@ def admin_url(lab: Lab) -> Iterator[str]:
     """Run a server outside the cluster, and return the superuser's URL of its database. Others need TLS."""
     if not POSTGRES_BIN_DIRS:
         pytest.skip("needs PostgreSQL: apt-get install postgresql")
-    host, port, bin_dir = f"198.18.{lab.number}.1", free_port(), POSTGRES_BIN_DIRS[0]
+    host, port, bin_dir = lab.gateway, free_port(), POSTGRES_BIN_DIRS[0]
     with tempfile.TemporaryDirectory() as name:
         shutil.chown(name, UNPRIVILEGED_USER)
         assert start_unprivileged([f"{bin_dir}/initdb", "-NU", "postgres", "-E", "UTF8", name], cwd="/").wait() == 0

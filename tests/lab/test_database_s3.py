@@ -14,6 +14,7 @@ import pytest
 
 from tests.e2e.readme import command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
+from tests.lab.snapshots import start_empty_node
 from tests.lab.test_databases import FILL_SQL, ITEMS_SQL, NEXT_SEGMENT_SQL, newest_backup
 from tests.lab.test_doctor import doctor_findings
 from tests.support.s3 import S3Server, s3_server
@@ -21,7 +22,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 COMMANDS = ("pg", "redis")
 SWITCH_TO_S3_SCRIPT = """
 read AWS_ACCESS_KEY_ID AWS_SECRET_ACCESS_KEY
@@ -36,13 +37,13 @@ hostd run -i --no-log --image "$1" -u "$2" -w /tmp -- bash -ec 'eval "$(cat)" >&
 
 @pytest.fixture(scope="module")
 def s3(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    with s3_server(tmp_path_factory.mktemp("s3"), f"198.18.{lab.number}.1", has_tls=True) as server:
+    with s3_server(tmp_path_factory.mktemp("s3"), lab.gateway, has_tls=True) as server:
         yield server
 
 
 @pytest.fixture(scope="module")
 def shop(lab: Lab) -> DatabaseApp:
-    app = DatabaseApp.create(lab.add_node(), "shop")
+    app = DatabaseApp.create(start_empty_node(lab), "shop")
     app.node.run("flynn", "-a", "shop", "resource", "add", "redis", timeout_s=BUILD_TIMEOUT_S)
     app.query(FILL_SQL)
     return app

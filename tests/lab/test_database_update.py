@@ -10,19 +10,20 @@ import pytest
 
 from tests.lab import database_failover as failover
 from tests.lab.database_sessions import InsertWorkload
+from tests.lab.snapshots import start_empty_node
 from tests.lab.test_doctor import expect_healthy
 from tests.lab.test_update import CHECKOUT_DIR, assert_cluster_runs, create_patched_checkout, versions
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")
 def workload(lab: Lab) -> Iterator[InsertWorkload]:
     """Write to three members. Only the join port and WireGuard are open between the machines."""
-    node = lab.add_node()
+    node = start_empty_node(lab)
     lab.allow_only("tcp 1114", "udp 51820")
     for _ in range(2):
         lab.add().run("sh", "-c", json.loads(node.run("hostd", "token", "--mesh", "--json"))["command"])

@@ -18,13 +18,13 @@ from controller.resources.types import JOB_UID, StoredBackup
 from hostd.types import MIB, Job
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.lab.test_doctor import doctor_findings
 from tests.support.waiting import wait_until
 from vagrant.lab.databases import connect_from, member_jobs
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.slow, pytest.mark.e2e, pytest.mark.timeout(900)]
 GAP_MAY_BE_REPAIRED = pytest.mark.flaky(reason="within five minutes, the primary detects a gap and takes a new backup")
 ITEMS_SQL = "SELECT * FROM item ORDER BY id"
 FILL_SQL = """
@@ -145,12 +145,14 @@ def expect_failed_verification(app: DatabaseApp) -> str:
     return error
 
 
+@pytest.mark.cluster
 def test_readme_commands_add_and_use_a_database(node: Machine, readme_output: str) -> None:
     for text in ("DATABASE_URL", "One member", "SAME DISK", "PostgreSQL 17", "Restorable"):
         assert text in readme_output
     wait_until("the app serves", lambda: is_serving(node), 30)
 
 
+@pytest.mark.cluster
 def test_apps_cannot_use_each_others_databases(hello: DatabaseApp, shop: DatabaseApp) -> None:
     url, shop_url = hello.url(), urlsplit(shop.url())
     assert urlsplit(url).port == shop_url.port
@@ -208,6 +210,7 @@ def test_memory_settings_and_shared_memory_follow_the_limit(shop: DatabaseApp) -
     assert int(usage[1]) * 1024 > 64 * MIB, plan
 
 
+@pytest.mark.cluster
 def test_dump_is_restored_into_another_app(hello: DatabaseApp, shop: DatabaseApp) -> None:
     hello.node.run("bash", "-c", "set -o pipefail; flynn -a shop pg dump | flynn -a hello pg restore")
     rows = shop.query(ITEMS_SQL)
@@ -264,6 +267,7 @@ def test_corrupt_dump_changes_nothing(shop: DatabaseApp) -> None:
     assert shop.query(ITEMS_SQL) == dumped_rows
 
 
+@pytest.mark.cluster
 def test_point_in_time_restore_has_exactly_the_rows_of_that_time(shop: DatabaseApp) -> None:
     # pgBackRest records the end of a backup in whole seconds.
     is_later_sql = f"SELECT clock_timestamp() > to_timestamp({newest_backup(shop).finished_at + 1})"

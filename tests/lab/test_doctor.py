@@ -14,7 +14,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def doctor_findings(machine: Machine) -> list[dict[str, Any]]:
@@ -51,9 +51,8 @@ def expect_healthy(lab: Lab) -> None:
 
 
 @pytest.fixture(scope="module")
-def three_nodes(lab: Lab, node: Machine) -> Lab:
-    for _ in range(2):
-        lab.add_node()
+def healthy_lab(lab: Lab, three_nodes: list[Machine]) -> Lab:
+    node = three_nodes[0]
     wait_until("all nodes are voters", lambda: "1 more may fail" in node.run("hostd", "nodes"), 120)
     expect_healthy(lab)
     print(node.run("hostd", "nodes"))
@@ -61,9 +60,9 @@ def three_nodes(lab: Lab, node: Machine) -> Lab:
 
 
 @pytest.fixture
-def cluster(three_nodes: Lab) -> Iterator[Lab]:
-    yield three_nodes
-    expect_healthy(three_nodes)
+def cluster(healthy_lab: Lab) -> Iterator[Lab]:
+    yield healthy_lab
+    expect_healthy(healthy_lab)
 
 
 def test_full_disk_is_reported(cluster: Lab) -> None:

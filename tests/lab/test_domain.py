@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.scenario, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
 DOMAIN = "apps.example.com"
 BACKUP_FILE = "/root/cluster.tar.zst"
 PUSH_SCRIPT = "date +%N >stamp && git add . && EMAIL=me@lab.test git commit -qm Stamp && git push flynn main 2>&1"
@@ -70,9 +71,8 @@ def test_new_domain_survives_bootstrap_rotation_and_restore(lab: Lab, node: Mach
     node.run("hostd", "router", "trust", "cloudflare")
     node.run("hostd", "backup", BACKUP_FILE)
     backup = Path(f"/proc/{node.pid}/root{BACKUP_FILE}").read_bytes()
-    cut_power([node])
-    shutil.rmtree(node.directory)
-    new_node = lab.add_node()
+    lab.remove(node)
+    new_node = start_empty_node(lab)
     Path(f"/proc/{new_node.pid}/root{BACKUP_FILE}").write_bytes(backup)
     new_node.run("hostd", "restore", BACKUP_FILE)
     assert "cloudflare" in new_node.run("hostd", "router")

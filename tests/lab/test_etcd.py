@@ -11,13 +11,13 @@ from discovery.types import StoreStatus
 from hostd.types import NodeStatus
 from tests.discovery.etcd.cluster import TlsEtcdCluster, etcd_cluster
 from tests.e2e.readme import README_PATH, command_blocks
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
 USER_SETUP_SCRIPT = """
 ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519
 printf 'Host *\\n StrictHostKeyChecking accept-new\\n' >~/.ssh/config
@@ -28,7 +28,7 @@ git config --global user.name Me
 
 @pytest.fixture(scope="module")
 def etcd(lab: Lab, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TlsEtcdCluster]:
-    with etcd_cluster(tmp_path_factory.mktemp("etcd"), f"198.18.{lab.number}.1") as cluster:
+    with etcd_cluster(tmp_path_factory.mktemp("etcd"), lab.gateway) as cluster:
         yield cluster
 
 

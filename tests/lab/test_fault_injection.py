@@ -6,9 +6,10 @@ import pytest
 
 from tests.lab import fault_injection
 from tests.lab.fault_injection import FaultRound
+from tests.lab.snapshots import start_empty_node
 from vagrant.lab.cluster import Lab
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
 ROUNDS = (
     FaultRound("power", "all", "push"),
     FaultRound("power", "the store's leader", "deploy", loses_node=True),
@@ -17,10 +18,12 @@ ROUNDS = (
 
 
 def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
+    start_empty_node(lab)
     assert fault_injection.run(lab, ROUNDS, seed=1, node_count=3) == []
 
 
-@pytest.mark.scenario
 def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
     rounds = [FaultRound(fault, "the controller leader", "deploy") for fault in fault_injection.FAULTS]
+    lab.remove(*lab.machines())
+    start_empty_node(lab)
     assert fault_injection.run(lab, rounds, seed=1, node_count=3) == []

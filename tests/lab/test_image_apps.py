@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-import shutil
 from pathlib import Path
 
 import pytest
 
+from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.registry import open_registry
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.scenario, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1500)]
 
 BACKUP_FILE = "/root/cluster.tar.zst"
 DEPLOY_SCRIPT = """
@@ -43,9 +43,9 @@ def wait_for_link(machine: Machine, app: str, node_count: int) -> None:
     wait_until(f"front reaches both jobs of {app}", is_balanced, 180)
 
 
-def test_linked_apps_survive_a_rename_a_power_cut_and_a_restore(lab: Lab) -> None:
-    first, second = lab.add_node(), lab.add_node()
-    with open_registry(f"198.18.{lab.number}.1", password="sesame") as registry:
+def test_linked_apps_survive_a_rename_a_power_cut_and_a_restore(lab: Lab, node: Machine) -> None:
+    first, second = node, lab.add_node()
+    with open_registry(lab.gateway, password="sesame") as registry:
         result = first.try_run(
             "bash", "-c", DEPLOY_SCRIPT, "-", registry.address, registry.add("tiny"), stdin="sesame\n", timeout_s=900
         )
@@ -62,10 +62,8 @@ def test_linked_apps_survive_a_rename_a_power_cut_and_a_restore(lab: Lab) -> Non
     second.power_on()
     wait_for_link(first, "backend", 2)
 
-    cut_power([first, second])
-    for machine in (first, second):
-        shutil.rmtree(machine.directory)
-    new_node = lab.add_node()
+    lab.remove(first, second)
+    new_node = start_empty_node(lab)
     Path(f"/proc/{new_node.pid}/root{BACKUP_FILE}").write_bytes(backup)
     new_node.run("hostd", "restore", BACKUP_FILE)
     wait_for_link(new_node, "backend", 1)

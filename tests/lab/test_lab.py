@@ -9,12 +9,12 @@ import pytest
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import HostStatus, Job
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 def test_node_and_apps_restart_after_power_cut(node: Machine) -> None:
@@ -53,7 +53,6 @@ def test_cut_link_drops_packets_until_healed(lab: Lab, node: Machine) -> None:
     assert can_reach(other_machine, node.address)
 
 
-@pytest.mark.scenario
 def test_freeze_full_disk_and_clock_offset_take_effect_and_can_be_undone(node: Machine) -> None:
     wait_until("the app serves", lambda: is_serving(node), 60)
     node.freeze()

@@ -7,7 +7,7 @@ import pytest
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(900)]
 CURL = ("curl", "-sk", "-m", "10", "--noproxy", "*", "--connect-to", "::[::1]:")
 
 

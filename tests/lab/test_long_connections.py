@@ -19,11 +19,12 @@ import pytest
 from websockets.sync.client import connect
 
 from discovery.wire.tls import certificates
+from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 NAME = "live.example.test"
 UPLOAD_BYTES, CHUNK_BYTES = 1024**3, 256 * 1024
 PUBLIC_CA = certificates.create_ca("Public CA")
@@ -116,7 +117,7 @@ def create_app(node: Machine, cluster_ca_pem: str, number: int) -> None:
 
 
 def test_websocket_and_upload_survive_certificate_route_and_app_changes(lab: Lab) -> None:
-    deploy(node := lab.add_node())
+    deploy(node := start_empty_node(lab))
     ca_pem = node.run("flynn", "cert", "ca")
     wait_for_https(node, NAME, ca_pem, 200)
     changes: list[Callable[[], None]] = []

@@ -9,12 +9,12 @@ from collections.abc import Sequence
 import pytest
 
 from hostd.types import NodeStatus
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1200)]
 NAT_RULES = """
 table ip router {
     chain out { type nat hook postrouting priority srcnat; udp sport 51820 masquerade to :40000; }

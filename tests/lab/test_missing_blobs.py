@@ -11,7 +11,7 @@ from controller.state.missing_blobs import PROBLEMS_KEY
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 DELETE_BLOBS_COMMAND = (
     "hostd exec $(hostd ps | grep -oE 'blobstore-web-[0-9a-f]+' | head -1) -- sh -c 'rm -r /data/blobs/sha256/*'"
 )

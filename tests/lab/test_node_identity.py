@@ -15,24 +15,17 @@ from discovery.types import Instance
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import HostStatus, JoinRequest, NodeStatus, Roster
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 VOLUME_DIR = "/var/lib/hostd/volumes/marker"
 
 
-@pytest.fixture(scope="module")
-def three_nodes(lab: Lab, node: Machine) -> None:
-    for _ in range(2):
-        lab.add_node()
-    wait_until("all nodes are voters", partial(all_nodes_up, node, "abc"), 120)
-
-
 @pytest.fixture(autouse=True)
-def print_daemon_logs(lab: Lab, three_nodes: None) -> Iterator[None]:
+def print_daemon_logs(lab: Lab, three_nodes: list[Machine]) -> Iterator[None]:
     """Print the daemons' logs, which pytest shows if the test fails."""
     yield
     for machine in lab.machines():

@@ -16,7 +16,7 @@ from tests.lab.observers import SingletonMonitor, http_load
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(1800)]
 NODE_NAMES = "abc"
 LINK_DIRECTIONS = list(permutations(NODE_NAMES, 2))
 PARTITIONS = {

@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
 TIMEOUT_S = 120
 DEPLOY_SCRIPT = """
 set -e
@@ -53,9 +53,9 @@ CA_FILE = "/root/ca.pem"
 
 
 @pytest.fixture(scope="module")
-def nodes(lab: Lab, node: Machine) -> list[Machine]:
+def nodes(three_nodes: list[Machine]) -> list[Machine]:
     """Three nodes with IPv6 addresses, and the app `shop`, which has one job of each type."""
-    machines = [node, lab.add_node(), lab.add_node()]
+    machines, node = three_nodes, three_nodes[0]
     for machine in machines:
         machine.run("ip", "address", "add", f"{ipv6_address(machine)}/64", "dev", "eth0", "nodad")
     print(node.run("bash", "-c", DEPLOY_SCRIPT, "bash", str(APPS_DIR / "protocols"), timeout_s=1800))
@@ -120,7 +120,7 @@ def test_mail_server_sees_the_address_of_each_client(lab: Lab, nodes: list[Machi
     for machine in nodes:
         with wait_until("the server greets", partial(smtplib.SMTP, machine.address, timeout=20), TIMEOUT_S) as client:
             client.sendmail("a@example.test", "b@example.test", f"plain via {machine.name}")
-        expected_lines.append(f"mail from 198.18.{lab.number}.1 by PROXY v1: plain via {machine.name}")
+        expected_lines.append(f"mail from {lab.gateway} by PROXY v1: plain via {machine.name}")
     curl = ("curl", "-sS", "-m", "30", "--cacert", CA_FILE, "--mail-from", "a@a.test", "--mail-rcpt", "b@b.test")
     for client_address, host in (
         (nodes[0].address, nodes[1].address),

@@ -7,11 +7,12 @@ from functools import partial
 import pytest
 
 from discovery.types import Instance
+from tests.lab.snapshots import start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 GIT_SETUP_SCRIPT = "set -e; export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'\n"
 CREATE_APP_SCRIPT = """
 git init -q -b main "$1"; cd "$1"; echo "$1" >index.html; git add .; git commit -q -m First
@@ -32,8 +33,9 @@ def is_serving(node: Machine, app: str, text: str) -> bool:
     return node.try_run("curl", "-s", "-m", "5", "-H", f"Host: {app}.flynn.test", "http://127.0.0.1").out == f"{text}\n"
 
 
+@pytest.mark.cluster
 def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
-    a, b, c = (lab.add_node() for _ in range(3))
+    a, b, c = start_empty_node(lab), lab.add_node(), lab.add_node()
     wait_until("every node has a blob store", lambda: len(blobstore_instances(a)) == 3, 180)
     a.run("sh", "-c", "ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && flynn key-add")
     for app in APPS:
@@ -57,6 +59,7 @@ def test_apps_survive_removing_two_nodes_back_to_back(lab: Lab) -> None:
         wait_until(f"{app} serves the new commit", partial(is_serving, a, app, f"{app} again"), 90)
 
 
+@pytest.mark.cluster
 def test_dead_node_needs_force_if_apps_lack_blobs(lab: Lab) -> None:
     a, dead_node = lab["a"], lab.add_node()
     cut_power([dead_node])

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving, start_empty_node
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
 BACKUP_FILE = "/root/cluster.tar.zst"
 FLYNN_COMMAND = ("flynn", "-a", "hello")
 RESTORE_COMMAND = ("hostd", "restore", "--app", "hello", BACKUP_FILE)
@@ -168,10 +168,8 @@ def test_volume_that_was_lost_with_its_node_is_restored(lab: Lab, node: Machine,
 
 def test_app_is_restored_in_another_cluster(lab: Lab, node: Machine, saved_state: object, tmp_path: Path) -> None:
     shutil.copy(f"/proc/{node.pid}/root{BACKUP_FILE}", tmp_path / "backup")
-    cut_power([node])
-    for machine in lab.machines():
-        shutil.rmtree(machine.directory)
-    new_node = lab.add_node()
+    lab.remove(*lab.machines())
+    new_node = start_empty_node(lab)
     shutil.copy(tmp_path / "backup", f"/proc/{new_node.pid}/root{BACKUP_FILE}")
     new_node.run(*RESTORE_COMMAND)
     wait_until("the app serves", lambda: is_serving(new_node), 60)

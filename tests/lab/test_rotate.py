@@ -9,13 +9,12 @@ import pytest
 
 from hostd.node.ca import CertificateAuthority
 from hostd.types import HostStatus, Job
-from tests.lab.conftest import is_serving
 from tests.lab.observers import http_load
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
-from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
 TLS_DIR = "/var/lib/hostd/tls"
 PUSH_SCRIPT = """
 set -e
@@ -50,11 +49,10 @@ except (ssl.SSLError, ConnectionError):
 
 
 @pytest.fixture(scope="module")
-def nodes(lab: Lab, node: Machine) -> list[Machine]:
-    machines = [node, lab.add_node(), lab.add_node()]
-    for machine in machines:
+def nodes(three_nodes: list[Machine]) -> list[Machine]:
+    for machine in three_nodes:
         wait_until("the platform runs", lambda machine=machine: len(platform_jobs(machine)) == 4, 180)  # type: ignore[misc]
-    return machines
+    return three_nodes
 
 
 def platform_jobs(machine: Machine) -> dict[str, Job]:
@@ -95,6 +93,7 @@ def ports_accepting(machine: Machine, certificate: str) -> list[int]:
     ]
 
 
+@pytest.mark.cluster
 def test_rotation_under_load_revokes_all_old_keys_and_certificates(nodes: list[Machine]) -> None:
     a, b, c = nodes
     keys, member_certificate = platform_keys(a), c.run("cat", f"{TLS_DIR}/member.pem")

@@ -18,13 +18,13 @@ from controller.types import App
 from discovery.client import Services, Store
 from router.client import Routes
 from router.types import Route
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.copies import AppCopies, request_status
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.scenario, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.e2e, pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(3600)]
 WAKE_COUNT = int(os.environ.get("WAKES", "100"))
 SEED = int(os.environ.get("SEED", "1"))
 APP_COUNT = 20

@@ -13,7 +13,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.e2e, pytest.mark.scenario, pytest.mark.needs_root, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(1800)]
 PROBE = ("bash", "-c", 'for target; do (exec 3<>"/dev/tcp/$target") && echo open || echo closed; done', "probe")
 
 
@@ -37,6 +37,7 @@ def two_teams(lab: Lab, node: Machine) -> None:
     node.run("flynn", "-a", "hello", "scale", "web=3")
 
 
+@pytest.mark.cluster
 def test_ports_on_both_nodes_follow_rules_and_teams(lab: Lab, node: Machine) -> None:
     jobs = json.loads(node.run("flynn", "-a", "hello", "ps", "--json"))
     assert {job["host_id"] for job in jobs} == {"a", "b"}
@@ -66,7 +67,7 @@ def test_drain_is_added_only_if_the_nodes_can_connect(lab: Lab, node: Machine) -
     drain = ("flynn", "-a", "hello", "drain")
     assert "not allowed" in node.try_run(*drain, "add", f"http://{lab['b'].address}:1113").err
     assert json.loads(node.run(*drain, "list", "--json")) == []
-    with socket.create_server((f"198.18.{lab.number}.1", 8514)) as listener:
+    with socket.create_server((lab.gateway, 8514)) as listener:
         assert "(connected)" in node.run(*drain, "add", "-", stdin=f"http://{listener.getsockname()[0]}:8514/secret")
         node.run("flynn", "-a", "hello", "run", "-d", "echo", "unanswered")
         wait_until("the stall is reported", lambda: "not accepting data" in node.try_run(*drain).err)
@@ -76,6 +77,7 @@ def test_drain_is_added_only_if_the_nodes_can_connect(lab: Lab, node: Machine) -
     node.run(*drain, "remove", listing.splitlines()[1].split()[0])
 
 
+@pytest.mark.cluster
 def test_database_is_closed_to_other_teams(lab: Lab, node: Machine) -> None:
     node.run("flynn", "-a", "hello", "resource", "add", "postgres", timeout_s=1200)
     assert "42" in node.run("flynn", "-a", "hello", "pg", "psql", "--", "-c", "select 6 * 7")

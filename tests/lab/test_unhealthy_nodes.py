@@ -8,12 +8,12 @@ import json
 import pytest
 
 from hostd.types import CONTROLLER_LEADER_KEY, Job
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
 PUSH_SCRIPT = """
 cd hello
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
@@ -21,10 +21,13 @@ git commit -q --allow-empty -m Again && git push flynn main
 """
 
 
+@pytest.fixture(scope="module")
+def node(three_nodes: list[Machine]) -> Machine:
+    return three_nodes[0]
+
+
 @pytest.fixture(scope="module", autouse=True)
-def three_nodes(lab: Lab, node: Machine) -> None:
-    for _ in range(2):
-        lab.add_node()
+def settled_cluster(lab: Lab, node: Machine) -> None:
     apps = ("controller", "blobstore", "router", "gitreceive")
     wait_until(
         "the platform runs on node c", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120

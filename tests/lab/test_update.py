@@ -16,14 +16,13 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import ServiceError
 from hostd.node.updates import UpdateStatus
 from hostd.types import NodeStatus
-from tests.lab.conftest import is_serving
 from tests.lab.observers import http_load
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
-from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import ROOT, ProcessResult
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1200)]
 
 T = TypeVar("T")
 FAILURE_TIMEOUT_S = 90
@@ -34,15 +33,10 @@ CHECKOUT_DIR = "/root/checkout"
 
 
 @pytest.fixture(scope="module")
-def cluster(lab: Lab, node: Machine) -> Sequence[Machine]:
-    for _ in range(2):
-        lab.add_node()
-    machines = lab.machines()
+def cluster(three_nodes: list[Machine]) -> Sequence[Machine]:
+    machines, node = three_nodes, three_nodes[0]
     node.run("flynn", "-a", "hello", "scale", "web=3")
     wait_until("every node serves the app", lambda: all(map(is_serving, machines)), 240)
-    wait_until(
-        "every node is a voter", lambda: all(member.raft_role in ("leader", "voter") for member in node_list(node)), 60
-    )
     wait_until("the scheduler has spread the app", lambda: len(set(app_jobs(node).values())) == 3, 120)
     return machines
 
@@ -120,8 +114,15 @@ def assert_app_unaffected(cluster: Sequence[Machine], *, jobs_may_move: bool = F
         assert app_jobs(cluster[0]) == jobs_before
 
 
-@pytest.mark.parametrize("path", [HOSTD_SOURCE, STORE_SOURCE])
-@pytest.mark.parametrize("statement", [FAIL_STATEMENT, FAIL_IF_JOINED], ids=["everywhere", "on-joined-nodes"])
+@pytest.mark.parametrize(
+    ("path", "statement"),
+    [
+        pytest.param(HOSTD_SOURCE, FAIL_STATEMENT, id="hostd-everywhere"),
+        pytest.param(STORE_SOURCE, FAIL_STATEMENT, id="store-everywhere"),
+        pytest.param(HOSTD_SOURCE, FAIL_IF_JOINED, id="hostd-on-joined-nodes"),
+        pytest.param(STORE_SOURCE, FAIL_IF_JOINED, id="store-on-joined-nodes", marks=pytest.mark.cluster),
+    ],
+)
 def test_broken_version_is_rolled_back_on_every_node(cluster: Sequence[Machine], path: str, statement: str) -> None:
     first_node = cluster[0]
     old_version = versions(first_node)[0]
@@ -158,6 +159,7 @@ def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
     assert elapsed_s < FAILURE_TIMEOUT_S
 
 
+@pytest.mark.cluster
 def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
     first_node = cluster[0]
     old_version = versions(first_node)[0]

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.lab.test_volumes import FLYNN_COMMAND, run_in_app, volume_copies
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1800)]
 FILL_SCRIPT = """
 set -e
 cd /data

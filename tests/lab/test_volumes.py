@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.lab.conftest import is_serving
+from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.scenario, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(1500)]
 FLYNN_COMMAND = ("flynn", "-a", "hello")
 
 

@@ -11,13 +11,24 @@ from pathlib import Path
 
 from hostd.types import HostImage
 from vagrant.lab.machine import MACHINE_NAMES, Machine, cut_power
-from vagrant.lab.sandbox import ROOT, allocate_uplink, enable_nat, release_uplink, sh
+from vagrant.lab.sandbox import (
+    ROOT,
+    allocate_uplink,
+    connect_namespace,
+    enable_nat,
+    entered_namespace,
+    masquerade,
+    release_uplink,
+    sh,
+)
 
 HIDDEN_DIRS = ("etc/hostd", "opt/hostd", "root", "usr/local/bin", "var/lib/hostd")
 """Host directories whose contents are hidden from the machines."""
 HOST_CACHE_DIR = "var/cache/hostd"
 """The host's image cache. It is hidden only from machines that simulate a fresh OS installation."""
+BASE_IMAGE = Path("/", HOST_CACHE_DIR, "machine.img")
 RAFT_PORT = 4001
+PRIVATE_SUBNET_PREFIX = "198.19.0"
 PACKAGE_CONFIG_FILES = ("root/.config/pip/pip.conf", "root/.npmrc")
 COPY_INSTALLATION_SCRIPT = """
 mount -o loop "$1" /mnt
@@ -47,13 +58,28 @@ class Lab:
         """Return the name of the network namespace that holds this lab's bridge."""
         return f"hte-{self.directory.stat().st_ino}"
 
+    @property
+    def subnet_prefix(self) -> str:
+        """Return the first three octets of the lab's addresses."""
+        return PRIVATE_SUBNET_PREFIX if (self.directory / "private").exists() else f"198.18.{self.number}"
+
+    @property
+    def gateway(self) -> str:
+        """Return the address at which the machines reach the servers that a test or benchmark starts."""
+        return f"{self.subnet_prefix}.1"
+
+    @property
+    def gateway_netns(self) -> str:
+        """Return the name of the network namespace that has the gateway's address, in a private lab."""
+        return f"{self.switch}-gateway"
+
+    def machine(self, name: str) -> Machine:
+        """Return the machine with this name, whether or not it has a disk yet."""
+        return Machine(name, self.directory / name, self.number, self.switch, self.subnet_prefix)
+
     def machines(self) -> list[Machine]:
         """Return all machines, on or off."""
-        return [
-            Machine(name, self.directory / name, self.number, self.switch)
-            for name in MACHINE_NAMES
-            if (self.directory / name).exists()
-        ]
+        return [self.machine(name) for name in MACHINE_NAMES if (self.directory / name).exists()]
 
     def __getitem__(self, name: str) -> Machine:
         by_name = {machine.name: machine for machine in self.machines()}
@@ -61,18 +87,40 @@ class Lab:
         return by_name[name.lower()]
 
     def open(self) -> None:
-        """Create the bridge and its NAT connection to the external network."""
-        self.directory.mkdir(parents=True)
-        sh("ip", "netns", "add", self.switch)
+        """Create the bridge and its NAT connection to the external network. The host can reach the machines."""
+        self._create_switch()
         number = allocate_uplink("type", "veth", "peer", "name", "outside", "netns", self.switch)
         (self.directory / "number").write_text(str(number))
-        sh("ip", "addr", "add", f"198.18.{number}.1/24", "dev", f"hte{number}o")
-        sh("ip", "link", "set", f"hte{number}o", "up")
+        self._connect_gateway(f"hte{number}o")
+        enable_nat(number)
+
+    def open_private(self) -> None:
+        """Like `open`, but the machines can be reached only from the namespace `gateway_netns`.
+
+        All private labs use the same addresses, so the disks of a cluster can be copied from one to another.
+        """
+        self._create_switch()
+        (self.directory / "private").touch()
+        sh("ip", "netns", "add", self.gateway_netns)
+        (self.directory / "number").write_text(str(connect_namespace(self.gateway_netns)))
+        with entered_namespace(self.gateway_netns):
+            sh("ip", "link", "add", "lab", "type", "veth", "peer", "name", "outside", "netns", self.switch)
+            self._connect_gateway("lab")
+            Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
+            masquerade("lab", f"{PRIVATE_SUBNET_PREFIX}.0/24")
+
+    def _create_switch(self) -> None:
+        self.directory.mkdir(parents=True)
+        sh("ip", "netns", "add", self.switch)
         sh("ip", "-n", self.switch, "link", "add", "bridge", "up", "type", "bridge")
-        sh("ip", "-n", self.switch, "link", "set", "outside", "master", "bridge", "up")
         self.nft("add table bridge lab")
         self.nft("add chain bridge lab cut { type filter hook forward priority 0 ; }")
-        enable_nat(number)
+
+    def _connect_gateway(self, link: str) -> None:
+        """Bring up the veth pair that has `link` at one end and the switch's port `outside` at the other."""
+        sh("ip", "addr", "add", f"{self.gateway}/24", "dev", link)
+        sh("ip", "link", "set", link, "up")
+        sh("ip", "-n", self.switch, "link", "set", "outside", "master", "bridge", "up")
 
     def close(self) -> None:
         """Remove the lab, if it exists."""
@@ -80,6 +128,8 @@ class Lab:
             cut_power(self.machines())
             release_uplink(self.number)
             sh("ip", "netns", "del", self.switch)
+            if (self.directory / "private").exists():
+                sh("ip", "netns", "del", self.gateway_netns)
         shutil.rmtree(self.directory, ignore_errors=True)
 
     def nft(self, command: str) -> None:
@@ -89,8 +139,8 @@ class Lab:
     def add(self, *, is_empty: bool = False, name: str = "") -> Machine:
         """Create and boot a machine. An empty one has no installed code and no images."""
         name = name or next(name for name in MACHINE_NAMES if not (self.directory / name).exists())
-        machine = Machine(name, self.directory / name, self.number, self.switch)
-        base_image = Path("/", HOST_CACHE_DIR, "machine.img")
+        machine = self.machine(name)
+        base_image = BASE_IMAGE
         if not base_image.exists() or is_empty:
             base_image = self.directory / "empty.img"
             create_base_image(base_image, hidden_dirs=(*HIDDEN_DIRS, HOST_CACHE_DIR) if is_empty else HIDDEN_DIRS)
@@ -111,9 +161,14 @@ class Lab:
 
     def rebuild(self, name: str) -> Machine:
         """Replace a machine with a fresh one that has the same host name and original address, but is not a node."""
-        cut_power([self[name]])
-        shutil.rmtree(self[name].directory)
+        self.remove(self[name])
         return self.add(name=name)
+
+    def remove(self, *machines: Machine) -> None:
+        """Cut the power of these machines at once, and delete their disks."""
+        cut_power(machines)
+        for machine in machines:
+            shutil.rmtree(machine.directory)
 
     def cut_store(self, name: str) -> None:
         """Drop the Raft traffic to and from a machine, and nothing else, until `heal`."""
@@ -173,10 +228,9 @@ def create_base_image(image: Path, *, hidden_dirs: Iterable[str] = HIDDEN_DIRS, 
 
 def cache_base_image(node: Machine) -> None:
     """Cache the node's installed code, images and unpacked layers for new machines, unless the cache is current."""
-    image = Path("/", HOST_CACHE_DIR, "machine.img")
     stack_digest = node.request("api/hostd.sock", "/images/stack", HostImage).digest
-    stamp_file = image.with_suffix(".txt")
+    stamp_file = BASE_IMAGE.with_suffix(".txt")
     stamp = f"{stack_digest}\n{node.run('readlink', '/opt/hostd/venv/libraries')}"
-    if not image.exists() or not stamp_file.exists() or stamp_file.read_text() != stamp:
-        create_base_image(image, node=node)
+    if not BASE_IMAGE.exists() or not stamp_file.exists() or stamp_file.read_text() != stamp:
+        create_base_image(BASE_IMAGE, node=node)
         stamp_file.write_text(stamp)

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import psycopg
 
 from hostd.types import HostStatus, Job
-from netns import syscalls
 from vagrant.lab.machine import Machine
+from vagrant.lab.sandbox import entered_namespace
 
 _CONNECTION_OPTIONS: dict[str, Any] = {
     "autocommit": True,
@@ -51,10 +50,5 @@ def connect_from(machine: Machine, url: str, **parameters: Any) -> psycopg.Conne
     """Open a session from a machine's network namespace, by default to its router. `parameters` override the URL."""
     if "host" not in parameters:
         parameters["host"] = machine.request("api/hostd.sock", "/status", HostStatus).gateway
-    # `setns` affects only this thread, and a socket stays in the namespace in which it was created.
-    with Path("/proc/thread-self/ns/net").open() as original, Path("/run/netns", machine.link).open() as target:
-        syscalls.setns(target.fileno(), syscalls.CLONE_NEWNET)
-        try:
-            return psycopg.connect(url, **(_CONNECTION_OPTIONS | parameters))
-        finally:
-            syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
+    with entered_namespace(machine.link):
+        return psycopg.connect(url, **(_CONNECTION_OPTIONS | parameters))

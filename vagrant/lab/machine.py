@@ -41,6 +41,8 @@ class Machine:
     directory: Path
     lab_number: int
     switch: str
+    subnet_prefix: str
+    """The first three octets of the lab's addresses."""
 
     @property
     def link(self) -> str:
@@ -49,9 +51,7 @@ class Machine:
 
     @property
     def address(self) -> str:
-        return (
-            f"198.18.{self.lab_number}.{11 + MACHINE_NAMES.index(self.name) + 10 * (self._address_change_count % 24)}"
-        )
+        return f"{self.subnet_prefix}.{11 + MACHINE_NAMES.index(self.name) + 10 * (self._address_change_count % 24)}"
 
     @property
     def _address_change_count(self) -> int:
@@ -66,10 +66,13 @@ class Machine:
     def create_disk(self, base_image: Path) -> None:
         """Create an empty disk that overlays `base_image`."""
         self.directory.mkdir()
-        link_or_copy = 'cp --link "$1" "$2" 2>/dev/null || cp "$1" "$2"'  # unaffected if the cache is replaced later
-        sh("sh", "-c", link_or_copy, "sh", str(base_image), str(self.directory / "base.img"), timeout_s=300)
+        _link_or_copy(base_image, self.directory / "base.img")  # unaffected if the cache is replaced later
         sh("truncate", "-s", "32G", str(self.directory / "disk.img"))
         sh("mkfs.ext4", "-q", "-J", "size=64", str(self.directory / "disk.img"))
+
+    def has_base_image(self, base_image: Path) -> bool:
+        """Return whether the disk overlays the current content of `base_image`."""
+        return (self.directory / "base.img").stat().st_mtime_ns == base_image.stat().st_mtime_ns
 
     def power_on(self) -> None:
         """Boot the machine. hostd starts automatically, unless it was stopped with `hostd down`."""
@@ -83,7 +86,7 @@ class Machine:
             f"-n {self.link} link set lo up",
             f"-n {self.link} link set eth0 address {mac} up",
             f"-n {self.link} addr add {self.address}/24 dev eth0",
-            f"-n {self.link} route add default via 198.18.{self.lab_number}.1",
+            f"-n {self.link} route add default via {self.subnet_prefix}.1",
         ):
             sh("ip", *command.split())
         (self.directory / "boot_id").write_text(f"{uuid.uuid4()}\n")
@@ -214,6 +217,17 @@ class Machine:
         """
         url = f"unix:///proc/{self.pid}/root/var/lib/hostd/run/{socket}"
         return SyncHttpClient(url, timeout_s=5.0).request("POST" if body else "GET", path, into=into, body=body)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    sh("sh", "-c", 'cp --link "$1" "$2" 2>/dev/null || cp -p "$1" "$2"', "sh", str(source), str(target), timeout_s=300)
+
+
+def copy_disk(source_dir: Path, target_dir: Path) -> None:
+    """Copy the disk of a machine that is off into a new directory. The read-only base image is shared."""
+    target_dir.mkdir()
+    _link_or_copy(source_dir / "base.img", target_dir / "base.img")
+    sh("cp", "--reflink=auto", "--sparse=always", str(source_dir / "disk.img"), str(target_dir), timeout_s=300)
 
 
 def cut_power(machines: Iterable[Machine]) -> None:

@@ -17,6 +17,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from netns import syscalls
+
 ROOT = Path(__file__).parent.parent.parent
 COMMAND_TIMEOUT_S = 600.0
 
@@ -191,6 +193,40 @@ def allocate_uplink(*link: str) -> int:
     raise AssertionError(f"all lab numbers are in use: {result.stderr}")
 
 
+def connect_namespace(netns: str) -> int:
+    """Give a network namespace outbound access, and return the number of its uplink. `release_uplink` undoes it.
+
+    The namespace gets the address 198.18.NUMBER.2, and the host 198.18.NUMBER.1.
+    """
+    number = allocate_uplink("type", "veth", "peer", "name", "eth0", "netns", netns)
+    try:
+        for command in (
+            f"addr add 198.18.{number}.1/30 dev hte{number}o",
+            f"link set hte{number}o up",
+            f"-n {netns} addr add 198.18.{number}.2/30 dev eth0",
+            f"-n {netns} link set eth0 up",
+            f"-n {netns} link set lo up",
+            f"-n {netns} route add default via 198.18.{number}.1",
+        ):
+            sh("ip", *command.split())
+        enable_nat(number)
+    except BaseException:
+        release_uplink(number)
+        raise
+    return number
+
+
+@contextmanager
+def entered_namespace(netns: str) -> Iterator[None]:
+    """Move this thread into a network namespace. Its new sockets, threads and children stay there (setns(2))."""
+    with Path("/proc/thread-self/ns/net").open() as original, Path("/run/netns", netns).open() as target:
+        syscalls.setns(target.fileno(), syscalls.CLONE_NEWNET)
+        try:
+            yield
+        finally:
+            syscalls.setns(original.fileno(), syscalls.CLONE_NEWNET)
+
+
 _IP_FORWARD_FILE, _IP_FORWARD_BACKUP = Path("/proc/sys/net/ipv4/ip_forward"), Path("/run/hostd-e2e-forward")
 
 
@@ -200,7 +236,11 @@ def enable_nat(number: int) -> None:
     with suppress(FileExistsError), _IP_FORWARD_BACKUP.open("x") as file:
         file.write(_IP_FORWARD_FILE.read_text())
     _IP_FORWARD_FILE.write_text("1")
-    table, addresses = f"hte{number}o", f"198.18.{number}.0/24"
+    masquerade(f"hte{number}o", f"198.18.{number}.0/24")
+
+
+def masquerade(table: str, addresses: str) -> None:
+    """Create an nftables table that translates the source of the packets that leave a subnet."""
     sh("nft", f"add table ip {table}")
     sh("nft", f"add chain ip {table} post {{ type nat hook postrouting priority 100 ; }}")
     sh("nft", f"add rule ip {table} post ip saddr {addresses} ip daddr != {addresses} masquerade")
@@ -224,18 +264,7 @@ def open_sandbox(suffix: str = "") -> Iterator[Sandbox]:
     directory = Path(tempfile.mkdtemp(prefix="hostd-e2e-", dir="/var/tmp"))
     sandbox: Sandbox | None = None
     try:
-        sandbox = Sandbox(name, allocate_uplink("type", "veth", "peer", "name", "eth0", "netns", name), directory)
-        uplink = f"hte{sandbox.index}o"
-        sh("ip", "addr", "add", f"{sandbox.gateway}/30", "dev", uplink)
-        sh("ip", "link", "set", uplink, "up")
-        for command in (
-            ("addr", "add", f"{sandbox.host_ip}/30", "dev", "eth0"),
-            ("link", "set", "eth0", "up"),
-            ("link", "set", "lo", "up"),
-            ("route", "add", "default", "via", sandbox.gateway),
-        ):
-            sh("ip", "-n", name, *command)
-        enable_nat(sandbox.index)
+        sandbox = Sandbox(name, connect_namespace(name), directory)
         yield sandbox
     finally:
         if sandbox is not None:

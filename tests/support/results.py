@@ -1,0 +1,110 @@
+"""A pytest plugin that records the outcome and the durations of each test file, as one line of JSON.
+
+Each pytest-xdist worker appends a file's line as soon as its last test has ended, so an interrupted run loses only the
+files that were running.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Generator, Iterable
+from pathlib import Path
+
+import msgspec
+import pytest
+
+SLOWEST_COUNT = 10
+
+
+class FileResult(msgspec.Struct):
+    """The tests of one file that ran. Tests are keyed by node ID, and their times include setup and teardown."""
+
+    path: str
+    outcomes: dict[str, str] = {}
+    """Each is "passed", "failed" or "skipped"."""
+    skip_reasons: list[str] = []
+    tests_s: dict[str, float] = {}
+    fixtures_s: dict[str, float] = {}
+    """The sum of each fixture's setup times."""
+    cpu_s: float = 0.0
+    """Covers the pytest process and the children that it waited for, but not detached daemons."""
+
+    @property
+    def duration_s(self) -> float:
+        return sum(self.tests_s.values())
+
+    @property
+    def has_passed(self) -> bool:
+        return "failed" not in self.outcomes.values()
+
+
+def read_results(file: Path) -> list[FileResult]:
+    """Return the results in a file, oldest first. A missing file has none."""
+    return msgspec.json.Decoder(FileResult).decode_lines(file.read_bytes()) if file.exists() else []
+
+
+def describe_slowest(results: Iterable[FileResult]) -> str:
+    """Return a table of the slowest files and fixtures."""
+    slowest_first = sorted(results, key=lambda result: result.duration_s, reverse=True)
+    fixtures_s: Counter[str] = Counter()
+    for result in slowest_first:
+        fixtures_s.update(result.fixtures_s)
+    lines = ["Slowest files:"]
+    lines += [f"{r.duration_s:7.1f} s  {r.path} ({r.cpu_s:.0f} s of CPU)" for r in slowest_first[:SLOWEST_COUNT]]
+    lines += ["Slowest fixtures, summed over all setups:"]
+    lines += [f"{setup_s:7.1f} s  {name}" for name, setup_s in fixtures_s.most_common(SLOWEST_COUNT)]
+    return "\n".join(lines)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--results-file", type=Path, help="append the outcome and durations of each test file")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.option.results_file:
+        config.pluginmanager.register(ResultRecorder(config.option.results_file))
+
+
+def _cpu_s() -> float:
+    times = os.times()
+    return times.user + times.system + times.children_user + times.children_system
+
+
+class ResultRecorder:
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self._result: FileResult | None = None
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, bool, bool]:
+        result = self._result = self._result or FileResult(item.nodeid.partition("::")[0])
+        started_cpu_s = _cpu_s()
+        has_run = yield
+        result.cpu_s += _cpu_s() - started_cpu_s
+        if nextitem is None or nextitem.path != item.path:
+            with self._file.open("ab", buffering=0) as file:  # one write, so that the workers' lines cannot interleave
+                file.write(msgspec.json.encode(result) + b"\n")
+            self._result = None
+        return has_run
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_fixture_setup(self, fixturedef: pytest.FixtureDef[object]) -> Generator[None, object, object]:
+        started_s = time.perf_counter()
+        try:
+            return (yield)
+        finally:
+            if self._result:
+                name, fixtures_s = f"{fixturedef.argname} ({fixturedef.baseid or 'plugin'})", self._result.fixtures_s
+                fixtures_s[name] = fixtures_s.get(name, 0.0) + time.perf_counter() - started_s
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        result = self._result
+        if result is None:  # the process that controls the workers runs no tests
+            return
+        result.tests_s[report.nodeid] = result.tests_s.get(report.nodeid, 0.0) + report.duration
+        if report.failed or report.skipped or (report.passed and report.when == "call"):
+            result.outcomes[report.nodeid] = report.outcome
+        if report.skipped and isinstance(report.longrepr, tuple):
+            result.skip_reasons.append(report.longrepr[2].removeprefix("Skipped: "))

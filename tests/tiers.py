@@ -1,0 +1,172 @@
+"""Run one tier of the test suite: `python -m tests.tiers TIER [--part NAME]... [PYTEST_OPTION]...`.
+
+A tier consists of parts, which run one after another. The tier `test-all` resumes: it omits the files that have already
+passed on the same code. The result and the durations of each file are kept in build/test-results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+
+import pytest
+
+from tests.support.checkout import content_digest
+from tests.support.results import FileResult, describe_slowest, read_results
+from vagrant.lab.sandbox import ROOT
+
+RESULTS_DIR = ROOT / "build/test-results"
+COVERAGE_FLOOR_PERCENT = 70
+"""The least line coverage of `make test` as root."""
+DEFAULT_MARKERS = "not cluster and not slow"
+SLOW_MARKERS = "slow and not cluster"
+"""A file that is marked `slow` can contribute single tests to `make test-cluster`."""
+
+
+@dataclass(frozen=True)
+class TierPart:
+    """The tests that match a marker expression, in the files that match a pattern relative to tests/."""
+
+    name: str
+    markers: str
+    patterns: tuple[str, ...] = ("*",)
+    worker_count: int = 2
+    has_coverage: bool = False
+    lists_tests: bool = True
+    """Whether the progress display has a line for each test, instead of a dot."""
+
+
+TIERS = {
+    # Most of these tests wait for a process, so there are more workers than cores.
+    "test": (
+        TierPart("parallel", f"{DEFAULT_MARKERS} and not timing", worker_count=5, has_coverage=True, lists_tests=False),
+        TierPart("timing", f"{DEFAULT_MARKERS} and timing", worker_count=1, lists_tests=False),
+    ),
+    "test-cluster": (TierPart("cluster", "cluster", ("lab/*",)),),
+    "test-all": (
+        TierPart("single-node", SLOW_MARKERS, ("e2e/*",)),
+        TierPart("databases", SLOW_MARKERS, ("lab/test_database*",)),
+        TierPart("edge", SLOW_MARKERS, ("lab/test_acme.py",)),
+        TierPart("cluster-faults", SLOW_MARKERS, ("lab/*",)),
+        TierPart("components", SLOW_MARKERS, worker_count=3),
+    ),
+}
+"""In `test-all`, a file belongs to the first part that matches it."""
+
+
+def part_files(tier: str, part: TierPart) -> list[str]:
+    """Return the test files that a part collects, relative to the checkout."""
+
+    def matches(name: str, candidate: TierPart) -> bool:
+        return any(fnmatch(name, f"tests/{pattern}") for pattern in candidate.patterns)
+
+    earlier_parts = TIERS[tier][: TIERS[tier].index(part)] if tier == "test-all" else ()
+    names = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
+    return [name for name in names if matches(name, part) and not any(matches(name, other) for other in earlier_parts)]
+
+
+def run_part(tier: str, part: TierPart, pytest_options: Sequence[str]) -> tuple[list[FileResult], bool]:
+    """Run a part. Return the latest result of each file, and whether pytest succeeded."""
+    # Options can select a subset of a file's tests, so such a run neither resumes nor can be resumed.
+    is_resumable = tier == "test-all" and not pytest_options
+    suffix = f"-{content_digest('.', ':!*.md')}" if is_resumable else ""
+    results_file = RESULTS_DIR / f"{part.name}{suffix}.jsonl"
+    RESULTS_DIR.mkdir(parents=True, exist_ok=True)
+    if not is_resumable:
+        results_file.unlink(missing_ok=True)
+    passed_paths = {result.path for result in latest_results(results_file) if result.has_passed}
+    paths = [path for path in part_files(tier, part) if path not in passed_paths]
+    resumed = f" ({len(passed_paths)} files have already passed on this code)" if passed_paths else ""
+    print(f"----- make {tier}: {part.name}{resumed}", flush=True)
+    status = run_to_end([*pytest_command(part, results_file), *pytest_options, *paths]) if paths else 0
+    if status == pytest.ExitCode.NO_TESTS_COLLECTED and (passed_paths or pytest_options):
+        status = 0
+    return latest_results(results_file), status == 0
+
+
+def run_to_end(command: Sequence[str]) -> int:
+    """Run a command and return its status. After Ctrl+C, wait for it, because pytest then removes its labs."""
+    with subprocess.Popen(command, cwd=ROOT) as process:
+        try:
+            return process.wait()
+        except KeyboardInterrupt:
+            process.wait()
+            raise
+
+
+def pytest_command(part: TierPart, results_file: Path) -> list[str]:
+    command = [sys.executable, "-m", "pytest", "-m", part.markers, "--results-file", str(results_file)]
+    command += ["-n", str(part.worker_count), "--dist", "loadfile", "--no-loadscope-reorder"]
+    command += ["-p", "tests.support.watchdog", "-rfE", "-v" if part.lists_tests else "-q"]
+    return [*command, "--cov", "--cov-report="] if part.has_coverage else command
+
+
+def latest_results(results_file: Path) -> list[FileResult]:
+    return list({result.path: result for result in read_results(results_file)}.values())
+
+
+def coverage_percent() -> float:
+    command = [sys.executable, "-m", "coverage", "report", "--format=total", "--precision=1"]
+    return float(subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout)
+
+
+def describe_skips(results: Sequence[FileResult]) -> str:
+    reasons = Counter(reason for result in results for reason in result.skip_reasons)
+    return "\n".join(["Left out on this machine:", *(f"{count:7}  {text}" for text, count in reasons.most_common())])
+
+
+def run_tier(tier: str, parts: Sequence[TierPart], pytest_options: Sequence[str]) -> bool:
+    """Run the parts, even after one has failed. Print a report that ends in a summary line. Return the verdict."""
+    started_s = time.monotonic()
+    results: list[FileResult] = []
+    problems = []
+    for part in parts:
+        part_results, has_passed = run_part(tier, part, pytest_options)
+        results += part_results
+        if not has_passed:
+            problems.append(f"the part {part.name} failed")
+    counts = Counter(outcome for result in results for outcome in result.outcomes.values())
+    facts = [f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped"]
+    if os.geteuid() != 0:
+        facts.append("run it as root to include the kernel and cluster tests")
+    elif any(part.has_coverage for part in parts) and not problems and not pytest_options:
+        percent = coverage_percent()
+        facts.append(f"line coverage {percent}%")
+        if percent < COVERAGE_FLOOR_PERCENT:
+            problems.append(f"coverage is below {COVERAGE_FLOOR_PERCENT}% (see .venv/bin/coverage report)")
+    print(describe_slowest(results))
+    if counts["skipped"]:
+        print(describe_skips(results))
+    minutes, seconds = divmod(round(time.monotonic() - started_s), 60)
+    verdict = "FAILED" if problems else "passed"
+    print(f"make {tier} {verdict} in {minutes} min {seconds} s: {'; '.join([*facts, *problems])}")
+    return not problems
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.tiers", description=__doc__, allow_abbrev=False)
+    parser.add_argument("tier", choices=TIERS)
+    parser.add_argument("--part", action="append", default=[], help="run only this part; may be repeated")
+    arguments, pytest_options = parser.parse_known_args()
+    parts = {part.name: part for part in TIERS[arguments.tier]}
+    if unknown_names := [name for name in arguments.part if name not in parts]:
+        parser.error(f"{arguments.tier} has no part {unknown_names[0]}; choose from: {', '.join(parts)}")
+    if arguments.tier != "test" and os.geteuid() != 0:
+        parser.error(f"{arguments.tier} creates namespaces and cgroups. Run: sudo make {arguments.tier}")
+    try:
+        return 0 if run_tier(arguments.tier, [parts[name] for name in arguments.part or parts], pytest_options) else 1
+    except KeyboardInterrupt:
+        print(f"make {arguments.tier} was interrupted", file=sys.stderr)
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main())
