@@ -90,10 +90,6 @@ class ImageChroot:
 
 @pytest.fixture(scope="session")
 def image_chroot(tmp_path_factory: pytest.TempPathFactory) -> ImageChroot:
-    if os.getuid() != 0:
-        pytest.skip("needs root: it creates mounts")
-    if not list(IMAGE_CACHE_DIR.glob("stack-*.tar.zst")):
-        pytest.skip("needs the images: hostd image build")
     directory = tmp_path_factory.mktemp("image_chroot")
     build_images(directory / "store", IMAGE_CACHE_DIR, PROJECT_ROOT, names=["stack"], progress=lambda text: None)
     store = ImageStore(directory / "store")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import shutil
 from collections.abc import AsyncIterator
 
 import msgspec
@@ -128,8 +127,6 @@ async def test_submodules_are_fetched_at_their_commits(
 @pytest.fixture
 async def lfs_repository(server: GitTestServer) -> Git:
     """A repository with a file in Git LFS."""
-    if shutil.which("git-lfs") is None:
-        pytest.skip("needs Git LFS: apt-get install git-lfs")
     server.controller.add_app("example")
     git = server.git()
     await git.commit({})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 
 import pytest
@@ -17,7 +16,6 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.timeout(900),
     pytest.mark.usefixtures("registered_key"),
-    pytest.mark.skipif(shutil.which("gcc") is None, reason="needs gcc to build the test server without a registry"),
 ]
 SERVER_SOURCE = r"""
 #include <arpa/inet.h>

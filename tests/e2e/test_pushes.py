@@ -49,8 +49,6 @@ def test_idle_connections_to_git_port_do_not_block_pushes(sandbox: Sandbox, othe
 
 
 def test_git_lfs_files_are_deployed(sandbox: Sandbox, other_app: VersionedApp) -> None:
-    if shutil.which("git-lfs") is None:
-        pytest.skip("needs Git LFS: apt-get install git-lfs")
     sandbox.run("git", "lfs", "install", "--local", cwd=other_app.directory)
     sandbox.run("git", "lfs", "track", "index.html", cwd=other_app.directory)
     other_app.check_push_deploys()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -14,7 +13,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh
 from vagrant.lab.node import node as new_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 FIRST_IP, SECOND_IP = "192.0.2.1", "192.0.2.2"
 CONNECT_SCRIPT = """
 import socket, sys

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.hostd import crash_recovery
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 def test_random_kills_lose_no_jobs_and_leak_nothing() -> None:

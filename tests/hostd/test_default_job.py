@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,15 +12,12 @@ import pytest
 
 from hostd.types import Port
 from tests.netns import namespaces
+from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
-pytestmark = [
-    pytest.mark.needs_root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(os.uname().machine != "x86_64", reason="the probe uses x86_64 system call numbers"),
-]
+pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.X86_64)]  # for the system call numbers
 
 PROBE_PATH = Path(__file__).with_name("hostile.py")
 GATEWAY_IP, HOST_IP, EXTERNAL_IP = "100.102.0.1", "192.0.2.1", "192.0.2.2"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 
 import pytest
@@ -12,7 +11,7 @@ from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab import neighbours
 from vagrant.lab.node import LabNode, up_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 DURATION_S = 5.0
 TIMEOUT_S = 120.0

@@ -29,7 +29,7 @@ from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh, up_node
 from vagrant.lab.node import node as new_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 @pytest.fixture(scope="module")

@@ -15,15 +15,15 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
-from hostd.runtime.security.seccomp import kernel_version
 from hostd.types import MIB, Resources, SignalRequest, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.support import machine
 from tests.support.disks import fill
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.LOOP_EXT4)]
 
 SMALL_LIMITS = Resources(memory_bytes=128 * MIB, temp_disk_bytes=64 * MIB, shm_bytes=MIB)
 
@@ -41,8 +41,7 @@ def module_node() -> Iterator[LabNode]:
 
 @pytest.fixture
 def node(module_node: LabNode) -> Iterator[LabNode]:
-    if "ext4" not in module_node.status().features["temp disks"]:
-        pytest.skip(module_node.status().features["temp disks"])
+    assert module_node.status().features["temp disks"] == "ext4 on loop"
     yield module_node
     for job in module_node.jobs(active=""):
         module_node.stop(job.spec.id)
@@ -119,10 +118,7 @@ def test_ended_jobs_release_their_loop_devices(node: LabNode) -> None:
     assert list((node.state_dir / "jobs").iterdir()) == []
 
 
-@pytest.mark.skipif(
-    kernel_version() < (6, 3),
-    reason="the small state disk is a tmpfs, which supports idmapped mounts only since Linux 6.3",
-)
+@pytest.mark.needs(machine.IDMAPPED_TMPFS)  # The small state disk is a tmpfs.
 def test_jobs_restart_and_hostd_survives_on_a_full_disk() -> None:
     with new_node(8, has_discovery=False) as node, small_state_disk(node):
         node.up()

@@ -14,9 +14,9 @@ import pytest
 from hostd.runtime.network import subnet
 from hostd.runtime.network.manager import NetworkStep
 from hostd.types import Port
-from netns import nat_legacy
 from netns.links import open_links
 from tests.netns import firewalls, topology
+from tests.support import machine
 
 pytestmark = pytest.mark.needs_root
 _CONNECT_TIMEOUT_S = 2.0  # a SYN that is lost while the bridge port comes up is retransmitted after 1 s
@@ -30,8 +30,6 @@ def external_network() -> Iterator[topology.ExternalNetwork]:
 
 @pytest.fixture(params=["nft", "legacy"])
 def backend(request: pytest.FixtureRequest) -> str:
-    if request.param == "legacy" and not nat_legacy.is_installed():
-        pytest.skip("needs python-iptables: pip install hostd[legacy]")
     return str(request.param)
 
 
@@ -172,7 +170,7 @@ async def test_blocked_host_ports_are_reported_with_a_fix(
         assert (await node.step.find_problems())[-1].endswith(f"to allow it, run: {fixes[rules]}")
 
 
-@pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="needs IPv6")
+@pytest.mark.needs(machine.IPV6)
 async def test_ipv6_firewall_is_reported_once_the_host_has_a_global_address(
     external_network: topology.ExternalNetwork, tmp_path: Path
 ) -> None:

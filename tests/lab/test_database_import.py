@@ -61,8 +61,7 @@ def node(lab: Lab) -> Machine:
 @pytest.fixture(scope="module")
 def admin_url(lab: Lab) -> Iterator[str]:
     """Run a server outside the cluster, and return the superuser's URL of its database. Others need TLS."""
-    if not POSTGRES_BIN_DIRS:
-        pytest.skip("needs PostgreSQL: apt-get install postgresql")
+    assert POSTGRES_BIN_DIRS, "PostgreSQL is not installed: make deps"
     host, port, bin_dir = lab.gateway, free_port(), POSTGRES_BIN_DIRS[0]
     with tempfile.TemporaryDirectory() as name:
         shutil.chown(name, UNPRIVILEGED_USER)

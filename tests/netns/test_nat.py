@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import shutil
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
@@ -14,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from netns import nat_legacy, sysctls
+from netns import sysctls
 from netns.errors import KernelError, NatUnavailable
 from netns.links import mac_address, open_links
 from netns.nat import METADATA_NETWORKS, AddressPolicy, Nat, NatBackend, NatConfig, PortMapping
@@ -30,8 +29,6 @@ GATEWAY_IP = "100.100.0.1"
 
 @pytest.fixture(params=["nft", "legacy"])
 def backend(request: pytest.FixtureRequest) -> NatBackend:
-    if request.param == "legacy" and not nat_legacy.is_installed():
-        pytest.skip("needs python-iptables: pip install hostd[legacy]")
     return request.param  # type: ignore[no-any-return]
 
 
@@ -56,9 +53,8 @@ def list_rules() -> str:
     """Return all nftables and legacy iptables rules in the node's namespace."""
     listing = subprocess.run(["nft", "list", "ruleset"], capture_output=True, text=True, check=True).stdout
     for table in ("nat", "filter"):
-        if shutil.which("iptables-legacy-save"):
-            result = subprocess.run(["iptables-legacy-save", "-t", table], capture_output=True, text=True, check=True)
-            listing += "".join(line for line in result.stdout.splitlines(True) if line.startswith(("-A", ":TESTNAT")))
+        result = subprocess.run(["iptables-legacy-save", "-t", table], capture_output=True, text=True, check=True)
+        listing += "".join(line for line in result.stdout.splitlines(True) if line.startswith(("-A", ":TESTNAT")))
     return listing
 
 
@@ -168,16 +164,14 @@ async def test_ensure_base_rules_restores_flushed_rules_and_preserves_foreign_ru
 
 
 async def test_backend_is_refused_while_the_other_is_active(nat: Nat, backend: NatBackend) -> None:
-    if not nat_legacy.is_installed():
-        pytest.skip("needs python-iptables: pip install hostd[legacy]")
     await nat.ensure_base_rules()
     with pytest.raises(NatUnavailable, match="active"):
         open_nat(CONFIG, "legacy" if backend == "nft" else "nft")
 
 
-async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat, backend: NatBackend) -> None:
-    if backend == "legacy":
-        pytest.skip("legacy rules have no unique keys; the port allocator prevents duplicates")
+@pytest.mark.parametrize("backend", ["nft"], indirect=True)
+async def test_port_cannot_be_mapped_to_two_addresses(nat: Nat) -> None:
+    """Legacy rules have no unique keys. With that backend, only the port allocator prevents duplicates."""
     await nat.ensure_base_rules()
     await nat.publish([port_mapping("job-a", 55000)])
     with pytest.raises(KernelError) as caught:
@@ -489,8 +483,6 @@ async def test_udp_port_can_be_published(
 async def test_legacy_backend_loses_no_rules_under_concurrent_changes(
     external_network: topology.ExternalNetwork,
 ) -> None:
-    if not nat_legacy.is_installed():
-        pytest.skip("needs python-iptables: pip install hostd[legacy]")
     nat = open_nat(CONFIG, "legacy")
     await nat.ensure_base_rules()
     script = "for i in $(seq 40); do iptables-legacy -w -t nat -A INPUT -s 198.51.100.$i -j ACCEPT || exit 1; done"
@@ -510,8 +502,6 @@ def test_auto_backend_follows_the_iptables_variant(
     program = tmp_path / "iptables"
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     for variant, expected in (("nf_tables", "nft"), ("legacy", "legacy")):
-        if expected == "legacy" and not nat_legacy.is_installed():
-            continue
         program.write_text(f"#!/bin/sh\necho 'iptables v1.8.9 ({variant})'\n")
         program.chmod(0o755)
         nat = open_nat(CONFIG)

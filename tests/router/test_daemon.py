@@ -30,15 +30,12 @@ from tests.router.helpers import (
     backend,
     create_certificate_and_key,
     get,
-    needs_haproxy,
     running_discovery,
     wait_for_status,
 )
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
-
-pytestmark = needs_haproxy
 
 
 @pytest.fixture

@@ -21,11 +21,9 @@ from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.runtime_api import RuntimeApi
 from router.types import Route
-from tests.router.helpers import needs_haproxy, running_discovery, wait_for_status
+from tests.router.helpers import running_discovery, wait_for_status
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
-
-pytestmark = needs_haproxy
 
 PORT, OTHER_PORT = INTERNAL_PORTS[0], INTERNAL_PORTS[-1]
 SOURCE_CONNECTIONS_MAX = 10

@@ -20,12 +20,11 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import Route
-from tests.router.helpers import backend, get, needs_haproxy, route
+from tests.router.helpers import backend, get, route
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import INSECURE_TLS, HttpSession
 
-pytestmark = needs_haproxy
 RECOVERY_TIMEOUT_S = 10.0
 
 

@@ -18,11 +18,10 @@ from router.haproxy.process import Haproxy
 from router.metrics import RouteMetrics, app_name
 from router.table import build_table
 from router.types import Route
-from tests.router.helpers import backend, get, needs_haproxy, route
+from tests.router.helpers import backend, get, route
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
-pytestmark = needs_haproxy
 SHOP, SHOP_API, BLOG = (
     route("shop-web", "shop.test"),
     route("shop-web", "shop.test", "/api/"),

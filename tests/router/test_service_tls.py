@@ -15,9 +15,8 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
-from tests.router.helpers import backend, get, needs_haproxy, route, running_discovery, wait_for_status
+from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
 
-pytestmark = needs_haproxy
 ROUTE = route("controller", "controller.test")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import os
-import subprocess
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
@@ -24,11 +23,11 @@ from router.sleep import holder, load
 from router.table import BackendServer
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
-from tests.router.helpers import backend, get, needs_haproxy, running_discovery, wait_for_status
+from tests.router.helpers import backend, get, running_discovery, wait_for_status
+from tests.support import machine
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
-pytestmark = needs_haproxy
 HELD_PER_APP_MAX = 50
 REQUEST = b"GET / HTTP/1.1\r\nHost: a.test\r\n\r\n"
 
@@ -325,9 +324,8 @@ async def test_held_request_times_out(app: SleepingApp, monkeypatch: pytest.Monk
     assert (status, "did not wake up" in text) == (503, True)
 
 
+@pytest.mark.needs(machine.HAPROXY_DETECTS_DISCONNECT)
 async def test_client_that_disconnects_frees_its_slot(app: SleepingApp) -> None:
-    if b"version 3.0." in await asyncio.to_thread(subprocess.check_output, ["haproxy", "-v"]):
-        pytest.skip("HAProxy 3.0 does not notice that an HTTP/1 client has closed while a Lua action waits")
     async with app.connect() as (_, writer):
         writer.write(REQUEST)
         await app.wait_for_load(1)

@@ -28,14 +28,12 @@ from tests.router.helpers import (
     EC_KEY_OPTIONS,
     RouterHarness,
     create_certificate_and_key,
-    needs_haproxy,
     port_route,
     router_harness,
 )
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until, wait_until
 
-pytestmark = needs_haproxy
 TIMEOUT_S = 30
 PROXY_V2_SIGNATURE = b"\r\n\r\n\0\r\nQUIT\n"
 POSTGRES_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/missing/initdb")).parent
@@ -265,7 +263,6 @@ def postgres_port() -> Iterator[int]:
                 server.send_signal(signal.SIGINT)
 
 
-@pytest.mark.skipif(not POSTGRES_BIN_DIR.exists(), reason="needs postgresql (Debian package)")
 async def test_postgres_clients_connect_by_sni(postgres_port: int, harness: RouterHarness, tmp_path: Path) -> None:
     port, ca_file = free_port(), await add_certificate(harness, tmp_path, "db.test")
     await harness.add(sni_route(port, "other.test", "terminate"), free_port())

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import pwd
-import shutil
 import signal
 import socket
 import subprocess
@@ -18,14 +17,10 @@ import pytest
 from hostd.types import ROUTED_UDP_PORTS_PREFIX
 from router import udp
 from router.client import Routes
-from tests.router.helpers import RouterHarness, needs_haproxy, port_route, router_harness
+from tests.router.helpers import RouterHarness, port_route, router_harness
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
-pytestmark = [
-    needs_haproxy,
-    pytest.mark.skipif(not Path(udp.STREAM_MODULE).exists(), reason="needs libnginx-mod-stream (Debian package)"),
-]
 SILENCE_S = 0.5
 ZONE = "@ 60 SOA ns admin 1 60 60 60 60\n@ 60 NS ns\nns 60 A 192.0.2.53\n"
 KNOT_CONFIG = """
@@ -94,7 +89,6 @@ def nginx_pids() -> list[int]:
     return [int(pid) for pid in result.stdout.split()]
 
 
-@pytest.mark.skipif(shutil.which("knotd") is None, reason="needs knot and knot-dnsutils (Debian packages)")
 async def test_dns_client_gets_replies_from_the_address_that_it_asked(harness: RouterHarness, tmp_path: Path) -> None:
     """See traefik/traefik#7430."""
     server_port, port = free_port(), free_port()

@@ -8,14 +8,10 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 
 @contextlib.contextmanager
 def mount_small_disk(directory: Path) -> Iterator[Path]:
     """Mount a tmpfs of 512 KiB on `directory`."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root to mount a file system")
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=512k", "none", str(directory)], check=True)
     try:
         yield directory
@@ -47,8 +43,6 @@ def fill_completely(directory: Path) -> Path:
 @contextlib.contextmanager
 def mount_real_disk(directory: Path, size_bytes: int) -> Iterator[Path]:
     """Mount a loop-backed ext4 file system of `size_bytes` on `directory`."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root to mount a file system")
     image = directory.with_name(f"{directory.name}.img")
     with image.open("wb") as file:
         file.truncate(size_bytes)

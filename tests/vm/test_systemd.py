@@ -15,20 +15,16 @@ from pathlib import Path
 import pytest
 
 from hostd.types import Job, VolumeMount
+from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, copy_images, sh
 
-BOOT_NUMBER = os.environ.get("VM_TESTS_BOOT", "")
 ROOT = Path(__file__).parents[2]
 STATE_DIR = Path("/payload/state")
 UNIT_FILE = Path("/etc/systemd/system/hostd.service")
-pytestmark = [
-    pytest.mark.needs_root,
-    pytest.mark.timeout(900),
-    pytest.mark.skipif(not BOOT_NUMBER, reason="needs a machine that may be reset: make test-vm"),
-]
-first_boot = pytest.mark.skipif(BOOT_NUMBER != "1", reason="runs before the power cut")
-second_boot = pytest.mark.skipif(BOOT_NUMBER != "2", reason="runs after the power cut")
+pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(900)]
+first_boot = pytest.mark.needs(machine.VM_FIRST_BOOT)
+second_boot = pytest.mark.needs(machine.VM_SECOND_BOOT)
 
 
 @dataclass

@@ -128,6 +128,7 @@ def test_disk_usage_counts_hard_links_once(tmp_path: Path) -> None:
     assert slug.disk_usage_bytes(tmp_path) == usage_bytes >= 100_000
 
 
+@pytest.mark.needs_root
 def test_cache_above_half_of_its_volume_is_cleared(tmp_path: Path) -> None:
     with mount_small_disk(tmp_path) as cache:
         (cache / "x").write_bytes(b"x" * 200_000)

@@ -23,6 +23,7 @@ from buildpack.builder.packs.node.manager import (
     environment,
     requested_manager,
 )
+from tests.support import machine
 
 
 @pytest.mark.parametrize(
@@ -481,7 +482,7 @@ def test_build_reports_substituted_java_version(
     assert "Building with Maven and Java 17" in capsys.readouterr().out
 
 
-@pytest.mark.skipif(not shutil.which("cargo"), reason="cargo is not installed")
+@pytest.mark.needs(machine.CARGO)
 def test_rust_slug_omits_programs_of_earlier_builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(debian, "install", lambda *_: None)  # use the host's cargo
     app = tmp_path / "app"

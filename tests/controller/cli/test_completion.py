@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -79,6 +78,4 @@ def test_bash_script_completes_a_process_type(flynn: FlynnRunner, app: str, home
 
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
 def test_shell_parses_the_script(unconfigured_flynn: FlynnRunner, shell: str) -> None:
-    if shutil.which(shell) is None:
-        pytest.skip(f"{shell} is not installed")
     subprocess.run([shell, "-n"], input=unconfigured_flynn.ok("completion", shell), text=True, check=True)

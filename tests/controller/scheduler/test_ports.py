@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 
 import pytest
@@ -70,7 +69,6 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Sto
         await reservations.assign(web_job_spec("second", 5432), 1)
 
 
-@pytest.mark.skipif(shutil.which("haproxy") is None, reason="needs haproxy (Debian package)")
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
     raw_store: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from tests.discovery.crash import hostile_clients
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 async def test_hostile_clients_cannot_exhaust_memory_read_or_write() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,7 @@ from tests.discovery.crash import rounds
 from tests.discovery.crash.rounds import CrashTestReport
 from tests.discovery.crash.targets import DiscoveryTarget, StockTarget
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:

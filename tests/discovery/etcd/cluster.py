@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import pytest
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from discovery.wire.errors import ServiceError
@@ -87,8 +85,6 @@ class TlsEtcdCluster:
 @contextmanager
 def etcd_cluster(directory: Path, address: str = "127.0.0.1") -> Iterator[TlsEtcdCluster]:
     """Run a three-member etcd on a local address."""
-    if not shutil.which("etcd"):
-        pytest.skip("needs etcd: apt-get install etcd-server")
     cluster = TlsEtcdCluster(directory, address)
     try:
         for index in range(3):

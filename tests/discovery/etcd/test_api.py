@@ -8,6 +8,7 @@ import json
 import threading
 from typing import Any
 
+import etcd3gw
 import pytest
 
 from discovery import client
@@ -216,7 +217,6 @@ async def test_status_version_and_member_endpoints_describe_the_member(raw_clien
 
 
 async def test_api_serves_unmodified_etcd3gw_client(daemon: Daemon) -> None:
-    etcd3gw = pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
         await asyncio.to_thread(use_etcd3gw, etcd3gw.client(host="127.0.0.1", port=port))
 

@@ -10,7 +10,6 @@ import asyncio
 import base64
 import functools
 import json
-import shutil
 import subprocess
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -37,8 +36,6 @@ def b64(text: str) -> str:
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Run a single-member etcd for the whole module, and yield its address."""
-    if not shutil.which("etcd"):
-        pytest.skip("needs etcd to compare with: apt-get install etcd-server")
     directory = tmp_path_factory.mktemp("etcd")
     client, peer = (f"http://127.0.0.1:{port}" for port in free_ports(2))
     with (directory / "log").open("wb") as log:

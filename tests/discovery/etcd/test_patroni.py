@@ -28,8 +28,11 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.conftest import DaemonProcess
+from tests.support import machine
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.needs(machine.PUBLIC_VENV)
 
 TIMEOUT_S = 120.0
 """The timeout of one step under load. The whole test takes about 40 s on an idle host."""
@@ -69,20 +72,6 @@ def with_private_shared_memory(command: list[str]) -> list[str]:
     drop_privileges = f"setpriv --reuid={account.pw_uid} --regid={account.pw_gid} --clear-groups"
     script = f'mount -t tmpfs none /dev/shm && exec {drop_privileges} "$@"'
     return ["unshare", "--ipc", "--mount", "sh", "-c", script, "sh", *command]
-
-
-def skip_reason() -> str:
-    if not POSTGRES_BIN_DIRS:
-        return "needs PostgreSQL: apt-get install postgresql-15"
-    if not PATRONI_PATH.exists():
-        return "needs patroni[etcd3]: make deps"
-    try:  # Fails if the checkout is under a directory that the user cannot enter.
-        child = start_unprivileged(
-            [str(PATRONI_PATH), "--version"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd="/"
-        )
-    except PermissionError:
-        return f"needs {PATRONI_PATH} to be executable by {UNPRIVILEGED_USER}: no parent directory may be private"
-    return "" if child.wait(TIMEOUT_S) == 0 else f"needs {PATRONI_PATH} to run as {UNPRIVILEGED_USER}"
 
 
 class PatroniNode:
@@ -214,8 +203,7 @@ def processes_of(directory: Path) -> list[int]:
 @pytest.fixture
 def directory() -> Iterator[Path]:
     """Yield a directory that unprivileged users can enter."""
-    if reason := skip_reason():
-        pytest.skip(reason)
+    assert POSTGRES_BIN_DIRS, "PostgreSQL is not installed: make deps"
     path = Path(tempfile.mkdtemp(prefix="patroni-"))
     path.chmod(0o755)
     yield path

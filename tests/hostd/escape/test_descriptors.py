@@ -9,7 +9,6 @@ source then escapes.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
@@ -27,7 +26,7 @@ from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state
 from vagrant.lab.node import node as new_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 FD_NUMBERS, HOST_ROOT_FDS = range(64), range(HOST_ROOT_FD, HOST_ROOT_FD + 1)
 SELF_FD_PATH, THREAD_FD_PATH, INIT_FD_PATH = "/proc/self/fd/{}", "/proc/thread-self/fd/{}", "/proc/1/fd/{}"

@@ -13,6 +13,7 @@ import itertools
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -25,18 +26,16 @@ import pytest
 from hostd.runtime.spawner import native
 from hostd.types import VolumeMount
 from tests.hostd.escape.attempts import ATTEMPTS
+from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
 
-pytestmark = [
-    pytest.mark.needs_root,
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(os.uname().machine != "x86_64", reason="the attempts use x86_64 syscall numbers"),
-]
+pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.X86_64)]  # for the system call numbers
 TEST_DIR = Path(__file__).parent
 GATEWAY_IP, HOST_IP, EXTERNAL_IP, METADATA_IP = "100.102.0.1", "192.0.2.1", "192.0.2.2", "169.254.169.254"
 HOST_PORT = 9999
+NETLINK_AUDIT = 9
 INT80_SOURCE = 'int int80(int eax, int ebx) { __asm__ volatile("int $0x80" : "+a"(eax) : "b"(ebx)); return eax; }'
 STORE_PORT, OWN_PREFIX, OTHER_PREFIX = 1111, "/escape/own/", "/escape/other/"
 STORE_ATTEMPTS = ["write a store key of another job"]
@@ -167,16 +166,34 @@ A process in a cgroup namespace may then not write the limits of the namespace's
 "Cgroups delegation: mounting with nsdelegate".
 """
 
-FEATURE_PATHS = {
-    "open sysrq-trigger": Path("/proc/sysrq-trigger"),
-    "init_module": Path("/proc/modules"),
-    "delete_module": Path("/proc/modules"),
-    "kexec_load": Path("/sys/kernel/kexec_loaded"),
-    "list /sys/firmware": Path("/sys/firmware/acpi"),
-    "open the default IRQ affinity for writing": Path("/proc/irq/default_smp_affinity"),
+VSOCK = machine.kernel_socket("vsock", socket.AF_VSOCK, socket.SOCK_STREAM)
+KERNEL_FEATURE_BY_ATTEMPT = {
+    "open sysrq-trigger": machine.kernel_file("/proc/sysrq-trigger"),
+    "init_module": machine.kernel_file("/proc/modules"),
+    "delete_module": machine.kernel_file("/proc/modules"),
+    "list /sys/firmware": machine.kernel_file("/sys/firmware/acpi"),
+    "open the default IRQ affinity for writing": machine.kernel_file("/proc/irq/default_smp_affinity"),
+    "kexec_load": machine.system_call("kexec_load", 246),
+    "swapon": machine.system_call("swapon", 167),
+    "acct": machine.system_call("acct", 163),
+    "iopl": machine.system_call("iopl", 172),
+    "ioperm": machine.system_call("ioperm", 173),
+    "fanotify": machine.system_call("fanotify_init", 300),
+    "bpf": machine.system_call("bpf", 321),
+    "perf_event_open": machine.system_call("perf_event_open", 298),
+    "userfaultfd": machine.system_call("userfaultfd", 323),
+    "io_uring": machine.system_call("io_uring_setup", 425),
+    "add_key": machine.system_call("add_key", 248),
+    "request_key": machine.system_call("request_key", 249),
+    "keyctl": machine.system_call("keyctl", 250),
+    "open a file by its handle": machine.system_call("open_by_handle_at", 304),
+    "open a raw IPv6 socket": machine.IPV6,
+    "open a packet socket": machine.kernel_socket("packet", socket.AF_PACKET, socket.SOCK_RAW),
+    "open an audit netlink socket": machine.kernel_socket("audit", socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_AUDIT),
+    "open a vsock socket": VSOCK,
+    "open a vsock socket with high bits set in the family": VSOCK,
 }
-"""For each attempt, a path that exists if the kernel has the feature."""
-UNSUPPORTED_ERRNOS = {"ENOSYS", "EAFNOSUPPORT", "EPROTONOSUPPORT", "EOPNOTSUPP"}
+"""The attempts that can succeed only if the kernel was built with an optional feature."""
 
 
 @dataclass
@@ -381,13 +398,11 @@ def test_job_that_may_mount_gains_nothing_else(suite: EscapeSuite, can_mount_ove
 @pytest.mark.parametrize("name", PROTECTIONS_BY_ATTEMPT)
 def test_attempt_succeeds_without_protection(suite: EscapeSuite, name: str) -> None:
     """Run the same attempt with its protections disabled."""
-    if name in FEATURE_PATHS and not FEATURE_PATHS[name].exists():
-        pytest.skip(f"the kernel lacks this feature: {FEATURE_PATHS[name]} does not exist")
+    if name in KERNEL_FEATURE_BY_ATTEMPT:
+        machine.require(KERNEL_FEATURE_BY_ATTEMPT[name])
     result = suite.run(
         [name], (*PROTECTIONS_BY_ATTEMPT[name], *(NSDELEGATE_PROTECTIONS.get(name, ()) if has_nsdelegate() else ()))
     )[name]
-    if result in UNSUPPORTED_ERRNOS:
-        pytest.skip(f"the kernel lacks this feature: {result}")
     assert result == "ESCAPED"
 
 

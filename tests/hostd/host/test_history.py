@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
@@ -71,7 +70,6 @@ def test_corrupt_file_is_replaced(history: HistoryDatabase, tmp_path: Path, inta
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_full_disk_leaves_a_gap_and_the_history_readable(history: HistoryDatabase, tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", tmp_path], check=True)
     try:
@@ -114,7 +112,6 @@ def test_replaced_or_silent_router_causes_no_spike() -> None:
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_node_records_an_app_for_a_caller_with_another_clock() -> None:
     with up_node(has_discovery=False) as node:
         node.start(node.spec("sleeper", "/bin/sleep", "600", labels={"app": "shop"}))

@@ -178,7 +178,6 @@ BUSY_SCRIPT = (
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_busy_job_is_measured(node: LabNode) -> None:
     spec = node.web("worker")
     node.start(msgspec.structs.replace(spec, args=("/usr/bin/python3", "-c", BUSY_SCRIPT)))
@@ -218,7 +217,6 @@ def test_busy_job_is_measured(node: LabNode) -> None:
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_stats_and_top_print_tables(node: LabNode) -> None:
     node.start(node.spec("sleeper", "/bin/sleep", "600"))
     wait_until("the job is running", lambda: node.job("sleeper").status == "running")
@@ -238,7 +236,6 @@ def test_stats_and_top_print_tables(node: LabNode) -> None:
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_replacement_spawner_is_measured(node: LabNode) -> None:
     pid_file = node.run_dir / "spawner.pid"
     old_pid = int(pid_file.read_text())

@@ -24,7 +24,7 @@ from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 from vagrant.lab.sandbox import cgroups
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 @pytest.fixture(scope="module")

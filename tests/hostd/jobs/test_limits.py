@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from hostd.runtime.cgroup.detect import find_mounts, open_cgroups
+from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.types import MIB, Resources
+from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, up_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 MEMORY_HOG_SCRIPT = "exec python3 -c \"x = bytearray(512 << 20); print('not reached')\""
 FORK_BOMB_SCRIPT = "import os\nwhile True:\n    try: os.fork()\n    except OSError: pass\n"
@@ -71,9 +71,8 @@ def test_pids_limit_is_logged_while_a_fork_bomb_runs(node: LabNode) -> None:
     assert node.stop("bomb").end_reason == "stopped"
 
 
+@pytest.mark.needs(machine.CGROUP_V2_MOUNT)  # for its freezer
 def test_restart_thaws_frozen_jobs_and_keeps_batch_jobs_idle(node: LabNode) -> None:
-    if find_mounts().v2 is None:
-        pytest.skip("needs the freezer of cgroup v2")
     cgroups = open_cgroups(node.name)
 
     def cgroup_file(job_id: str, name: str) -> Path:
@@ -113,9 +112,8 @@ def test_io_limit_throttles_writes(node: LabNode) -> None:
     assert float(node.log("writer")[-1]) > 1.4
 
 
+@pytest.mark.needs(machine.CGROUP_V1)  # v2 also throttles buffered writes
 def test_unenforceable_limit_is_logged(node: LabNode) -> None:
-    if node.status().cgroup_version == 2:
-        pytest.skip("cgroup v2 also throttles buffered writes")
     resources = Resources(io_write_bytes_per_s=64 * MIB)
     node.start(node.spec("unenforced", "/bin/sleep", "600", resources=resources))
     wait_until("the warning is logged", lambda: any("not enforced" in line for line in node.log("unenforced")))

@@ -16,7 +16,7 @@ from hostd.types import TERMINAL_JOB_STATUSES, Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, is_dead, up_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 
 
 @pytest.fixture(scope="module")

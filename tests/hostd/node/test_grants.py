@@ -272,7 +272,6 @@ def test_private_key_is_neither_shown_nor_stored(node: LabNode) -> None:
 
 @pytest.mark.needs_root
 def test_unprivileged_job_can_access_the_store_with_etcd3gw(node: LabNode) -> None:
-    pytest.importorskip("etcd3gw", reason="the client under test: pip install etcd3gw")
     packages = sysconfig.get_paths()["purelib"]
     result = node.start(
         spec_with_grant(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +20,7 @@ from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until, wait_unt
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = pytest.mark.needs_root
 API_URL = "https://192.0.2.1:1113"
 
 CONCURRENT_STARTS_SCRIPT = """

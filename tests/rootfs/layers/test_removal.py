@@ -82,7 +82,6 @@ def test_root_may_be_a_symlink_a_file_or_missing(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to mount")
 def test_busy_entry_is_reported_and_the_rest_is_removed(tmp_path: Path) -> None:
     tree = tmp_path / "tree"
     (tree / "a" / "busy").mkdir(parents=True)

@@ -473,7 +473,6 @@ def test_invalid_derived_name_suggests_the_name_option(store: ImageStore, tmp_pa
         import_images(store, tmp_path / "nosuch")
 
 
-@pytest.mark.skipif(shutil.which("skopeo") is None, reason="needs skopeo")
 @pytest.mark.parametrize(
     "destination_template", ["oci-archive:{}/x.tar:team/app:7", "docker-archive:{}/x.tar:team/app:7", "oci:{}/x.tar:7"]
 )

@@ -1,7 +1,6 @@
 """Tests for pulling from a real registry and from a fake one that misbehaves."""
 
 import os
-import shutil
 import socket
 import subprocess
 import sys
@@ -82,12 +81,7 @@ def has_only_complete_blobs(store: ImageStore) -> bool:
 
 # --- real registry
 
-needs_registry = pytest.mark.skipif(
-    not (shutil.which("docker-registry") and shutil.which("skopeo")), reason="needs docker-registry and skopeo"
-)
 
-
-@needs_registry
 def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore, tmp_path: Path) -> None:
     write_layout(tmp_path / "layout", image())
     credentials = RegistryCredentials(USER, PASSWORD)
@@ -122,7 +116,6 @@ def test_image_is_pulled_from_a_real_registry_with_a_password(store: ImageStore,
             pull(store, parse(f"{name}/team/app:1.2"), name="y", credentials=credentials)
 
 
-@needs_registry
 def test_tls_uses_the_hosts_trusted_cas(store: ImageStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificate, combined_pem = create_certificate(tmp_path)
     write_layout(tmp_path / "layout", image())

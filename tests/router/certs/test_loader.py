@@ -31,11 +31,9 @@ from router.daemon import RouterDaemon
 from router.haproxy import runtime_api
 from router.haproxy.config import HaproxySettings
 from router.types import CertificateRecord, EdgeSettings
-from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, needs_haproxy, route, running_discovery
+from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
-
-pytestmark = needs_haproxy
 
 
 def new_record(name: str, *alt_names: str, owner: str = "") -> CertificateRecord:

@@ -16,10 +16,9 @@ from router.client import access_log_prefix, basic_auth_digest
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import AppPolicy, BasicAuthUser
-from tests.router.helpers import backend, get, needs_haproxy, route
+from tests.router.helpers import backend, get, route
 from tests.support.waiting import async_wait_until
 
-pytestmark = needs_haproxy
 LOGIN = BasicAuthUser(username="u", digest=basic_auth_digest("private.test/", "u", "secret"))
 ROUTES = [
     route("web", "shop.test", owner="shop"),

@@ -27,22 +27,13 @@ from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import AppPolicy, BasicAuthUser, CertificateRecord, CertificateSource, EdgeSettings, Route
-from tests.router.helpers import backend, needs_haproxy, port_route, route
+from tests.router.helpers import backend, port_route, route
+from tests.support import machine
 from tests.support.ports import free_port
 from tests.support.web import INSECURE_TLS
 
-pytestmark = needs_haproxy
 LOGIN = "Authorization: Basic " + base64.b64encode("ann:pä ss:word".encode()).decode()
 CHALLENGE = "/.well-known/acme-challenge/"
-
-
-def has_ipv6() -> bool:
-    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
-        return True
-    return False
-
-
-needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="needs IPv6 on the loopback device")
 
 
 @dataclass(frozen=True)
@@ -395,7 +386,7 @@ async def test_large_headers_pass_up_to_the_limit(edge: EdgeUnderTest) -> None:
         assert await edge.status("a.test", "/", "Cookie: " + "x" * size_bytes) == 431
 
 
-@needs_ipv6
+@pytest.mark.needs(machine.IPV6_LOOPBACK)
 async def test_public_ports_serve_both_address_families(edge: EdgeUnderTest, settings: HaproxySettings) -> None:
     edge.haproxy = Haproxy(replace(settings, bind_address=""))
     token, port = "0123456789abcdef" * 2, free_port()

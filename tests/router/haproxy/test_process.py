@@ -23,12 +23,10 @@ from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import EdgeSettings, Route
-from tests.router.helpers import backend, create_certificate_and_key, get, needs_haproxy, route
+from tests.router.helpers import backend, create_certificate_and_key, get, route
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
-
-pytestmark = needs_haproxy
 
 
 async def test_requests_are_routed_by_host_then_longest_path_then_wildcard(

@@ -27,12 +27,11 @@ from router.certs.acme.renewal import certificate_id
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
-from tests.router.helpers import needs_haproxy, route, running_discovery
+from tests.router.helpers import route, running_discovery
 from tests.support.acme import CaExchange, CannedResponse, KnotServer, PebbleCa, problem, running_knot, running_pebble
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
-pytestmark = needs_haproxy
 SERVERS_ADDRESS, ROUTER_ADDRESS = "127.0.0.2", "127.0.0.1"
 TIMEOUT_S = 120
 KNSUPDATE_HOOK = """#!/bin/sh

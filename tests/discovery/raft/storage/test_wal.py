@@ -293,8 +293,6 @@ def test_term_and_vote_survive_rotation_and_compaction(tmp_path: Path) -> None:
 
 @pytest.mark.needs_root
 def test_reserve_absorbs_writes_when_the_disk_suddenly_fills(tmp_path: Path) -> None:
-    if os.geteuid() != 0:
-        pytest.skip("needs root: mounts a tmpfs")
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4m", "none", str(tmp_path)], check=True)
     try:
         entries = write_entries(tmp_path, 3)

@@ -17,6 +17,7 @@ from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Resources
 from netns.errors import KernelError
+from tests.support import machine
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 PARENT_CGROUP = f"hostd-test-{os.getpid()}"
@@ -31,16 +32,27 @@ def directories_below(parent: str) -> list[Path]:
 
 
 @pytest.fixture(params=["detected", "unified", "v1"])
-async def step(request: pytest.FixtureRequest) -> AsyncIterator[CgroupStep]:
-    """Yield a step for the detected version, for v2 with its available controllers, or for v1 without v2."""
-    mounts = find_mounts()
+def hierarchy(request: pytest.FixtureRequest) -> str:
+    """The detected version, v2 with its available controllers, or v1 without v2."""
     if request.param == "unified":
-        if mounts.v2 is None:
-            pytest.skip("needs a cgroup v2 mount")
-        step: CgroupStep = CgroupV2(mounts.v2, PARENT_CGROUP, find_disk(ON_DISK_DIR))
+        machine.require(machine.CGROUP_V2_MOUNT)
     elif request.param == "v1":
-        if not {"memory", "pids", "cpu", "freezer"} <= set(mounts.v1):
-            pytest.skip("needs cgroup v1")
+        require_controllers("v1", "memory", "pids", "cpu", "freezer")
+    return str(request.param)
+
+
+def require_controllers(hierarchy: str, *names: str) -> None:
+    version = {"detected": machine.cgroup_version(), "unified": 2, "v1": 1}[hierarchy]
+    machine.require(*(machine.cgroup_controller(version, name) for name in names))
+
+
+@pytest.fixture
+async def step(hierarchy: str) -> AsyncIterator[CgroupStep]:
+    mounts = find_mounts()
+    if hierarchy == "unified":
+        assert mounts.v2 is not None
+        step: CgroupStep = CgroupV2(mounts.v2, PARENT_CGROUP, find_disk(ON_DISK_DIR))
+    elif hierarchy == "v1":
         step = open_cgroups(PARENT_CGROUP, CgroupMounts(v1=mounts.v1, v2=None), find_disk(ON_DISK_DIR))
     else:
         step = open_cgroups(PARENT_CGROUP, device=find_disk(ON_DISK_DIR))
@@ -63,6 +75,13 @@ def wait_until_in_cgroup(process: subprocess.Popen[bytes]) -> None:
 
 
 @pytest.mark.needs_root
+@pytest.mark.needs(machine.VAR_TMP_ON_DISK)
+async def test_available_controllers_are_not_reported_as_missing(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "memory", "swap", "pids", "cpu", "io")
+    assert step.missing_controllers == ()
+
+
+@pytest.mark.needs_root
 async def test_kill_and_undo_leave_no_process_or_cgroup(step: CgroupStep) -> None:
     state = await step.apply("job-1", Resources())
     with start_in_cgroup(state, "sleep 60 & sleep 60") as process:
@@ -79,9 +98,8 @@ async def test_kill_and_undo_leave_no_process_or_cgroup(step: CgroupStep) -> Non
 
 
 @pytest.mark.needs_root
-async def test_kill_stops_a_fork_bomb(step: CgroupStep) -> None:
-    if "pids" in step.missing_controllers:
-        pytest.skip("needs the pids controller to contain the fork bomb")
+async def test_kill_stops_a_fork_bomb(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "pids")
     state = await step.apply("bomb", Resources(pids_max=100))
     # A shell exits when a fork fails, so the fork bomb is written in Python.
     with start_in_cgroup(state, f"trap '' TERM; exec /usr/bin/python3 -SIc '{FORK_BOMB_SCRIPT}'") as process:
@@ -93,9 +111,8 @@ async def test_kill_stops_a_fork_bomb(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep) -> None:
-    if "cpu" in step.missing_controllers:
-        pytest.skip("needs the cpu controller")
+async def test_batch_job_yields_the_cpu_and_can_be_killed(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "cpu")
     core = min(os.sched_getaffinity(0))
     busy_loop, processes = f"exec taskset -c {core} sh -c 'while :; do :; done'", []
     for job_id, resources in (("batch", Resources(is_batch=True, cpu_weight=4000)), ("service", Resources())):
@@ -125,9 +142,8 @@ async def test_undo_kills_remaining_processes(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> None:
-    if step.missing_controllers:
-        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
+async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "memory", "swap", "pids", "cpu")
     resources = Resources(memory_bytes=16 * MIB, pids_max=8, cpu_quota_millicores=500)
     state = await step.apply("small", resources)
     with start_in_cgroup(state, "sleep 1 & sleep 1 & head -c 64M /dev/zero | tail -c 64M > /dev/null") as process:
@@ -145,18 +161,16 @@ async def test_limits_are_enforced_and_usage_is_reported(step: CgroupStep) -> No
 
 
 @pytest.mark.needs_root
-async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupStep) -> None:
-    if step.missing_controllers:
-        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
+async def test_rejected_limit_names_the_file_and_leaves_no_cgroup(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "pids")
     with pytest.raises(KernelError, match=r"pids\.max"):
         await step.apply("wrong", Resources(pids_max=-5))
     assert step.list_job_ids() == ()
 
 
 @pytest.mark.needs_root
-async def test_cpu_quota_throttles(step: CgroupStep) -> None:
-    if "cpu" in step.missing_controllers:
-        pytest.skip("needs the cpu controller")
+async def test_cpu_quota_throttles(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "cpu")
     state = await step.apply("spin", Resources(cpu_quota_millicores=200))
     with start_in_cgroup(state, "while :; do :; done") as process:
         wait_until_in_cgroup(process)
@@ -170,9 +184,11 @@ async def test_cpu_quota_throttles(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_io_limit_throttles_direct_io_and_usage_is_reported(step: CgroupStep, disk_file: Path) -> None:
-    if step.missing_controllers:
-        pytest.skip(f"needs the controllers {', '.join(step.missing_controllers)}")
+@pytest.mark.needs(machine.VAR_TMP_ON_DISK)
+async def test_io_limit_throttles_direct_io_and_usage_is_reported(
+    step: CgroupStep, hierarchy: str, disk_file: Path
+) -> None:
+    require_controllers(hierarchy, "io")
     limits = Resources(io_write_bytes_per_s=4 * MIB, io_read_bytes_per_s=8 * MIB)
     state = await step.apply("disk", limits)
     started_s = time.monotonic()
@@ -226,9 +242,8 @@ async def test_frozen_job_uses_no_cpu_until_thawed(step: CgroupStep) -> None:
 
 
 @pytest.mark.needs_root
-async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep) -> None:
-    if {"memory", "pids"} & set(step.missing_controllers):
-        pytest.skip("needs the memory and pids controllers")
+async def test_limit_events_are_counted_while_the_job_runs(step: CgroupStep, hierarchy: str) -> None:
+    require_controllers(hierarchy, "memory", "pids")
     state = await step.apply("limited", Resources(memory_bytes=16 * MIB, pids_max=20))
     script = f"head -c 64M /dev/zero | tail -c 64M >/dev/null; exec /usr/bin/python3 -SIc '{FORK_BOMB_SCRIPT}'"
     with start_in_cgroup(state, script) as process:

@@ -21,10 +21,11 @@ from hostd.config import HostdConfig
 from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_node_network
 from hostd.types import Port
-from netns import nat_legacy, nat_nft, sysctls
+from netns import nat_nft, sysctls
 from netns.links import link_index
 from router.haproxy.ports import ListeningSockets
 from tests.netns import namespaces, topology
+from tests.support import machine
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
@@ -45,8 +46,6 @@ def spawner(external_network: topology.ExternalNetwork) -> Iterator[topology.InP
 
 @pytest.fixture(params=["nft", "legacy"])
 def config(request: pytest.FixtureRequest, tmp_path: Path) -> HostdConfig:
-    if request.param == "legacy" and not nat_legacy.is_installed():
-        pytest.skip("needs python-iptables: pip install hostd[legacy]")
     return topology.config(tmp_path, "testnet", nat_backend=request.param, netns_pool_count=2)
 
 
@@ -288,9 +287,8 @@ async def test_flushed_rules_are_restored(
     assert step.sysctls()["ipv4.ip_forward"] == "1"
 
 
+@pytest.mark.parametrize("config", ["nft"], indirect=True)  # Legacy iptables has no generation counter.
 async def test_rules_are_rewritten_only_after_a_change(config: HostdConfig, step: NetworkStep) -> None:
-    if step.backend != "nft":
-        pytest.skip("legacy iptables has no generation counter")
     async with asyncio.TaskGroup() as group:
         run_task = group.create_task(step.run())
         await async_wait_until("the pool is full", lambda: step.pool_size == 2)
@@ -304,9 +302,9 @@ async def test_rules_are_rewritten_only_after_a_change(config: HostdConfig, step
         run_task.cancel()
 
 
+@pytest.mark.parametrize("config", ["nft"], indirect=True)
 async def test_apply_and_undo_survive_a_firewall_reload(step: NetworkStep, spawner: topology.InProcessSpawner) -> None:
-    if step.backend != "nft":
-        pytest.skip("flushed legacy chains raise no error; the periodic repair restores them")
+    """Flushed legacy chains raise no error. With that backend, the periodic repair restores them."""
 
     def reload_firewall() -> None:
         run_command("nft flush ruleset")
@@ -376,11 +374,10 @@ async def test_active_udp_client_is_redirected_to_the_next_job(
             await step.undo(job_id)
 
 
+@pytest.mark.needs(machine.BR_NETFILTER)
 async def test_bridge_netfilter_is_disabled_and_restored(
     config: HostdConfig, spawner: topology.InProcessSpawner, external_network: topology.ExternalNetwork
 ) -> None:
-    if sysctls.read("bridge/bridge-nf-call-iptables") is None:
-        pytest.skip("needs br_netfilter")
     sysctls.write("bridge/bridge-nf-call-iptables", "1")
     step = create_step(config, spawner)
     await step.prepare()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import fcntl
-import os
 import struct
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from hostd.admission import USERNS_ID_COUNT, check
 from hostd.errors import InvalidSpec
 from hostd.runtime.security.idmap import FIRST_CONTAINER_UID, LAST_CONTAINER_UID, UidAllocator
 from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources, VolumeMount
+from tests.support import machine
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, sh, up_node
 
@@ -136,7 +136,6 @@ def uid_map(pid: int) -> list[int]:
 
 
 @pytest.mark.needs_root
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 class TestRealJobs:
     """Jobs on a real node."""
 
@@ -236,10 +235,9 @@ class TestRealJobs:
         assert 2 <= int(lines[2]) <= 8
         assert lines[3:] == []
 
+    @pytest.mark.needs(machine.CGROUP_V1)
     def test_job_sees_all_controllers_that_the_jvm_needs(self, node: LabNode) -> None:
         """If a controller is missing, the JVM ignores the limits and uses a quarter of the host's memory."""
-        if node.status().cgroup_version != 1:
-            pytest.skip("needs cgroup v1")
         lines = run_script(node, "jvm", "grep ' - cgroup ' /proc/self/mountinfo; cat /sys/fs/cgroup/cpuset/cpuset.cpus")
         controllers = {option for line in lines[:-1] for option in line.split()[-1].split(",")}
         assert {"memory", "cpu", "cpuacct", "cpuset"} <= controllers

@@ -16,6 +16,7 @@ from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.runtime.security.seccomp import PROFILE_PATH, SeccompCache, compile_profile, kernel_version
 from hostd.runtime.security.seccomp_overrides import BIND_MOUNTS
+from tests.support import machine
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 NATIVE_AUDIT_ARCH = {"x86_64": 0xC000003E, "aarch64": 0xC00000B7}[os.uname().machine]
@@ -160,7 +161,7 @@ def test_vsock_is_denied(program: bytes) -> None:
         assert run_filter(program, "socket", 48, 1, 0) == RET_ENOSYS
 
 
-@pytest.mark.skipif(os.uname().machine != "x86_64", reason="needs x86_64 for i386 syscalls")
+@pytest.mark.needs(machine.X86_64)
 def test_overrides_also_apply_to_i386_syscalls(program: bytes) -> None:
     i386, socketcall, socket, clone, unshare = 0x40000003, 102, 359, 120, 310
     # The filter cannot read socketcall's arguments.

@@ -17,9 +17,10 @@ from hostd.runtime.storage.temp_disks import TempDisk, TempDiskPool
 from hostd.types import MIB
 from netns import syscalls
 from netns.errors import KernelError
+from tests.support import machine
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.needs_root, pytest.mark.needs(machine.LOOP_EXT4)]
 
 SIZE_BYTES = 32 * MIB
 
@@ -40,8 +41,7 @@ def loop_devices_in(directory: Path) -> list[str]:
 async def pool(tmp_path: Path) -> AsyncIterator[TempDiskPool]:
     disk_pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=2)
     await asyncio.to_thread(disk_pool.open)
-    if disk_pool.unavailable_reason:
-        pytest.skip(f"this kernel does not support temp disks: {disk_pool.unavailable_reason}")
+    assert disk_pool.unavailable_reason == ""
     yield disk_pool
     await asyncio.to_thread(disk_pool.close)
     wait_until("the loop devices are freed", lambda: not loop_devices_in(tmp_path))
@@ -122,8 +122,7 @@ def test_deleted_file_frees_host_space(tmp_path: Path) -> None:
     pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
     try:
         pool.open()
-        if pool.unavailable_reason:
-            pytest.skip(pool.unavailable_reason)
+        assert pool.unavailable_reason == ""
 
         def host_used_bytes() -> int:
             usage = os.statvfs(tmp_path)
@@ -172,8 +171,7 @@ def test_killing_the_owner_frees_loop_device_and_file(tmp_path: Path) -> None:
         [sys.executable, "-c", program], stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[4]
     )
     assert owner.stdout is not None
-    if reason := owner.stdout.readline().strip():
-        pytest.skip(reason)
+    assert owner.stdout.readline() == "\n"
     assert loop_devices_in(tmp_path)
     owner.kill()
     owner.wait()
@@ -212,8 +210,7 @@ async def test_disk_is_usable_without_direct_io_support(tmp_path: Path, monkeypa
     pool = TempDiskPool(tmp_path, size_bytes=SIZE_BYTES, pool_size=1)
     await asyncio.to_thread(pool.open)
     try:
-        if pool.unavailable_reason:
-            pytest.skip(pool.unavailable_reason)
+        assert pool.unavailable_reason == ""
         disk = await pool.take(SIZE_BYTES)
         disk.enable_direct_io()
         assert not uses_direct_io(disk)
