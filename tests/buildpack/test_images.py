@@ -23,7 +23,7 @@ from tests.buildpack.image_chroot import (
     unpack_slug,
 )
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 async def test_express_example_builds_and_serves(

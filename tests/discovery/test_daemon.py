@@ -50,6 +50,7 @@ class ConcurrentWriters:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.slow
 async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProcess, seed: int) -> None:
     rng = random.Random(seed)
     process.start()

@@ -6,7 +6,7 @@ import pytest
 
 from tests.hostd import crash_recovery
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
 
 
 def test_random_kills_lose_no_jobs_and_leak_nothing() -> None:

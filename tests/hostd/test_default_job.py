@@ -152,6 +152,7 @@ def test_very_deep_directory_tree_is_deleted_with_its_job(node: LabNode) -> None
     assert node.log("deep")
 
 
+@pytest.mark.slow
 def test_connection_to_a_dead_peer_fails_within_a_minute(node: LabNode) -> None:
     """With the kernel's default, an app would wait 15 minutes for a database that has lost power."""
     sender_script = f"""

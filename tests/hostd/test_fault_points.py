@@ -18,7 +18,7 @@ from tests.hostd.faulty_daemon import LAUNCH_POINTS, STOP_POINTS, UNDO_POINTS
 from tests.support.waiting import wait_until
 from vagrant.lab.node import kernel_state, node
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
 VICTIMS = ("hostd", "spawner", "both")
 _SHORT_SCRIPT = "echo run >> /runs/$NAME; for i in 1 2 3 4 5; do echo o $i; echo e $i >&2; done; sleep 0.2; exit 3"
 _LONG_SCRIPT = "trap '$ON_TERM' TERM; echo run >> /runs/$NAME; echo ready; while :; do sleep 0.05; done"

@@ -22,7 +22,7 @@ from tests.rootfs.tars import device, directory, file, link, tar_of
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 from vagrant.lab.node import LabNode, node, sh
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
 # some hosts do not allow podman's higher defaults
 ULIMITS = ("--ulimit", "nofile=1024:1024", "--ulimit", "nproc=1000:1000")
 IMAGE_PROGRAMS = ("cat", "env", "id", "ls", "sort", "stat")

@@ -222,6 +222,7 @@ def h2_request(stream: int, flags: int) -> bytes:
     ids=["one-address", "silent", "silent-tls", "half-request", "half-body", "silent-h2", "half-request-h2"],
 )
 @pytest.mark.usefixtures("stalled_instance")
+@pytest.mark.slow
 async def test_5100_idle_clients_do_not_starve_other_apps(
     haproxy: Haproxy, settings: HaproxySettings, port_setting: str, payload: bytes, address_count: int
 ) -> None:

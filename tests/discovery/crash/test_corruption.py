@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.discovery.crash import corruption
+
+pytestmark = pytest.mark.slow
 
 
 async def test_corrupt_files_and_failing_disks_never_produce_wrong_data(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from tests.discovery.crash import rounds
 from tests.discovery.crash.rounds import CrashTestReport
 from tests.discovery.crash.targets import DiscoveryTarget, StockTarget
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
 
 
 async def test_stock_pysyncobj_fails_the_crash_test(tmp_path: Path) -> None:

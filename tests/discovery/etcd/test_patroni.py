@@ -32,7 +32,7 @@ from tests.support import machine
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.needs(machine.PUBLIC_VENV)
+pytestmark = [pytest.mark.slow, pytest.mark.needs(machine.PUBLIC_VENV)]
 
 TIMEOUT_S = 120.0
 """The timeout of one step under load. The whole test takes about 40 s on an idle host."""

@@ -173,6 +173,7 @@ class SimulatedPowerFailure(BaseException):
 
 
 @pytest.mark.parametrize("step", range(12))
+@pytest.mark.slow
 async def test_crash_at_any_step_leaves_the_old_store_or_the_new_one(
     store_process: DaemonProcess, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
 ) -> None:

@@ -228,6 +228,7 @@ def test_grants_survive_a_hostd_outage_and_those_of_ended_jobs_are_revoked(node:
 
 @pytest.mark.needs_root
 @pytest.mark.parametrize("point", GRANT_POINTS)
+@pytest.mark.slow
 def test_crash_while_granting_or_revoking_leaves_no_grant(node: LabNode, point: str) -> None:
     job_id, fault_file = point.replace(".", "-").replace(" ", "-"), node.directory / "fault"
     node.kill_daemon()

@@ -16,7 +16,7 @@ from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig, StoredLayer
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture

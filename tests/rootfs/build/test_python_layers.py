@@ -80,12 +80,14 @@ def test_hash_covers_names_contents_and_modes() -> None:
     assert python_layers.hash_files(reversed(base_files)) == python_layers.hash_files(base_files)
 
 
+@pytest.mark.slow
 def test_missing_wheel_is_reported(tmp_path: Path) -> None:
     wheel = Wheel(requirement=f"{tmp_path}/nosuch-1-py3-none-any.whl", sha256=("0" * 64,), files={})
     with pytest.raises(ImageBuildFailed, match="nosuch"):
         python_layers.wheel_files(wheel, tmp_path)
 
 
+@pytest.mark.slow
 def test_wheel_with_wrong_hash_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "tool-1-py3-none-any.whl"
     with zipfile.ZipFile(path, "w") as archive:
