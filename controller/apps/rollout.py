@@ -258,8 +258,11 @@ class Rollout:
             self._stable_types.add(type)
 
     def _launching_job(self, release_id: str, type: str) -> Job | None:
-        """Return a job that its node is still preparing, so that its process does not exist yet."""
-        return next((job for job in self._jobs(release_id, type) if job.status == "starting"), None)
+        """Return a job that its node is still preparing, so that its process does not exist yet.
+
+        hostd publishes no event for `starting`, so such a job usually still appears as `pending`.
+        """
+        return next((job for job in self._jobs(release_id, type) if job.status in ("pending", "starting")), None)
 
     def _first_failure(self, release_id: str, type: str) -> Job | None:
         """Return the first job that has ended unexpectedly during the rollout and so fails the deployment.
