@@ -13,6 +13,8 @@ A job's arguments select its behaviour:
     invalid-spec        is rejected as invalid
 
 If the arguments contain one of `programs`, the job runs as a real local process with `PORT` set.
+
+`test_host_contract.py` runs the same tests against this fake and the real hostd.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ import itertools
 import os
 import sys
 from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import msgspec
@@ -32,7 +34,7 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.attach import frames
-from discovery.wire.errors import ErrorBody, NotFound, ServiceError, Unavailable
+from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import (
     RESPONSE_SENT,
     Endpoint,
@@ -44,11 +46,24 @@ from discovery.wire.http.server import (
     open_websocket,
     send_events,
 )
-from hostd.errors import HostFull, InvalidSpec, JobNotFound, PortTaken, VolumeInUse
+from hostd import admission
+from hostd.errors import (
+    HostFull,
+    ImageNotFound,
+    InvalidSpec,
+    JobExists,
+    JobNotFound,
+    JobNotRunning,
+    LaunchFailed,
+    PortTaken,
+    VolumeInUse,
+    VolumeMissing,
+)
 from hostd.fencing import Fence
 from hostd.node.ca import ensure_node_certificates
 from hostd.types import (
     API_VERSION,
+    HISTORY_POINT_COUNTS,
     TERMINAL_JOB_STATUSES,
     ClusterReport,
     Condition,
@@ -72,10 +87,12 @@ from hostd.types import (
     Volume,
     VolumeSource,
     parse_volume_name,
+    redact_secrets,
 )
 from tests.support.ports import free_port
 
 DIGEST = "sha256:" + "a" * 64
+LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
 class FakeHost:
@@ -90,7 +107,7 @@ class FakeHost:
         self.attach_delay_s = 0.0
         self.lines: dict[str, list[LogLine]] = {}
         self.images = {
-            name: HostImage(name=name, digest=DIGEST, layers=(LayerRef(digest=DIGEST, size_bytes=1),))
+            name: HostImage(name=name, digest=DIGEST, layers=LAYERS)
             for name in ("system", "system-dashboard", "stack", "build")
         }
         self.volumes: set[str] = set()
@@ -115,9 +132,10 @@ class FakeHost:
         self._group = asyncio.TaskGroup()
         self._tasks: list[asyncio.Task[None]] = []
         self._queues: set[asyncio.Queue[JobEvent]] = set()
-        self._sequence = itertools.count(1)
+        self._sequence = 0
         self._ports = itertools.count(55000)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._process_job_ids: set[str] = set()
         self._services: Services | None = None
         self._is_registered = False
         self.lease = 0
@@ -127,7 +145,10 @@ class FakeHost:
     def emit(self, kind: str, job: Job) -> None:
         self.jobs[job.spec.id] = job
         self.history.append((job.spec.id, job.spec.labels.get("release", ""), kind))
-        event = msgspec.convert({"sequence": next(self._sequence), "kind": kind, "timestamp": clock.now_s()}, JobEvent)
+        if kind == "started" and job.is_up:  # A job without a service has no `up` event.
+            self.history.append((job.spec.id, job.spec.labels.get("release", ""), "up"))
+        self._sequence += 1
+        event = msgspec.convert({"sequence": self._sequence, "kind": kind, "timestamp": clock.now_s()}, JobEvent)
         for queue in self._queues:
             queue.put_nowait(msgspec.structs.replace(event, job=job))
 
@@ -150,6 +171,8 @@ class FakeHost:
         """End a job. By default this simulates an unexpected `kill -9`."""
         job = self.jobs[job_id]
         if job.status not in TERMINAL_JOB_STATUSES:
+            if job.is_up and self._is_registered:
+                self._tasks.append(self._group.create_task(self._deregister_ended(job)))
             ended_job = msgspec.structs.replace(
                 job,
                 is_up=False,
@@ -157,26 +180,36 @@ class FakeHost:
                 ended_at=clock.now_s(),
                 status=status,
                 is_stop_requested=is_stop_requested,
+                end_reason="stopped" if is_stop_requested else "signaled" if exit_status > 128 else "exited",
             )
             self.emit("ended", ended_job)
 
     async def _simulate(self, spec: JobSpec) -> None:
         await asyncio.sleep(0)
-        job = msgspec.structs.replace(self.jobs[spec.id], status="starting")
-        self.emit("created", job)
-        behaviour = spec.args[0] if spec.args else "serve"
+        if self.jobs[spec.id].status != "pending":
+            return
+        self.jobs[spec.id] = msgspec.structs.replace(self.jobs[spec.id], status="starting")
+        behaviour = spec.args[0]
         if behaviour == "launch-after":
             await asyncio.sleep(float(spec.args[1]))
-        if behaviour == "launch-error" or any(volume.name not in self.volumes for volume in spec.volumes):
-            error = ErrorBody(code="launch_failed", message="no layer", detail={"step": "storage"})
-            self.emit("ended", msgspec.structs.replace(job, status="failed", error=error, ended_at=clock.now_s()))
+        if spec.id not in self.jobs or self.jobs[spec.id].status != "starting":
             return
-        if job.spec.id not in self.jobs or self.jobs[spec.id].status in ("stopping", *TERMINAL_JOB_STATUSES):
+        job = self.jobs[spec.id]
+        try:
+            ports = self._launch(spec)
+        except ServiceError as error:
+            job = msgspec.structs.replace(job, status="failed", end_reason="start-failed", ended_at=clock.now_s())
+            self.emit("ended", msgspec.structs.replace(job, error=error.to_body()))
             return
-        job = msgspec.structs.replace(job, status="running", started_at=clock.now_s(), pid=4242)
+        is_up = not any(port.service for port in spec.ports)
+        job = msgspec.structs.replace(
+            job, status="running", started_at=clock.now_s(), pid=4242, ports=ports, is_up=is_up
+        )
         self.emit("started", job)
-        if any(program in spec.args for program in self._programs):
+        if self._is_real_process(spec):
+            self._process_job_ids.add(spec.id)
             await self._run_process(spec, job)
+            self._process_job_ids.remove(spec.id)
             return
         if behaviour == "crash":
             self.write_log(spec.id, "cannot find module express")
@@ -185,7 +218,7 @@ class FakeHost:
             self.end(spec.id, status="done", exit_status=0)
         elif behaviour != "never-up":
             await asyncio.sleep(float(spec.args[1]) if behaviour == "up-after" else 0)
-            if self.jobs[spec.id].status == "running":
+            if self.jobs[spec.id].status == "running" and not is_up:
                 try:
                     await self._register(spec)
                 except ServiceError:
@@ -197,20 +230,50 @@ class FakeHost:
                 await asyncio.sleep(float(spec.args[1]))
                 self.end(spec.id)
 
+    def _is_real_process(self, spec: JobSpec) -> bool:
+        return any(program in spec.args for program in self._programs)
+
+    def _launch(self, spec: JobSpec) -> tuple[int, ...]:
+        """Mount the job's volumes and return its ports. Raises the error of the launch step that fails."""
+        if spec.args[0] == "launch-error":
+            raise LaunchFailed("no layer", step="storage")
+        volume_names = {volume.name for volume in spec.volumes}
+        if missing_names := [name for name in volume_names - self.volumes if parse_volume_name(name)]:
+            raise VolumeMissing(f"volume {min(missing_names)} is not on this node")
+        fixed_ports = {port.number for port in spec.ports if port.number}
+        shared_ports = {port.number for port in spec.ports if port.is_shared}
+        used_ports = {number for job in self._active_jobs() for number in job.ports} - shared_ports
+        if fixed_ports & used_ports:
+            raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
+        self.volumes |= volume_names
+        self.placeholders -= volume_names
+        return tuple(
+            port.number or (free_port() if self._is_real_process(spec) else self._allocate_port(port, used_ports))
+            for port in spec.ports
+        )
+
+    def _active_jobs(self) -> list[Job]:
+        return [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
+
     async def _register(self, spec: JobSpec) -> None:
         assert self._services is not None
+        meta = spec.labels | {"job_id": spec.id, "host_id": self.id}
         for port, number in zip(spec.ports, self.jobs[spec.id].ports, strict=True):
             if port.service:
                 await self._services.register(
-                    Instance(id=f"{self.id}-{number}", service=port.service, host="127.0.0.1", port=number),
+                    Instance(id=f"{self.id}-{number}", service=port.service, host="127.0.0.1", port=number, meta=meta),
                     lease=self.lease,
                 )
 
     async def _deregister(self, job: Job) -> None:
         assert self._services is not None
-        for port, number in zip(job.spec.ports, job.ports, strict=True):
+        for port, number in zip(job.spec.ports, job.ports, strict=False):  # A job has no ports until its launch.
             if port.service:
                 await self._services.deregister(port.service, f"{self.id}-{number}")
+
+    async def _deregister_ended(self, job: Job) -> None:
+        with suppress(ServiceError):  # The test may have stopped the store.
+            await self._deregister(job)
 
     async def _run_process(self, spec: JobSpec, job: Job) -> None:
         process = await asyncio.create_subprocess_exec(
@@ -232,7 +295,8 @@ class FakeHost:
         self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
         status = await process.wait()
         await self._deregister(job)
-        self.end(spec.id, exit_status=status)
+        if self.jobs[spec.id].status != "stopping":
+            self.end(spec.id, exit_status=status)
 
     # API handlers
 
@@ -301,11 +365,12 @@ class FakeHost:
         ]
 
     async def active_jobs(self, _: RequestContext) -> list[Job]:
-        return [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
+        return self._active_jobs()
 
     async def stats(self, _: RequestContext) -> Stats:
         usage = Usage(cpu_s=self.cpu_cores_per_job * clock.monotonic_s())
-        jobs = (JobStats(id=job.spec.id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job in self.up_jobs())
+        job_ids = [job.spec.id for job in self.jobs.values() if job.status == "running"]
+        jobs = (JobStats(id=job_id, usage=usage, memory_limit_bytes=0, pids_limit=0) for job_id in job_ids)
         node = NodeStats(**{field.name: 0 for field in msgspec.structs.fields(NodeStats) if field.required})  # type: ignore[arg-type]
         return Stats(timestamp=clock.now_s(), node=node, jobs=tuple(jobs))
 
@@ -313,10 +378,14 @@ class FakeHost:
         return UsageReport(node=(await self.stats(request)).node, latest=self.usage, totals=self.usage)
 
     async def usage_history(self, request: RequestContext) -> list[UsageSums | None]:
+        if not 0 < request.query_int("count", 0) <= HISTORY_POINT_COUNTS.get(request.query_int("step_s", 0), 0):
+            raise Invalid("the history does not have these periods")
         async with self.history_lock:
             return [self.usage.get(request.query.get("app", ""))] * request.query_int("count", 0)
 
     async def get_job(self, request: RequestContext) -> Job:
+        while request.query_flag("wait") and self._job(request).status not in TERMINAL_JOB_STATUSES:
+            await asyncio.sleep(0.02)
         return self._job(request)
 
     async def start(self, request: RequestContext) -> Job:
@@ -327,32 +396,22 @@ class FakeHost:
         if self.unavailable_start_count:
             self.unavailable_start_count -= 1
             raise Unavailable("this host is starting up")
+        admission.check(spec)
         if spec.id in self.jobs:
+            if spec not in (*self.starts, self.jobs[spec.id].spec):
+                raise JobExists(f"job {spec.id} already exists with a different spec")
             return self.jobs[spec.id]
         if spec.args[:1] == ("invalid-spec",):
             raise InvalidSpec("the job spec is invalid")
-        fixed_ports = {port.number for port in spec.ports if port.number}
-        shared_ports = {port.number for port in spec.ports if port.is_shared}
-        active_jobs = [job for job in self.jobs.values() if job.status not in TERMINAL_JOB_STATUSES]
-        used_ports = {n for job in active_jobs for n in job.ports} - shared_ports
-        if fixed_ports & used_ports:
-            raise PortTaken(f"port {min(fixed_ports & used_ports)} is taken")
         self.starts.append(spec)
-        self.volumes |= {volume.name for volume in spec.volumes if not parse_volume_name(volume.name)}
-        is_real_process = any(program in spec.args for program in self._programs)
-        ports = tuple(
-            port.number or (free_port() if is_real_process else self._allocate_port(port, used_ports))
-            for port in spec.ports
-        )
         job = Job(
-            spec=spec,
+            spec=msgspec.structs.replace(spec, secrets=redact_secrets(spec.secrets)),
             host_id=self.id,
             status="pending",
             host_ip="127.0.0.1",
-            ports=ports,
             created_at=clock.now_s(),
         )
-        self.jobs[spec.id] = job
+        self.emit("created", job)
         self._tasks.append(self._group.create_task(self._simulate(spec)))
         return job
 
@@ -367,23 +426,28 @@ class FakeHost:
         self.stops.append(job.spec.id)
         if job.status in TERMINAL_JOB_STATUSES:
             return job
-        await self._deregister(job)
         stopping_job = msgspec.structs.replace(job, status="stopping", is_up=False)
         self.emit("stopping", stopping_job)
+        await self._deregister(job)
 
         async def finish() -> None:
             if (process := self._processes.get(job.spec.id)) is not None and process.returncode is None:
                 process.terminate()
-                await process.wait()
+            while job.spec.id in self._process_job_ids:
+                await asyncio.sleep(0.02)
             await asyncio.sleep(self.stop_delay_s)
             self.end(job.spec.id, status="done", exit_status=143, is_stop_requested=True)
 
         self._tasks.append(self._group.create_task(finish()))
-        return stopping_job
+        return await self.get_job(request) if request.query_flag("wait") else stopping_job
 
     async def attach(self, request: RequestContext) -> Response:
         job = self._job(request)
         async with open_websocket(request) as websocket:
+            if job.status in TERMINAL_JOB_STATUSES:
+                last_frame = frames.ErrorFrame(job.error) if job.error else frames.ExitFrame(job.exit_status or 0)
+                await websocket.send_bytes(frames.encode(last_frame))
+                return RESPONSE_SENT
             await asyncio.sleep(self.attach_delay_s)  # like hostd, which reads no input until the job is launched
             async for frame in iter_frames(websocket):
                 if isinstance(frame, frames.DataFrame) and frame.payload:
@@ -395,12 +459,14 @@ class FakeHost:
         return RESPONSE_SENT
 
     async def exec(self, request: RequestContext) -> Response:
-        """Echo the input in upper case, and describe other frames. Ctrl-D exits with status 42."""
+        """Echo the input in upper case, and describe other frames. Ctrl-D or end of file exits with status 42."""
+        if (status := self._job(request).status) != "running":
+            raise JobNotRunning(f"job {request.path['id']} is {status}")
         async with open_websocket(request) as websocket:
             await websocket.receive()
             async for frame in iter_frames(websocket):
                 output = frame.payload.upper() if isinstance(frame, frames.DataFrame) else f"\r\n{frame}".encode()
-                if output == b"\x04":
+                if output in (b"\x04", b""):
                     await websocket.send_bytes(frames.encode(frames.ExitFrame(42)))
                     break
                 await websocket.send_bytes(frames.encode(frames.DataFrame(frames.STDOUT, output)))
@@ -420,12 +486,22 @@ class FakeHost:
         return ClusterReport(host_id=self.id, nodes=nodes, reports={self.id: await self.report(request)})
 
     async def job_log(self, request: RequestContext) -> Response:
-        lines = self.lines.get(self._job(request).spec.id, [])
-        return await send_events(request, _iterate(lines[-request.query_int("lines", 1000) :]))
+        return await send_events(request, self._job_lines(request, self._job(request).spec.id))
+
+    async def _job_lines(self, request: RequestContext, job_id: str) -> AsyncIterator[LogLine]:
+        lines = self.lines.setdefault(job_id, [])
+        index = max(0, len(lines) - request.query_int("lines", len(lines)))
+        while index < len(lines) or (request.query_flag("follow") and self.jobs.get(job_id) in self._active_jobs()):
+            if index < len(lines):
+                yield lines[index]
+                index += 1
+            else:
+                await asyncio.sleep(0.02)
 
     async def log(self, request: RequestContext) -> Response:
-        limit = request.query_int("lines", 1000)
         lines = [line for job in self._matching_jobs(request) for line in self.lines.get(job.spec.id, [])]
+        lines = [line for line in lines if line.text.startswith(request.query.get("prefix", ""))]
+        limit = request.query_int("lines", len(lines))
         lines = sorted(lines, key=lambda line: line.timestamp)[len(lines) - min(limit, len(lines)) :]
         return await send_events(
             request, self._follow(request, lines) if request.query_flag("follow") else _iterate(lines)
@@ -445,21 +521,25 @@ class FakeHost:
                 for line in self.lines.get(job.spec.id, []):
                     if (line.job_id, line.sequence) not in sent_lines:
                         sent_lines.add((line.job_id, line.sequence))
-                        yield line
+                        if line.text.startswith(request.query.get("prefix", "")):
+                            yield line
             await asyncio.sleep(0.02)
 
     async def events(self, request: RequestContext) -> Response:
-        return await send_events(request, self._events())
+        return await send_events(request, self._events(request))
 
-    async def _events(self) -> AsyncIterator[JobEvent]:
+    async def _events(self, request: RequestContext) -> AsyncIterator[JobEvent]:
         queue: asyncio.Queue[JobEvent] = asyncio.Queue()
         self._queues.add(queue)
         try:
-            for job in list(self.jobs.values()):
-                yield JobEvent(sequence=0, kind="snapshot", timestamp=clock.now_s(), job=job)
-            yield JobEvent(sequence=0, kind="current", timestamp=clock.now_s())
+            sequence, labels = self._sequence, self._labels(request).items()
+            for job in self._matching_jobs(request):
+                yield JobEvent(sequence=sequence, kind="snapshot", timestamp=clock.now_s(), job=job)
+            yield JobEvent(sequence=sequence, kind="current", timestamp=clock.now_s())
             while True:
-                yield await queue.get()
+                event = await queue.get()
+                if event.job is not None and labels <= event.job.spec.labels.items():
+                    yield event
         finally:
             self._queues.discard(queue)
 
@@ -467,8 +547,12 @@ class FakeHost:
         return clock.now_s()
 
     async def delete_job(self, request: RequestContext) -> None:
-        self.emit("removed", self._job(request))
-        del self.jobs[request.path["id"]]
+        job = self._job(request)
+        if job.status not in TERMINAL_JOB_STATUSES:
+            raise Conflict(f"job {job.spec.id} is {job.status}")
+        self.emit("removed", job)
+        del self.jobs[job.spec.id]
+        self.lines.pop(job.spec.id, None)
 
     async def status(self, _: RequestContext) -> HostStatus:
         return HostStatus(
@@ -480,30 +564,49 @@ class FakeHost:
             bridge="",
             nat_backend="",
             cgroup_version=1,
-            running_job_count=len(self.up_jobs()),
+            running_job_count=len(self._active_jobs()),
             discovery="",
         )
 
+    def _volume(self, name: str) -> Volume:
+        if name not in self.volumes:
+            raise NotFound(f"no volume {name}")
+        users = tuple(job.spec.id for job in self._active_jobs() for mount in job.spec.volumes if mount.name == name)
+        parsed_name = parse_volume_name(name)
+        app = parsed_name.app if parsed_name else ""
+        return Volume(name=name, path="", used_by=users, app=app, is_placeholder=name in self.placeholders)
+
     async def list_volumes(self, _: RequestContext) -> list[Volume]:
-        return [Volume(name=name, path="") for name in self.volumes]
+        return [self._volume(name) for name in sorted(self.volumes)]
 
     async def get_volume(self, request: RequestContext) -> Volume:
-        if request.path["name"] not in self.volumes:
-            raise NotFound(f"no volume {request.path['name']}")
-        return Volume(name=request.path["name"], path="", is_placeholder=request.path["name"] in self.placeholders)
+        return self._volume(request.path["name"])
 
     async def reserve_volume(self, request: RequestContext) -> None:
-        self.volumes.add(request.path["name"])
+        name = admission.check_volume_name(request.path["name"])
+        if name not in self.volumes:
+            self.volumes.add(name)
+            self.placeholders.add(name)
 
     async def put_volume(self, request: RequestContext) -> None:
         async for _ in iter_body(request):
             pass
-        self.volumes.add(request.path["name"])
+        name = request.path["name"]
+        if name in self.volumes and self._volume(name).used_by:
+            raise VolumeInUse(f"volume {name} is in use")
+        self.volumes.add(name)
+        self.placeholders.discard(name)
 
     async def rename_volume(self, request: RequestContext) -> None:
-        if request.query["to"] not in self.volumes:
+        name, new_name = request.path["name"], request.query["to"]
+        if {name, new_name} <= self.volumes:
+            raise AlreadyExists(f"volume {new_name} exists")
+        if new_name not in self.volumes:
+            is_placeholder = name in self.placeholders
             await self.remove_volume(request)
-            self.volumes.add(request.query["to"])
+            self.volumes.add(new_name)
+            if is_placeholder:
+                self.placeholders.add(new_name)
 
     async def pull_volume(self, request: RequestContext) -> None:
         self.pulls.append(request.body)
@@ -512,21 +615,17 @@ class FakeHost:
 
     async def remove_volume(self, request: RequestContext) -> None:
         name = request.path["name"]
-        if self.has_stuck_volumes or any(
-            volume.name == name
-            for job in self.jobs.values()
-            if job.status not in TERMINAL_JOB_STATUSES
-            for volume in job.spec.volumes
-        ):
+        if self.has_stuck_volumes or self._volume(name).used_by:
             raise VolumeInUse(f"volume {name} is in use")
-        if name not in self.volumes:
-            raise NotFound(f"no volume {name}")
         self.volumes.remove(name)
+        self.placeholders.discard(name)
 
     async def list_images(self, _: RequestContext) -> list[HostImage]:
         return list(self.images.values())
 
     async def get_image(self, request: RequestContext) -> HostImage:
+        if request.path["name"] not in self.images:
+            raise ImageNotFound(f"no image {request.path['name']}")
         return self.images[request.path["name"]]
 
     # Serving and registration

@@ -21,7 +21,7 @@ from hostd.client import NodeRecords
 from hostd.types import TERMINAL_JOB_STATUSES, Condition, JobSpec, Node, Port, VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DiscoveryDaemon, new_release
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.waiting import async_wait_until
 
 
@@ -330,7 +330,8 @@ async def test_a_reply_from_a_host_that_has_left_is_ignored(
     controller: ControllerDaemon, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
     slots = controller.hosts.by_id["two"].start_slots = asyncio.Semaphore(0)
-    start_task = asyncio.ensure_future(controller.hosts.start("two", JobSpec(id="late", layers=(), args=("never-up",))))
+    spec = JobSpec(id="late", layers=LAYERS, args=("never-up",))
+    start_task = asyncio.ensure_future(controller.hosts.start("two", spec))
     await registration.aclose()
     await async_wait_until("the host is removed", lambda: "two" not in controller.hosts.by_id)
     slots.release()

@@ -18,10 +18,10 @@ from hostd.client import HostClient
 from hostd.errors import StaleLeader
 from hostd.types import Condition, Job, JobSpec
 from tests.controller.conftest import DiscoveryDaemon, running_controller
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.waiting import async_wait_until
 
-SPEC = JobSpec(id="job", layers=(), args=("serve",))
+SPEC = JobSpec(id="job", layers=LAYERS, args=("serve",))
 
 
 @asynccontextmanager
@@ -53,7 +53,7 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
         with pytest.raises(StaleLeader, match="node one rejected"):
             await client.stop("job")
         with pytest.raises(StaleLeader):
-            await client.start(JobSpec(id="other", layers=(), args=("serve",)))
+            await client.start(JobSpec(id="other", layers=LAYERS, args=("serve",)))
         with pytest.raises(StaleLeader):
             await client.remove_volume("data")
     assert (list(host.jobs), host.stops, host.volumes) == (["job"], [], {"data"})
