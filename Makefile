@@ -7,7 +7,7 @@ PYTHON := env -u PYTHONDONTWRITEBYTECODE $(VENV)/bin/python
 PYTEST := $(PYTHON) -m pytest
 TIER := $(PYTHON) -m tests.tiers
 
-.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover completion apps
+.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -32,10 +32,12 @@ check: deps ## Check lint, types, imports and documents (part of make test)
 test-fast: deps ## Run the tests that do not need root
 	@$(PYTEST) -q -m "not needs_root and not cluster and not slow"
 
+APPLIANCE_IMAGES := mariadb postgres restic valkey
+test test-cluster: APPLIANCE_IMAGES := postgres
 images: deps # fills the shared image cache, so that no test waits for mmdebstrap
 ifeq ($(shell id -u),0)
 	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build
-	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build mariadb postgres restic valkey
+	@HOSTD_STATE_DIR=$(CURDIR)/$(VENV)/state $(VENV)/bin/hostd image build $(APPLIANCE_IMAGES)
 endif
 
 # The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.

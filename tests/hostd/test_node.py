@@ -540,9 +540,13 @@ def test_job_with_restart_always_is_restarted_until_stopped(node: LabNode) -> No
         "the job has restarted twice", lambda: [j for j in node.jobs() if j.spec.id.startswith("restarter")][2:]
     )
     assert all(job.spec.id.startswith("restarter-") for job in successors)
-    for job in node.jobs():
-        if job.spec.id.startswith("restarter"):
-            node.stop(job.spec.id)
+    stopped_ids: set[str] = set()
+    # Another successor can start between the listing and the stop.
+    while new_ids := {job.spec.id for job in node.jobs() if job.spec.id.startswith("restarter")} - stopped_ids:
+        assert len(stopped_ids) < 10, "stopped jobs are still restarted"
+        for job_id in new_ids:
+            node.stop(job_id)
+        stopped_ids |= new_ids
     wait_until(
         "no successor is active", lambda: not [j for j in node.jobs(active="") if j.spec.id.startswith("restarter")]
     )

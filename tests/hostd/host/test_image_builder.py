@@ -28,7 +28,7 @@ from rootfs.oci.store import ImageStore
 from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import up_node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 APT_STARTED = "running apt-get update"
 FRESH_BUILD_SCRIPT = """
