@@ -97,7 +97,11 @@ class Daemon:
         timeouts: RaftTimeouts = DEFAULT_RAFT_TIMEOUTS,
     ) -> Daemon:
         """Open the state directory and wire up the components."""
-        member = Member(state_dir, member_id, cluster=cluster, timeouts=timeouts)
+        return cls.from_member(Member(state_dir, member_id, cluster=cluster, timeouts=timeouts))
+
+    @classmethod
+    def from_member(cls, member: Member) -> Daemon:
+        """Wire up the components around a member."""
         watches, catalog = WatchRegistry(member.state), Catalog(member.state)
         member.on_applied(catalog.on_applied)
         member.on_applied(watches.on_applied)
