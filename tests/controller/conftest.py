@@ -1,14 +1,11 @@
-"""Fixtures for controller tests: a real discovery daemon, a fake host, and a real controller in this process."""
+"""Fixtures for controller tests: an in-memory store, a fake host and a real controller, on virtual time."""
 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -19,10 +16,11 @@ from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
-from discovery.wire.http.client import HttpClient
 from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.support.memory_store import MemoryDiscovery, memory_discovery
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
 KEY = "0123456789abcdef0123456789abcdef"
@@ -31,9 +29,18 @@ DASHBOARD_KEY = "d" * 32
 DOMAIN = "cluster.test"
 
 
-@pytest.fixture(autouse=True)
+def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], VirtualTimeLoop]]:
+    """Run each test on virtual time, unless it has the `real_time` marker."""
+    return {"loop": _real_time_loop if item.get_closest_marker("real_time") else VirtualTimeLoop}
+
+
+def _real_time_loop() -> VirtualTimeLoop:
+    return VirtualTimeLoop(is_real_time=True)
+
+
+@pytest.fixture
 def short_min_uptime(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Shorten the minimum uptime of new jobs, while leaving a test enough time to crash one."""
+    """Shorten the minimum uptime of new jobs, for tests that deploy in real time."""
     monkeypatch.setattr(rollout, "MIN_UPTIME_S", 0.5)
 
 
@@ -44,44 +51,14 @@ def short_dir() -> Iterator[Path]:
         yield Path(name)
 
 
-@dataclass
-class DiscoveryDaemon:
-    """A private discovery daemon that a test can kill and restart."""
-
-    directory: Path
-    process: subprocess.Popen[bytes] | None = None
-
-    @property
-    def address(self) -> str:
-        return f"unix://{self.directory}/discovery/discovery.sock"
-
-    async def start(self) -> None:
-        (self.directory / "discovery").mkdir(exist_ok=True)
-        socket_path = self.directory / "discovery" / "discovery.sock"
-        options = ["--state-dir", f"{self.directory}/state", "--socket", str(socket_path)]
-        self.process = subprocess.Popen(  # noqa: ASYNC220 — does not block
-            [sys.executable, "-m", "discovery.daemon", *options], stderr=subprocess.DEVNULL
-        )
-        async with HttpClient(self.address) as http:
-            await async_wait_until("the discovery daemon responds", lambda: http.request("GET", "/ping"), 20)
-
-    def kill(self) -> None:
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
-            self.process = None
+@pytest.fixture
+async def discovery(short_dir: Path) -> AsyncIterator[MemoryDiscovery]:
+    async with memory_discovery(short_dir) as daemon:
+        yield daemon
 
 
 @pytest.fixture
-async def discovery(short_dir: Path) -> AsyncIterator[DiscoveryDaemon]:
-    daemon = DiscoveryDaemon(short_dir)
-    await daemon.start()
-    yield daemon
-    daemon.kill()
-
-
-@pytest.fixture
-async def raw_store(discovery: DiscoveryDaemon) -> AsyncIterator[Store]:
+async def raw_store(discovery: MemoryDiscovery) -> AsyncIterator[Store]:
     async with Store(discovery.address) as store:
         yield store
 
@@ -92,7 +69,7 @@ async def store(raw_store: Store) -> ControllerStore:
 
 
 @pytest.fixture
-async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
+async def host(discovery: MemoryDiscovery) -> AsyncIterator[FakeHost]:
     fake_host = FakeHost("one", discovery.directory, discovery.address)
     async with fake_host.serve(), fake_host.register():
         yield fake_host
@@ -100,7 +77,7 @@ async def host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
 
 @asynccontextmanager
 async def running_controller(
-    discovery: DiscoveryDaemon, controller_id: str = "test"
+    discovery: MemoryDiscovery, controller_id: str = "test"
 ) -> AsyncIterator[ControllerDaemon]:
     """Run a controller until the block ends."""
     settings = ControllerSettings(
@@ -126,7 +103,7 @@ async def running_controller(
 
 
 @pytest.fixture
-async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
+async def controller(discovery: MemoryDiscovery, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 

@@ -17,9 +17,10 @@ from hostd.client import NodeRecords
 from hostd.types import Condition, LogLine, Node
 from router.errors import InvalidRoute
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DiscoveryDaemon, running_app
+from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_many_hosts import deploy_app
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -53,7 +54,7 @@ async def test_down_node_is_reported_and_drops_deleted_app_logs_after_rejoining(
     client: FullControllerClient,
     controller: ControllerDaemon,
     host: FakeHost,
-    discovery: DiscoveryDaemon,
+    discovery: MemoryDiscovery,
     raw_store: Store,
 ) -> None:
     for id in ("one", "two"):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import time
 from collections.abc import Callable
 from typing import Any
 
+from tests.support.virtual_time import VirtualTimeLoop
 from vagrant.lab.timeouts import RETRIED_ERRORS, TIMEOUT_MULTIPLIER, wait_until
 
 __all__ = ["TIMEOUT_MULTIPLIER", "async_wait_until", "wait_until"]
@@ -16,9 +16,10 @@ __all__ = ["TIMEOUT_MULTIPLIER", "async_wait_until", "wait_until"]
 async def async_wait_until(description: str, probe: Callable[[], object], timeout_s: float = 30.0) -> Any:
     """Like `wait_until`, without blocking the event loop. `probe` may return an awaitable."""
     timeout_s *= TIMEOUT_MULTIPLIER
-    deadline_s = time.monotonic() + timeout_s
+    loop = asyncio.get_running_loop()
+    started_s = loop.time()
     last_result: object = None
-    while time.monotonic() < deadline_s:
+    while (elapsed_s := loop.time() - started_s) < timeout_s:
         try:
             last_result = probe()
             if inspect.isawaitable(last_result):
@@ -27,5 +28,6 @@ async def async_wait_until(description: str, probe: Callable[[], object], timeou
                 return last_result
         except RETRIED_ERRORS as error:
             last_result = error
-        await asyncio.sleep(0.01)
+        # On virtual time, the probes are the only cost of a long wait.
+        await asyncio.sleep(min(max(0.01, elapsed_s / 4), 1.0) if isinstance(loop, VirtualTimeLoop) else 0.01)
     raise AssertionError(f"timed out after {timeout_s:g} s waiting until {description}; last result: {last_result!r}")

@@ -29,8 +29,8 @@ from discovery.wire.errors import Invalid
 from hostd.client import HostClient
 from hostd.types import LayerRef, VolumeRecord
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.support.memory_store import MemoryDiscovery
 
 APP_ID, PLATFORM_APP_ID, DELETED_APP_ID = ("1" * 32), ("2" * 32), ("3" * 32)
 
@@ -137,7 +137,7 @@ def test_corrupt_file_is_rejected_unless_every_chunk_is_intact(backup: Path, tmp
 
 
 async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
-    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore
 ) -> None:
     old_layers = (LayerRef(digest="sha256:" + "b" * 64, size_bytes=1),)
     stack = Artifact(id="1" * 32, kind="image", layers=old_layers, meta={"image": "stack"})
@@ -153,7 +153,7 @@ async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
 
 
 async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
-    discovery: DiscoveryDaemon,
+    discovery: MemoryDiscovery,
     host: FakeHost,
     client: FullControllerClient,
     store: ControllerStore,

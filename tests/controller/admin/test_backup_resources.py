@@ -25,7 +25,7 @@ from hostd.client import HostClient
 from hostd.types import REDUNDANT_VOLUMES_KEY
 from router.client import internal_route_key
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
-from tests.controller.conftest import DiscoveryDaemon
+from tests.support.memory_store import MemoryDiscovery
 
 
 def add_resource(inventory: Inventory, name: str, attachments: dict[str, str]) -> Resource:
@@ -37,7 +37,7 @@ def add_resource(inventory: Inventory, name: str, attachments: dict[str, str]) -
 
 
 @pytest.fixture
-async def clients(discovery: DiscoveryDaemon, raw_store: Store) -> AsyncIterator[RootClients]:
+async def clients(discovery: MemoryDiscovery, raw_store: Store) -> AsyncIterator[RootClients]:
     async with HostClient("unix:///nonexistent") as hostd, Services(discovery.address) as services:
         yield RootClients(discovery.directory, hostd, raw_store, services)
 

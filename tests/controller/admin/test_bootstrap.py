@@ -25,8 +25,8 @@ from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 from router.client import Routes
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DiscoveryDaemon
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 STEP_LINE_PATTERN = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
@@ -40,7 +40,7 @@ def manifest() -> BootstrapManifest:
 
 
 @pytest.fixture
-async def bootstrap_host(discovery: DiscoveryDaemon) -> AsyncIterator[FakeHost]:
+async def bootstrap_host(discovery: MemoryDiscovery) -> AsyncIterator[FakeHost]:
     fake_host = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
     async with fake_host.serve(), fake_host.register():
         yield fake_host
@@ -56,11 +56,11 @@ def test_every_system_service_has_an_http_health_check_with_a_restart_timeout() 
     assert {port.check.kind for port in ports} == {"http", "https"}  # a TCP check passes even if the process hangs
 
 
-async def run_bootstrap(discovery: DiscoveryDaemon, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
+async def run_bootstrap(discovery: MemoryDiscovery, manifest: BootstrapManifest, domain: str = "lab.test") -> None:
     await bootstrap(discovery.directory, domain, StepPrinter(is_json=False), manifest=manifest)
 
 
-async def controller_client(discovery: DiscoveryDaemon, key: str) -> FullControllerClient:
+async def controller_client(discovery: MemoryDiscovery, key: str) -> FullControllerClient:
     async with Services(discovery.address) as services:
         (instance,) = await services.instances("controller")
         peer = ServicePeer("controller", TlsFiles(discovery.directory / "tls" / "ca.pem"))
@@ -72,7 +72,7 @@ def running_jobs(host: FakeHost) -> dict[str, str]:
 
 
 async def test_bootstrap_creates_a_cluster_and_is_idempotent(
-    discovery: DiscoveryDaemon,
+    discovery: MemoryDiscovery,
     bootstrap_host: FakeHost,
     manifest: BootstrapManifest,
     capsys: pytest.CaptureFixture[str],
@@ -133,7 +133,7 @@ async def test_bootstrap_creates_a_cluster_and_is_idempotent(
 
 
 async def test_git_receive_and_its_route_share_a_token_after_every_run(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     async with Store(discovery.address) as store:
         routes = Routes(store)
@@ -152,7 +152,7 @@ async def test_git_receive_and_its_route_share_a_token_after_every_run(
 
 
 async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run_bootstrap(discovery, manifest)
     jobs_before = running_jobs(bootstrap_host)
@@ -170,7 +170,7 @@ async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
 
 
 async def test_unhealthy_controller_with_an_older_image_is_replaced(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
     monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
@@ -201,7 +201,7 @@ runpy.run_module("controller.daemon", run_name="__main__")
 
 
 async def test_controller_that_cannot_decode_the_new_release_is_replaced(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     def with_controller(args: tuple[str, ...], env: dict[str, str]) -> BootstrapManifest:
         def change_step(step: object) -> object:
@@ -221,7 +221,7 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
 
 
 async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     await run_bootstrap(discovery, manifest)
     jobs_before = running_jobs(bootstrap_host)
@@ -238,7 +238,7 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
 
 
 async def test_failed_step_is_reported_and_the_next_run_resumes(
-    discovery: DiscoveryDaemon,
+    discovery: MemoryDiscovery,
     bootstrap_host: FakeHost,
     manifest: BootstrapManifest,
     capsys: pytest.CaptureFixture[str],
@@ -260,7 +260,7 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
 
 
 async def test_bootstrap_does_not_change_the_domain(
-    discovery: DiscoveryDaemon, bootstrap_host: FakeHost, manifest: BootstrapManifest
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
     short_manifest = BootstrapManifest(steps=manifest.steps[:1])
     await run_bootstrap(discovery, short_manifest, "one.test")

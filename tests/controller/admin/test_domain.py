@@ -24,7 +24,8 @@ from router.client import Certificates, Routes, host_names, read_settings
 from router.errors import RouteExists
 from router.types import EdgeSettings
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, DiscoveryDaemon
+from tests.controller.conftest import DOMAIN
+from tests.support.memory_store import MemoryDiscovery
 
 NEW_DOMAIN = "apps.example.com"
 
@@ -59,7 +60,7 @@ class FailingStore(Store):
 
 @pytest.mark.usefixtures("apps")
 async def test_every_name_is_served_after_each_write_of_a_change(
-    discovery: DiscoveryDaemon, raw_store: Store, client: FullControllerClient
+    discovery: MemoryDiscovery, raw_store: Store, client: FullControllerClient
 ) -> None:
     old_routes = await Routes(raw_store).list()
     expected_names = {
@@ -114,7 +115,7 @@ async def test_old_name_keeps_the_certificate_of_a_moved_route(raw_store: Store,
 
 @pytest.mark.usefixtures("apps")
 async def test_commands_change_the_settings_that_a_backup_carries(
-    discovery: DiscoveryDaemon, raw_store: Store, capsys: pytest.CaptureFixture[str]
+    discovery: MemoryDiscovery, raw_store: Store, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await NodeRecords(raw_store).add(Node(id="a", address="192.0.2.7"))
     for command, line, status, text in (

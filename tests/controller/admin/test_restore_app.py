@@ -25,8 +25,9 @@ from hostd.types import Node, Port, VolumeMount
 from router import client as router
 from router.types import AppPolicy, EdgeSettings
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, DiscoveryDaemon, new_release
+from tests.controller.conftest import DOMAIN, new_release
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 VOLUME_ENTRIES = ("volumes/shop/data", "volumes/shop/files")
@@ -60,7 +61,7 @@ class AppBackup:
 
 @pytest.fixture
 async def backup(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, client: FullControllerClient
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, client: FullControllerClient
 ) -> AsyncIterator[AppBackup]:
     await NodeRecords(raw_store).add(Node(id=host.id, address="127.0.0.1"))
     await raw_store.put("/bootstrap/cluster", encode({"domain": DOMAIN}))

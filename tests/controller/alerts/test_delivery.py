@@ -23,9 +23,10 @@ from discovery.client import Store
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.types import Condition
-from tests.controller.conftest import DiscoveryDaemon, running_controller
+from tests.controller.conftest import running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, MailReceiver, hook_receiver, mail_receiver
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")  # aiosmtpd sets it itself
@@ -97,7 +98,7 @@ def test_invalid_channel_is_refused_without_quoting_secrets(change: dict[str, An
 
 @pytest.mark.usefixtures("short_delays")
 async def test_one_start_and_one_end_across_a_leader_change(
-    discovery: DiscoveryDaemon, host: FakeHost, tmp_path: Path
+    discovery: MemoryDiscovery, host: FakeHost, tmp_path: Path
 ) -> None:
     async with mail_receiver(tmp_path) as mail:
         async with running_controller(discovery, "first") as first:

@@ -12,12 +12,12 @@ from controller.state import keyspace
 from discovery.client import Services, Store
 from hostd.client import NodeRecords
 from router.client import LOAD_PREFIX
-from tests.controller.conftest import DiscoveryDaemon
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
 async def test_change_of_an_app_reaches_only_its_clients(
-    raw_store: Store, discovery: DiscoveryDaemon, monkeypatch: pytest.MonkeyPatch
+    raw_store: Store, discovery: MemoryDiscovery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(changes, "NOTICE_INTERVAL_S", 0)
     woken: list[str] = []

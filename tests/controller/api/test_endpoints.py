@@ -47,9 +47,10 @@ from discovery.wire.http.server import iter_frames
 from hostd.types import LogLine
 from router.errors import RouteExists, RouteNotFound
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.router.helpers import EC_KEY_OPTIONS, create_certificate_and_key
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 PUBLIC_KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKfJmJdkQrWKZ4q0ZsHwyoPPPVx6m7b3nXoVx8tsxIvN me@laptop"
@@ -345,7 +346,7 @@ async def test_log_includes_hosts_that_join(
     client: FullControllerClient,
     host: FakeHost,
     controller: ControllerDaemon,
-    discovery: DiscoveryDaemon,
+    discovery: MemoryDiscovery,
     tmp_path: Path,
 ) -> None:
     await running_app(client, host, count=1)

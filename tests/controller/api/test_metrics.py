@@ -21,8 +21,9 @@ from discovery.wire.http.client import HttpClient
 from hostd.client import NodeRecords
 from hostd.types import MIB, NODE_SERIES, Node, UsageSums
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, running_app
+from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 GRAFANA_DASHBOARD = Path(__file__).parents[3] / "docs/grafana-dashboard.json"
@@ -44,7 +45,7 @@ async def api(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
 
 
 async def test_nodes_are_merged_and_lost_or_frozen_ones_are_named(
-    api: HttpClient, client: FullControllerClient, host: FakeHost, discovery: DiscoveryDaemon, store: ControllerStore
+    api: HttpClient, client: FullControllerClient, host: FakeHost, discovery: MemoryDiscovery, store: ControllerStore
 ) -> None:
     app = await running_app(client, host, 1)
     await NodeRecords(store.raw).add(Node(id="lost", address="10.0.0.3"))

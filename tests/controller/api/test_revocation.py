@@ -14,7 +14,8 @@ from discovery.wire.attach import frames
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import iter_frames
 from tests.controller.api.access import connect
-from tests.controller.conftest import KEY, DiscoveryDaemon, running_controller
+from tests.controller.conftest import KEY, running_controller
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 
 PROMISED_S = 5
@@ -32,7 +33,7 @@ PROMISED_S = 5
     ],
 )
 async def test_loss_of_access_ends_streams_and_terminals(
-    discovery: DiscoveryDaemon, controller: ControllerDaemon, own: dict[str, str], cause: str, code: str
+    discovery: MemoryDiscovery, controller: ControllerDaemon, own: dict[str, str], cause: str, code: str
 ) -> None:
     grant, directory = (
         RoleGrant(role="deployer", can_read_secrets=True, team_id=own["team"]),

@@ -20,8 +20,9 @@ from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, 
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
@@ -117,7 +118,7 @@ async def test_each_run_starts_once_even_with_two_leaders(
 
 
 async def test_after_an_outage_only_the_latest_run_starts(
-    advance_hours: AdvanceClock, discovery: DiscoveryDaemon, host: FakeHost
+    advance_hours: AdvanceClock, discovery: MemoryDiscovery, host: FakeHost
 ) -> None:
     async with (
         running_controller(discovery) as first_controller,

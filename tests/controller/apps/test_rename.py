@@ -17,8 +17,9 @@ from router.errors import RouteExists
 from tests.controller.apps.test_restart import SERVER, deployed_app, up_ids
 from tests.controller.apps.test_rollout import wait_finished
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 WEB = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
@@ -32,7 +33,7 @@ def no_route_delay(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("step", ["_commit", "_update_routes", "_restart"])
 async def test_next_leader_finishes_a_rename(
-    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch, step: str
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     has_reached_step = asyncio.Event()
 

@@ -9,8 +9,9 @@ from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Sc
 from discovery.wire.errors import Invalid
 from tests.controller.apps.test_rollout import min_jobs_up, wait_finished
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 SERVER = ProcessType(args=("serve",))
@@ -59,7 +60,7 @@ async def test_old_jobs_keep_running_if_a_replacement_crashes(client: FullContro
     await async_wait_until("only the old job runs", lambda: {job.spec.id for job in host.running_jobs()} == before)
 
 
-async def test_next_leader_finishes_a_restart(discovery: DiscoveryDaemon, host: FakeHost) -> None:
+async def test_next_leader_finishes_a_restart(discovery: MemoryDiscovery, host: FakeHost) -> None:
     async with (
         running_controller(discovery) as first,
         FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client,

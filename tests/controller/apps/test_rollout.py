@@ -28,8 +28,9 @@ from controller.types import (
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, Port, VolumeMount
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -250,7 +251,7 @@ async def test_job_with_a_fixed_port_stops_before_its_replacement_starts(
 
 
 async def test_deployment_continues_after_a_leader_election(
-    client: FullControllerClient, host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, discovery: MemoryDiscovery
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     async with running_controller(discovery, "next") as successor:

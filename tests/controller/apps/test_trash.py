@@ -22,9 +22,10 @@ from discovery.wire.tls import certificates
 from router.client import Certificates, Routes, certificate_record
 from router.errors import RouteExists
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_gc import app_with_volume
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -112,7 +113,7 @@ async def test_deletion_cancels_a_deployment(
 
 
 async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
-    discovery: DiscoveryDaemon, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def crash(*_: object) -> None:
         raise Unavailable("the controller stopped after its transaction")

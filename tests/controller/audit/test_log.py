@@ -17,7 +17,7 @@ from controller.audit.recorder import AuditRecorder
 from controller.audit.types import AuditEntry
 from controller.state import keyspace
 from discovery.client import Store
-from tests.controller.conftest import DiscoveryDaemon
+from tests.support.memory_store import MemoryDiscovery
 
 
 def entry(timestamp: float, **fields: Any) -> AuditEntry:
@@ -74,11 +74,11 @@ async def test_flood_keeps_the_history_and_causes_few_writes(
 
 
 async def test_entry_is_written_after_an_outage_and_is_part_of_backups(
-    discovery: DiscoveryDaemon, raw_store: Store
+    discovery: MemoryDiscovery, raw_store: Store
 ) -> None:
     recorder = AuditRecorder(raw_store)
     await raw_store.put(keyspace.tombstone("history"), b"0")  # This ID is part of the entry's key.
-    discovery.kill()
+    await discovery.stop()
     await recorder.record(entry(1))
     await discovery.start()
     await raw_store.get("/ready")

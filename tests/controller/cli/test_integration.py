@@ -18,15 +18,16 @@ from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import LayerRef, Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN, KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
 
 
 @pytest.fixture
-async def real_controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
+async def real_controller(discovery: MemoryDiscovery, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 

@@ -17,15 +17,16 @@ from discovery.client import Store
 from router.client import POLICIES_PREFIX, Routes, basic_auth_digest, read_policy
 from router.types import Route
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
-from tests.controller.conftest import KEY, DiscoveryDaemon, running_controller
+from tests.controller.conftest import KEY, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 
 ThreadedFlynn = Callable[..., Awaitable[CommandResult]]
 PASSWORD = "correct horse: battery staple"
 
 
 @pytest.fixture
-async def controller(discovery: DiscoveryDaemon, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
+async def controller(discovery: MemoryDiscovery, host: FakeHost) -> AsyncIterator[ControllerDaemon]:
     async with running_controller(discovery) as controller:
         yield controller
 

@@ -10,7 +10,7 @@ from controller.edge.load import LoadTracker
 from discovery.client import Store
 from router.client import LOAD_PREFIX
 from router.types import LoadReport, ServiceLoad
-from tests.controller.conftest import DiscoveryDaemon
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -19,7 +19,7 @@ def encode_report(host_ip: str, concurrent_requests: int) -> bytes:
     return msgspec.json.encode(LoadReport(host_ip=host_ip, services={"shop-web": load}))
 
 
-async def test_malformed_and_expired_reports_are_dropped(discovery: DiscoveryDaemon) -> None:
+async def test_malformed_and_expired_reports_are_dropped(discovery: MemoryDiscovery) -> None:
     async with Store(discovery.address) as store, asyncio.TaskGroup() as group:
         lease = await store.lease_grant(600)
         await store.put(LOAD_PREFIX + "a", encode_report("10.0.0.1", 2))

@@ -32,8 +32,9 @@ from discovery.wire.errors import Conflict, Invalid
 from router.client import LOAD_PREFIX, Routes, read_policy, update_policy
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 LONGER_THAN_IDLE_S = 1.5
@@ -97,7 +98,7 @@ async def test_only_web_jobs_sleep_and_they_return_with_their_scale(
 
 
 async def test_app_sleeps_only_when_every_live_router_is_quiet_and_has_let_go(
-    client: FullControllerClient, host: FakeHost, raw_store: Store, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, raw_store: Store, discovery: MemoryDiscovery
 ) -> None:
     app = await running_app(client, host, 1)
     async with Services(discovery.address) as services:
@@ -117,7 +118,7 @@ async def test_app_sleeps_only_when_every_live_router_is_quiet_and_has_let_go(
 
 
 async def test_new_leader_does_not_start_a_sleeping_app(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store
 ) -> None:
     async with running_controller(discovery, "first") as first:
         async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:

@@ -31,10 +31,11 @@ from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job, LayerRef
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.resources.inventories import add_appliance, add_resource, applied_status
 from tests.controller.resources.test_volume_backups import BUCKET
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -44,7 +45,7 @@ class ManagedServers:
     client: FullControllerClient
     image: ImageStatus
 
-    def __init__(self, discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore) -> None:
+    def __init__(self, discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore) -> None:
         self.discovery, self.host, self.store = discovery, host, store
         self.inventory, self.leader = InventoryStore(store.raw), AsyncExitStack()
         self.pass_count = 0
@@ -91,7 +92,7 @@ class ManagedServers:
 
 @pytest.fixture
 async def servers(
-    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[ManagedServers]:
     servers, plan = ManagedServers(discovery, host, store), planning.plan
 

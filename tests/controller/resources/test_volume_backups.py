@@ -31,10 +31,11 @@ from discovery.wire.cli import run_cli
 from hostd.types import JobSpec
 from tests.controller.cli.conftest import home as home
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_volumes import FakeCluster, deploy_shop, mounted_volumes
 from tests.controller.scheduler.test_volumes import cluster as cluster
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="a", secret_access_key="hidden")
@@ -46,7 +47,7 @@ class BackedUpShop:
     app: App
     client: FullControllerClient
 
-    def __init__(self, discovery: DiscoveryDaemon, cluster: FakeCluster, store: ControllerStore) -> None:
+    def __init__(self, discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore) -> None:
         self.discovery, self.cluster, self.store = discovery, cluster, store
         self.service, self.leader = VolumeBackupService(store), AsyncExitStack()
 
@@ -91,7 +92,7 @@ class BackedUpShop:
 
 @pytest.fixture
 async def shop(
-    discovery: DiscoveryDaemon, cluster: FakeCluster, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[BackedUpShop]:
     monkeypatch.setattr(manager, "POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(manager, "CLEANUP_INTERVAL_S", 0.05)

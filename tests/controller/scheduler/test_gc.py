@@ -25,8 +25,9 @@ from controller.types import (
 )
 from hostd.types import MIB, LayerRef, VolumeMount
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -67,7 +68,7 @@ async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
     await async_wait_until("the app's volumes are deleted", lambda: host.volumes == other_volumes)
 
 
-async def test_next_controller_finishes_an_interrupted_cleanup(discovery: DiscoveryDaemon, host: FakeHost) -> None:
+async def test_next_controller_finishes_an_interrupted_cleanup(discovery: MemoryDiscovery, host: FakeHost) -> None:
     async with running_controller(discovery) as first:
         async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
             app = await app_with_volume(client, host)

@@ -15,8 +15,9 @@ from discovery.client import Services, Store
 from discovery.wire import clock
 from hostd.types import TERMINAL_JOB_STATUSES, Port
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_app, running_controller
+from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -73,7 +74,7 @@ async def test_job_rejected_by_its_host_is_listed_with_the_reason(client: FullCo
 
 
 async def test_job_with_restart_always_is_restarted_by_its_host(
-    client: FullControllerClient, host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, discovery: MemoryDiscovery
 ) -> None:
     app = await client.create_app(NewApp(name="router"))
     process = ProcessType(args=("serve",), restart="always")
@@ -92,7 +93,7 @@ async def test_job_with_restart_always_is_restarted_by_its_host(
 
 
 async def test_restarted_controller_adopts_running_jobs(
-    discovery: DiscoveryDaemon, host: FakeHost, client: FullControllerClient, controller: ControllerDaemon
+    discovery: MemoryDiscovery, host: FakeHost, client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
     await running_app(client, host, count=3)
     before = up_job_ids(host)
@@ -105,7 +106,7 @@ async def test_restarted_controller_adopts_running_jobs(
     assert len(host.starts) == 3
 
 
-async def test_only_the_leader_schedules_and_the_standby_takes_over(discovery: DiscoveryDaemon, host: FakeHost) -> None:
+async def test_only_the_leader_schedules_and_the_standby_takes_over(discovery: MemoryDiscovery, host: FakeHost) -> None:
     async with running_controller(discovery, "second") as second:
         async with running_controller(discovery, "first") as first:
             async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
@@ -119,7 +120,7 @@ async def test_only_the_leader_schedules_and_the_standby_takes_over(discovery: D
 
 
 async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store
 ) -> None:
     async with running_controller(discovery, "second") as second:
         async with FullControllerClient(f"http://127.0.0.1:{second.port}", KEY) as client:
@@ -133,7 +134,7 @@ async def test_leader_whose_job_ended_is_replaced_before_its_lease_expires(
 
 
 async def test_host_that_registers_again_keeps_its_jobs(
-    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: MemoryDiscovery
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
@@ -151,7 +152,7 @@ async def test_host_that_registers_again_keeps_its_jobs(
 
 
 async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
-    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: MemoryDiscovery
 ) -> None:
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other_host.serve():
@@ -171,11 +172,11 @@ async def test_jobs_spread_over_hosts_and_are_rescheduled_when_a_host_is_lost(
 
 
 async def test_jobs_survive_a_restart_of_discovery(
-    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, discovery: MemoryDiscovery
 ) -> None:
     await running_app(client, host, count=2)
     before = up_job_ids(host)
-    discovery.kill()
+    await discovery.stop()
     await asyncio.sleep(0.3)
     await discovery.start()
     await client.scale("example", Scale(processes={"web": 3}))

@@ -20,8 +20,9 @@ from discovery.wire.errors import Invalid
 from hostd.client import NodeRecords
 from hostd.types import TERMINAL_JOB_STATUSES, Condition, JobSpec, Node, Port, VolumeMount
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DiscoveryDaemon, new_release
+from tests.controller.conftest import new_release
 from tests.controller.fake_host import LAYERS, FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -35,7 +36,7 @@ async def nodes(raw_store: Store) -> NodeRecords:
 
 @pytest.fixture
 async def registration(
-    host: FakeHost, controller: ControllerDaemon, discovery: DiscoveryDaemon
+    host: FakeHost, controller: ControllerDaemon, discovery: MemoryDiscovery
 ) -> AsyncIterator[AsyncExitStack]:
     """Hold the registration of host `two`. Closing it simulates lease expiry, while the host's jobs keep running."""
     async with AsyncExitStack() as stack:
@@ -44,7 +45,7 @@ async def registration(
 
 @pytest.fixture
 async def other_host(
-    controller: ControllerDaemon, discovery: DiscoveryDaemon, registration: AsyncExitStack
+    controller: ControllerDaemon, discovery: MemoryDiscovery, registration: AsyncExitStack
 ) -> AsyncIterator[FakeHost]:
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     async with other_host.serve():
@@ -158,7 +159,7 @@ async def test_job_waits_for_a_node_with_its_tags_and_reports_the_reason(
 
 
 async def test_global_type_runs_once_on_each_node_including_new_ones(
-    client: FullControllerClient, host: FakeHost, other_host: FakeHost, discovery: DiscoveryDaemon
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, discovery: MemoryDiscovery
 ) -> None:
     app = await deploy_app(client, "agent", 1, is_global=True)
     await async_wait_until("each host runs one job", lambda: up_counts(host, other_host) == (1, 1))

@@ -18,8 +18,9 @@ from router.client import PORTS_REPLIES_PREFIX
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DiscoveryDaemon, new_release, running_app
+from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -70,7 +71,7 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Sto
 
 
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
-    raw_store: Store, discovery: DiscoveryDaemon, short_dir: Path, monkeypatch: pytest.MonkeyPatch
+    raw_store: Store, discovery: MemoryDiscovery, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57000 + ports.PORTS_PER_BLOCK))
     reservations = PortReservations(raw_store)

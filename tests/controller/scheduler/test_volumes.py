@@ -18,8 +18,9 @@ from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
 from hostd.types import Node, VolumeMount, VolumeRecord
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 DATA_MOUNT = VolumeMount(name="data", path="/data")
@@ -50,7 +51,7 @@ class FakeCluster:
 
 
 @pytest.fixture
-async def cluster(discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store) -> AsyncIterator[FakeCluster]:
+async def cluster(discovery: MemoryDiscovery, host: FakeHost, raw_store: Store) -> AsyncIterator[FakeCluster]:
     two_nodes = FakeCluster(
         host, FakeHost("two", discovery.directory / "two", discovery.address), NodeRecords(raw_store)
     )
@@ -201,7 +202,7 @@ async def test_move_includes_the_other_volumes_of_the_process(
     await async_wait_until("the originals are deleted", lambda: not cluster.two.volumes)
 
 
-async def test_next_controller_finishes_a_move(discovery: DiscoveryDaemon, cluster: FakeCluster) -> None:
+async def test_next_controller_finishes_a_move(discovery: MemoryDiscovery, cluster: FakeCluster) -> None:
     cluster.one.pull_can_finish.clear()
     async with running_controller(discovery) as first:
         async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:

@@ -17,8 +17,9 @@ from discovery.wire.errors import Unavailable
 from hostd.client import HostClient
 from hostd.errors import StaleLeader
 from hostd.types import Condition, Job, JobSpec
-from tests.controller.conftest import DiscoveryDaemon, running_controller
+from tests.controller.conftest import running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 SPEC = JobSpec(id="job", layers=LAYERS, args=("serve",))
@@ -40,7 +41,7 @@ async def wait_for_leader(raw_store: Store, holder: str) -> None:
 
 
 async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store
 ) -> None:
     host.volumes.add("data")
     async with (
@@ -60,14 +61,14 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
 
 
 async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store
 ) -> None:
     async with HostClient(f"unix://{host.socket}", fencing_token=fencing_token) as client:
         for _ in range(20):
             await raw_store.put("/filler", b"")
         async with leadership_term(raw_store):
             await client.start(SPEC)
-            discovery.kill()
+            await discovery.stop()
             with pytest.raises(Unavailable, match="node one cannot reach the store"):
                 await client.stop("job")
             (discovery.directory / "state").rename(discovery.directory / "lost")
@@ -77,7 +78,7 @@ async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
     assert host.stops == ["job"]
 
 
-async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: DiscoveryDaemon, raw_store: Store) -> None:
+async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: MemoryDiscovery, raw_store: Store) -> None:
     async with FencedStore(discovery.address) as store:
         async with leadership_term(store) as term:
             await store.put("/key", b"during the term")
@@ -113,7 +114,7 @@ class _FencedReadOnlyStore(FencedStore, _ReadOnlyStore):
 
 
 async def test_a_leader_that_cannot_write_steps_down_until_it_can(
-    discovery: DiscoveryDaemon, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "RENEW_INTERVAL_S", 0.1)
     monkeypatch.setattr(leader, "TERM_VALIDITY_S", 2.0)
@@ -137,7 +138,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
 
 @pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
 async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
-    discovery: DiscoveryDaemon, host: FakeHost, raw_store: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader, "DEFER_DELAY_S", 2.0)
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)

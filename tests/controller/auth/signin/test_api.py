@@ -32,8 +32,9 @@ from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, running_controller
+from tests.controller.conftest import KEY, running_controller
 from tests.support.dashboard import add_dashboard_route
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.oidc import authorize, running_oidc_provider
 from tests.support.signin import PASSWORD, totp_code
 from tests.support.waiting import async_wait_until
@@ -133,7 +134,7 @@ async def test_each_code_works_once_and_a_password_alone_is_not_a_session(
 
 
 async def test_limit_spans_controllers_and_does_not_reveal_users(
-    api: SigninClient, alice: dict[str, Any], discovery: DiscoveryDaemon
+    api: SigninClient, alice: dict[str, Any], discovery: MemoryDiscovery
 ) -> None:
     async with running_controller(discovery, "second") as second:
         clients = [api, replace(api, port=second.port)] * 7

@@ -13,16 +13,17 @@ from hostd.types import JobSpec
 from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
 from router.types import AcmeCa, AcmeSettings
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, DiscoveryDaemon, new_release, running_controller
+from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.router.helpers import route
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 SETTINGS = AcmeSettings(account_key="hidden-key", thumbprint="t", cas=(AcmeCa(directory="https://ca.test"),))
 
 
 async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_outdated(
-    discovery: DiscoveryDaemon, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(launcher, "RESTART_DELAY_MAX_S", 0.1)
     seen_ids: list[str] = []

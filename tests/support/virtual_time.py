@@ -1,0 +1,135 @@
+"""An event loop whose clock jumps to the next timer whenever there is nothing else to do.
+
+Use it with `asyncio.Runner(loop_factory=VirtualTimeLoop)`. While it runs, `discovery.wire.clock` follows it.
+
+Work takes no virtual time, however busy the machine is. The clock therefore stands still while a worker thread or a
+child process of the loop runs. It cannot see other threads and processes. Code that talks to those, or a thread or
+child that itself waits for a timer of the loop, needs `real_time`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import selectors
+import socket
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeVar
+
+from discovery.wire import clock
+
+T = TypeVar("T")
+ReadyFiles = list[tuple[selectors.SelectorKey, int]]
+
+ITERATION_S = 1e-6
+"""The duration of one iteration of the loop. It gives successive events different timestamps, as a real clock does."""
+STALL_TIMEOUT_S = 8.0
+"""How long, in real time, the loop waits without any event while its clock stands still."""
+
+
+class VirtualTimeSelector(selectors.DefaultSelector):
+    """A selector that advances its own clock instead of waiting for a timeout."""
+
+    def __init__(self, is_busy: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_busy = is_busy
+        self._virtual_s = 1000.0
+        self._real_since_s: float | None = None
+        self._loopback = socket.socket(type=socket.SOCK_DGRAM)
+        self._loopback.bind(("127.0.0.1", 0))
+        self._loopback.connect(self._loopback.getsockname())
+
+    def monotonic_s(self) -> float:
+        real_since_s = self._real_since_s
+        return self._virtual_s if real_since_s is None else self._virtual_s + time.monotonic() - real_since_s
+
+    @property
+    def is_real_time(self) -> bool:
+        return self._real_since_s is not None
+
+    def set_real_time(self, is_real_time: bool) -> None:
+        self._virtual_s, self._real_since_s = self.monotonic_s(), time.monotonic() if is_real_time else None
+
+    def select(self, timeout: float | None = None) -> ReadyFiles:
+        if self.is_real_time:
+            return super().select(timeout)
+        self._virtual_s += ITERATION_S
+        ready = super().select(0)
+        if ready or timeout == 0:
+            return ready
+        if timeout is None or self._is_busy():
+            ready = super().select(STALL_TIMEOUT_S)
+            if not ready:
+                raise RuntimeError("virtual time is stalled; if a thread or process waits for a timer, use real_time")
+            return ready
+        self._flush_loopback()
+        ready = super().select(0)
+        if not ready:
+            self._virtual_s += timeout
+        return ready
+
+    def _flush_loopback(self) -> None:
+        """Wait for packets in transit. A busy kernel may deliver them after `send` returns, but keeps the order."""
+        self._loopback.send(b"x")
+        self._loopback.recv(1)
+
+    def close(self) -> None:
+        self._loopback.close()
+        super().close()
+
+
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
+    """The loop. Its wall clock starts at `start_at`, by default the real time, which OpenSSL uses for certificates."""
+
+    def __init__(self, *, start_at: float | None = None, is_real_time: bool = False) -> None:
+        self._thread_jobs: set[asyncio.Future[Any]] = set()
+        self._children: list[asyncio.SubprocessTransport] = []
+        self.selector = VirtualTimeSelector(self._is_busy)
+        self.selector.set_real_time(is_real_time)
+        super().__init__(self.selector)
+        self.wall_offset_s = (clock.now_s() if start_at is None else start_at) - self.time()
+
+    def time(self) -> float:
+        return self.selector.monotonic_s()
+
+    def run_forever(self) -> None:
+        with clock.replaced(lambda: self.time() + self.wall_offset_s, self.time):
+            super().run_forever()
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+        job = super().run_in_executor(executor, func, *args)
+        self._thread_jobs.add(job)
+        job.add_done_callback(self._thread_jobs.discard)
+        return job
+
+    async def subprocess_exec(self, *args: Any, **options: Any) -> Any:
+        transport, protocol = await super().subprocess_exec(*args, **options)
+        self._children.append(transport)
+        return transport, protocol
+
+    def _is_busy(self) -> bool:
+        return bool(self._thread_jobs) or any(child.get_returncode() is None for child in self._children)
+
+
+def _running_loop() -> VirtualTimeLoop:
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, VirtualTimeLoop)
+    return loop
+
+
+@contextmanager
+def real_time() -> Iterator[None]:
+    """Let the clock of the running loop advance at the real rate during the block."""
+    selector = _running_loop().selector
+    was_real_time = selector.is_real_time
+    selector.set_real_time(True)
+    try:
+        yield
+    finally:
+        selector.set_real_time(was_real_time)
+
+
+def step_wall_clock(offset_s: float) -> None:
+    """Step the wall clock of the running loop, as NTP or an operator would. Timers are not affected."""
+    _running_loop().wall_offset_s += offset_s
