@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any, TypeVar
 
+import msgspec
 import pytest
 
 from controller.apps import rollout
 from controller.daemon import ControllerDaemon, ControllerSettings
+from controller.edge.certificates import cluster_ca, signer
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
@@ -22,6 +26,8 @@ from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery, memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
+
+T = TypeVar("T")
 
 KEY = "0123456789abcdef0123456789abcdef"
 PUSH_KEY = "fedcba9876543210fedcba9876543210"
@@ -36,6 +42,24 @@ def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], V
 
 def _real_time_loop() -> VirtualTimeLoop:
     return VirtualTimeLoop(is_real_time=True)
+
+
+async def run_signer_in_process(request: dict[str, Any], into: type[T]) -> T:
+    """Replace `cluster_ca._run_signer`, whose child processes would cost more than the rest of a typical test."""
+    return msgspec.convert(signer.answer(request), into)
+
+
+@pytest.fixture(autouse=True)
+def signer_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cluster_ca, "_run_signer", run_signer_in_process)
+
+
+@pytest.fixture(autouse=True)
+def cached_bytecode(pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let child processes share bytecode outside the tree, if the environment forbids writing it next to the source."""
+    if os.environ.get("PYTHONDONTWRITEBYTECODE"):
+        monkeypatch.delenv("PYTHONDONTWRITEBYTECODE")
+        monkeypatch.setenv("PYTHONPYCACHEPREFIX", str(pytestconfig.rootpath / ".pytest_cache" / "bytecode"))
 
 
 @pytest.fixture
@@ -91,7 +115,13 @@ async def running_controller(
         bind_address="127.0.0.1",
         controller_id=controller_id,
     )
-    async with FencedStore(discovery.address) as store, Services(discovery.address) as services:
+    async with running_controller_with(settings) as controller:
+        yield controller
+
+
+@asynccontextmanager
+async def running_controller_with(settings: ControllerSettings) -> AsyncIterator[ControllerDaemon]:
+    async with FencedStore(settings.discoverd) as store, Services(settings.discoverd) as services:
         controller = ControllerDaemon(settings, store, services)
         started = asyncio.Event()
         async with asyncio.TaskGroup() as group:

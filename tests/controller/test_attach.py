@@ -22,15 +22,14 @@ from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
-PING_INTERVAL_S = 0.05
-DELAY_S = 20 * PING_INTERVAL_S
+DELAY_S = 3 * protocol.PING_INTERVAL_S
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture
 def fast_pings(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the ping interval, and the pong timeout that uvicorn applies by default."""
-    monkeypatch.setattr(protocol, "PING_INTERVAL_S", PING_INTERVAL_S)
-    monkeypatch.setattr(protocol, "Config", partial(Config, ws_ping_timeout=5 * PING_INTERVAL_S))
+    monkeypatch.setattr(protocol, "PING_INTERVAL_S", 0.05)
+    monkeypatch.setattr(protocol, "Config", partial(Config, ws_ping_timeout=0.25))
 
 
 @pytest.mark.parametrize(("launch_s", "client_pause_s"), [(DELAY_S, 0), (0, DELAY_S)], ids=["launch", "client"])
@@ -49,6 +48,8 @@ async def test_attach_survives_a_delay_longer_than_the_ping_interval(
     assert received_frames == [frames.DataFrame(frames.STDOUT, b"HELLO"), frames.ExitFrame(42)]
 
 
+@pytest.mark.real_time  # The kernel's timers take part in TCP flow control.
+@pytest.mark.usefixtures("fast_pings")
 async def test_job_is_stopped_when_its_client_disconnects_with_unread_input_buffered(
     client: FullControllerClient, host: FakeHost
 ) -> None:

@@ -52,8 +52,6 @@ async def instances(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FakeInstan
     fake_instances = FakeInstances()
     for module in (client_module, blob_client):
         monkeypatch.setattr(module, "resolve", fake_instances.resolve)
-    monkeypatch.setattr(client_module, "PING_TIMEOUT_S", 1.0)
-    monkeypatch.setattr(blob_client, "PROBE_TIMEOUT_S", 1.0)
     yield fake_instances
     await fake_instances.close()
 

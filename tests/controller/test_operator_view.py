@@ -10,7 +10,7 @@ import pytest
 from controller.apps import logs
 from controller.daemon import ControllerDaemon
 from controller.errors import AppJobNotFound
-from controller.scheduler import gc, problems
+from controller.scheduler import problems
 from controller.types import NewRoute
 from discovery.client import Store
 from hostd.client import NodeRecords
@@ -22,13 +22,6 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_many_hosts import deploy_app
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
-
-
-@pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
-    monkeypatch.setattr(problems, "PUBLISH_INTERVAL_S", 0.05)
-    monkeypatch.setattr(problems, "WAITING_GRACE_S", 0.5)
 
 
 async def test_failing_and_waiting_apps_are_published_as_conditions(

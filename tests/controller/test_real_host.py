@@ -18,7 +18,7 @@ from hostd.types import Job
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, node
 
-pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -38,10 +38,14 @@ def _issue(request: dict[str, Any]) -> list[tuple[str, str]]:
     return pairs
 
 
+def answer(request: dict[str, Any]) -> tuple[str, str] | list[tuple[str, str]]:
+    """Return the reply to a request."""
+    return _issue(request) if "names" in request else _pair(certificates.create_ca(request["name"]))
+
+
 def main() -> None:
     """Answer one request."""
-    request = json.load(sys.stdin)
-    json.dump(_issue(request) if "names" in request else _pair(certificates.create_ca(request["name"])), sys.stdout)
+    json.dump(answer(json.load(sys.stdin)), sys.stdout)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,6 @@ from controller.admin.backup.encryption import encrypting
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
 from controller.admin.backup.save import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
-from controller.scheduler import gc
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import Artifact, NewApp
@@ -153,13 +152,8 @@ async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
 
 
 async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volumes(
-    discovery: MemoryDiscovery,
-    host: FakeHost,
-    client: FullControllerClient,
-    store: ControllerStore,
-    monkeypatch: pytest.MonkeyPatch,
+    discovery: MemoryDiscovery, host: FakeHost, client: FullControllerClient, store: ControllerStore
 ) -> None:
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
     app = await client.create_app(NewApp(name="shop"))
     original_volume = VolumeRecord(
         app_id=app.id, app_name="shop", name="data", id="0" * 16, host_id=host.id, state="ready"

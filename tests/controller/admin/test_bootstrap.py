@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
 import socket
@@ -18,13 +19,16 @@ from controller.admin.bootstrap import actions, ports, secrets
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, parse_domain, router_ports
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, WaitStep, parse_manifest, substitute
 from controller.admin.domain import current_settings, set_domain
+from controller.daemon import read_settings
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
+from hostd.types import Job, JobSpec
 from router.client import Routes
 from tests.controller.client import FullControllerClient
+from tests.controller.conftest import running_controller_with
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -39,9 +43,24 @@ def manifest() -> BootstrapManifest:
     return BootstrapManifest(steps=tuple(step for step in steps if not isinstance(step, WaitStep) or step.service))
 
 
+class InProcessControllerHost(FakeHost):
+    """Runs each controller job as a task with the job's environment, so that it follows virtual time."""
+
+    async def _run_process(self, spec: JobSpec, job: Job) -> None:
+        settings = read_settings({**spec.env, "PORT": str(job.ports[0]), "CONTROLLER_ID": spec.id})
+        async with running_controller_with(settings):
+            await self._register(spec)
+            self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
+            while self.jobs[spec.id].status == "running":
+                await asyncio.sleep(0.1)
+        await self._deregister(job)
+
+
 @pytest.fixture
-async def bootstrap_host(discovery: MemoryDiscovery) -> AsyncIterator[FakeHost]:
-    fake_host = FakeHost("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+async def bootstrap_host(discovery: MemoryDiscovery, request: pytest.FixtureRequest) -> AsyncIterator[FakeHost]:
+    """A host that runs the controller, as a real process in a `real_time` test."""
+    host_type = FakeHost if request.node.get_closest_marker("real_time") else InProcessControllerHost
+    fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller.daemon"])
     async with fake_host.serve(), fake_host.register():
         yield fake_host
 
@@ -71,6 +90,7 @@ def running_jobs(host: FakeHost) -> dict[str, str]:
     return {job.spec.labels["app_name"]: job.spec.id for job in host.up_jobs()}
 
 
+@pytest.mark.real_time
 async def test_bootstrap_creates_a_cluster_and_is_idempotent(
     discovery: MemoryDiscovery,
     bootstrap_host: FakeHost,
@@ -170,10 +190,8 @@ async def test_new_image_is_deployed_to_all_system_apps_even_after_a_timeout(
 
 
 async def test_unhealthy_controller_with_an_older_image_is_replaced(
-    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
-    monkeypatch.setattr(actions, "STABILITY_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(actions, "MIN_UPTIME_S", 0.05)
     await run_bootstrap(discovery, manifest)
     jobs_before = running_jobs(bootstrap_host)
     new_layer = msgspec.structs.replace(bootstrap_host.images["system"].layers[0], digest="sha256:" + "b" * 64)
@@ -200,6 +218,8 @@ runpy.run_module("controller.daemon", run_name="__main__")
 """
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_controller_that_cannot_decode_the_new_release_is_replaced(
     discovery: MemoryDiscovery, bootstrap_host: FakeHost, manifest: BootstrapManifest
 ) -> None:
@@ -225,9 +245,9 @@ async def test_bootstrap_restarts_the_platform_after_all_jobs_stopped(
 ) -> None:
     await run_bootstrap(discovery, manifest)
     jobs_before = running_jobs(bootstrap_host)
-    await bootstrap_host.kill_processes()
     for id in list(bootstrap_host.jobs):
         bootstrap_host.end(id, status="done", exit_status=0)  # a clean stop, as by `hostd down`
+    await asyncio.sleep(1)  # The controller exits.
     async with Store(discovery.address) as store:
         for instance in await Services(discovery.address).instances("controller"):
             await Services(discovery.address).deregister("controller", instance.id)

@@ -12,7 +12,7 @@ from controller.admin.backup.restore_app import AppRestore, SavedApp
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
-from controller.scheduler import gc, ports, volume_manager
+from controller.scheduler import ports
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import AutoscaleRule, Deployment, NewApp, NewDeployment, NewRoute, ProcessType, RouteChange
@@ -74,12 +74,6 @@ async def backup(
             RootClients(discovery.directory, hostd, raw_store, services),
             portable_records((await raw_store.range("")).items),
         )
-
-
-@pytest.fixture(autouse=True)
-def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
 
 
 def mounted_volumes(host: FakeHost) -> set[str]:

@@ -96,7 +96,6 @@ def test_invalid_channel_is_refused_without_quoting_secrets(change: dict[str, An
     assert "SECRET" not in raised.value.message
 
 
-@pytest.mark.usefixtures("short_delays")
 async def test_one_start_and_one_end_across_a_leader_change(
     discovery: MemoryDiscovery, host: FakeHost, tmp_path: Path
 ) -> None:
@@ -108,13 +107,13 @@ async def test_one_start_and_one_end_across_a_leader_change(
             async def are_both_recorded() -> bool:
                 return sum(item.is_delivered for item in await first.store.list_of(keyspace.ALERTS_PREFIX, Alert)) == 2
 
-            await async_wait_until("both starts are delivered", are_both_recorded)
+            await async_wait_until("both starts are delivered", are_both_recorded, 300)
         host.conditions = (DISK,)  # One problem ends while there is no leader, and one outlasts the change.
         async with running_controller(discovery, "second"):
-            await async_wait_until("the first end arrives", lambda: mail.subjects("Resolved: The clock"))
+            await async_wait_until("the first end arrives", lambda: mail.subjects("Resolved: The clock"), 300)
             assert len(mail.messages) == 3
             host.conditions = ()
-            await async_wait_until("the second end arrives", lambda: mail.subjects("Resolved: The disk"))
+            await async_wait_until("the second end arrives", lambda: mail.subjects("Resolved: The disk"), 300)
     assert [subject.split()[1] for subject in mail.subjects()] == ["Warning:"] * 2 + ["Resolved:"] * 2
     assert DISK.hint in mail.messages[0].get_content()
 
@@ -128,9 +127,9 @@ async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host:
         new = NewAlertChannel(name="good", url=good.url, skips_test=True)
         secret = (await api.request("POST", "/alert-channels", body=new, into=AlertChannelInfo)).signing_secret
         host.conditions = (DISK,)
-        await async_wait_until("the failure is reported", lambda: ("started", "alert-channel") in good.events())
+        await async_wait_until("the failure is reported", lambda: ("started", "alert-channel") in good.events(), 300)
         host.conditions = ()
-        await async_wait_until("the problem has ended", lambda: ("ended", "disk") in good.events())
+        await async_wait_until("the problem has ended", lambda: ("ended", "disk") in good.events(), 300)
         listing = await api.request("GET", "/alert-channels", into=list[AlertChannelInfo])
         assert (listing[0].pending_count, "status 302" in listing[0].error) == (1, True)
         visible = repr((listing, good.requests, await raw_store.range(keyspace.EVENTS_PREFIX)))
@@ -138,7 +137,7 @@ async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host:
         assert secret not in visible
 
         bad.status = 200
-        await async_wait_until("both are complete", lambda: (len(good.requests), len(bad.requests)) == (4, 2))
+        await async_wait_until("both are complete", lambda: (len(good.requests), len(bad.requests)) == (4, 2), 300)
         assert bad.events() == [("started", "disk"), ("ended", "disk")]
         assert set(bad.refused_ids[1:]) == {bad.requests[0][0]["webhook-id"]}
     headers, body = good.requests[0]
@@ -148,6 +147,7 @@ async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host:
     assert "&lt;!channel&gt;" in json.loads(body)["text"]
 
 
+@pytest.mark.real_time
 async def test_silent_receiver_times_out_and_removal_leaves_nothing(
     api: HttpClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -29,7 +29,7 @@ async def wait_for_kinds(api: HttpClient, *kinds: str) -> list[Problem]:
         found[:] = await api.request("GET", "/problems", into=list[Problem])
         return tuple(problem.kind for problem in found) == kinds
 
-    await async_wait_until(f"the problems are {kinds}", has_kinds)
+    await async_wait_until(f"the problems are {kinds}", has_kinds, 120)
     return found
 
 

@@ -10,11 +10,7 @@ from tests.controller.client import FullControllerClient
 
 
 @pytest.fixture
-async def own(
-    controller: ControllerDaemon, client: FullControllerClient, monkeypatch: pytest.MonkeyPatch
-) -> dict[str, str]:
-    monkeypatch.setattr("controller.resources.service.ADD_TIMEOUT_S", 0)  # The fake host starts no database.
-    monkeypatch.setattr("controller.apps.rollout.MIN_UPTIME_S", 0.05)
+async def own(controller: ControllerDaemon, client: FullControllerClient) -> dict[str, str]:
     return await add_tenant(controller, client, "apricot")
 
 

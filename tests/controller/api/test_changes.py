@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-import pytest
-
 from controller.api import changes
 from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace
@@ -16,10 +14,7 @@ from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
-async def test_change_of_an_app_reaches_only_its_clients(
-    raw_store: Store, discovery: MemoryDiscovery, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(changes, "NOTICE_INTERVAL_S", 0)
+async def test_change_of_an_app_reaches_only_its_clients(raw_store: Store, discovery: MemoryDiscovery) -> None:
     woken: list[str] = []
 
     async def follow(app_id: str) -> None:

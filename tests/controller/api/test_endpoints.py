@@ -12,7 +12,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.apps import jobs
 from controller.daemon import ControllerDaemon
 from controller.errors import (
     AppExists,
@@ -225,14 +224,13 @@ async def test_one_off_job_uses_the_current_release_and_its_environment(
 
 
 async def test_one_off_job_retries_a_restarting_host_until_the_timeout(
-    client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await client.set_release("example", (await new_release(client, app)).id)
     host.unavailable_start_count = 2
     job = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
     assert [spec.id for spec in host.starts] == [job.id]
-    monkeypatch.setattr(jobs, "HOSTS_TIMEOUT_S", 0.5)
     host.unavailable_start_count = 1_000_000
     with pytest.raises(Unavailable):
         await client.run_job("example", NewJob(args=("serve",), is_detached=True))

@@ -55,10 +55,7 @@ async def test_request_that_was_held_open_cannot_restore_a_revoked_role(controll
     assert not (await directory.read()).user("eve").grants
 
 
-async def test_controller_that_has_not_seen_a_revocation_yet_creates_no_access(
-    controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("controller.auth.authenticator.SNAPSHOT_AGE_MAX_S", 3600)
+async def test_controller_that_has_not_seen_a_revocation_yet_creates_no_access(controller: ControllerDaemon) -> None:
     other_controller = UserDirectory(controller.store)
     grant = RoleGrant(role="admin", team_id=(await other_controller.add_team("shop")).id)
     async with connect(controller, await sign_in(controller, "eve", grant)) as http:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import signal
 
 import pytest
 
@@ -57,9 +56,8 @@ async def test_loss_of_access_ends_streams_and_terminals(
         output = iter_frames(terminal)
         assert await anext(output) == frames.DataFrame(frames.STDOUT, b"HELLO")
 
-        assert discovery.process
         if cause == "store":
-            discovery.process.send_signal(signal.SIGSTOP)
+            discovery.pause()
         elif cause == "move":
             await admin.request("PUT", "/apps/apricot/team", body={"team": ""})
         else:
@@ -74,7 +72,7 @@ async def test_loss_of_access_ends_streams_and_terminals(
                         _ = [event async for event in stream]
                     assert caught.value.code == code
         finally:
-            discovery.process.send_signal(signal.SIGCONT)
+            discovery.resume()
 
 
 async def test_event_stream_follows_the_callers_current_roles(

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.errors import ReleaseOutdated
-from controller.resources import service
 from controller.state.store import ControllerStore
 from controller.types import (
     POSTDEPLOY_PURPOSE,
@@ -31,8 +30,7 @@ SETUP = AppSetup(defaults={"MODE": "a"}, generated=("KEY",), resources={"REDIS_U
 
 
 @pytest.fixture
-async def pusher(controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FullControllerClient]:
-    monkeypatch.setattr(service, "ADD_TIMEOUT_S", 0)
+async def pusher(controller: ControllerDaemon) -> AsyncIterator[FullControllerClient]:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
         yield client
 

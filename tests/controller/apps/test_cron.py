@@ -23,6 +23,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
 APP = App(id="1", name="example")
@@ -35,15 +36,10 @@ def timestamp(text: str) -> float:
 
 
 @pytest.fixture
-def advance_hours(monkeypatch: pytest.MonkeyPatch) -> AdvanceClock:
+async def advance_hours() -> AdvanceClock:
     """Set the clock to ten past the hour, and return a function that advances it by a number of hours."""
-    real_now_s = clock.now_s
-    offsets_s = [4200 - real_now_s() % 3600]
-    monkeypatch.setattr(clock, "now_s", lambda: real_now_s() + sum(offsets_s))
-    monkeypatch.setattr(cron, "POLL_INTERVAL_S", 0.02)
-    monkeypatch.setattr(cron, "CLOCK_JUMP_PAUSE_S", 0.0)
-    monkeypatch.setattr(cron, "RECHECK_INTERVAL_S", 0.1)
-    return lambda hours: offsets_s.append(hours * 3600)
+    step_wall_clock(4200 - clock.now_s() % 3600)
+    return lambda hours: step_wall_clock(hours * 3600)
 
 
 async def wait_for_runs(controller: ControllerDaemon, *states: str, wait_reason: str = "") -> Schedule:
@@ -55,6 +51,7 @@ async def wait_for_runs(controller: ControllerDaemon, *states: str, wait_reason:
             tuple(run.state for run in schedule.runs) == states and wait_reason in schedule.wait_reason
             for schedule in schedules
         ),
+        120,
     )
     return next(iter(schedules))
 
@@ -136,7 +133,7 @@ async def test_after_an_outage_only_the_latest_run_starts(
 async def test_runs_do_not_overlap_and_a_hung_run_is_stopped(
     advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
-    hanging_schedule = replace(HOURLY_SCHEDULE, args=("serve",), timeout_s=4)
+    hanging_schedule = replace(HOURLY_SCHEDULE, args=("serve",), timeout_s=90)
     await ScheduleStore(controller.store).add(await running_app(client, host, 0), hanging_schedule)
     advance_hours(1)
     await wait_for_runs(controller, "running")
@@ -161,19 +158,15 @@ async def test_run_waits_for_the_first_release_and_records_its_failure(
 
 
 async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
-    advance_hours: AdvanceClock,
-    controller: ControllerDaemon,
-    client: FullControllerClient,
-    host: FakeHost,
-    monkeypatch: pytest.MonkeyPatch,
+    advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
     await ScheduleStore(controller.store).add(
         await running_app(client, host, 0), replace(HOURLY_SCHEDULE, args=("serve",))
     )
     advance_hours(1)
     await async_wait_until("the job is up", host.up_jobs)
-    monkeypatch.setattr(cron, "LOST_RUN_TIMEOUT_S", 0.2)
     host.emit("removed", host.up_jobs()[0])
+    await asyncio.sleep(cron.LOST_RUN_TIMEOUT_S)
     assert "no node reports" in (await wait_for_runs(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 

@@ -26,11 +26,6 @@ WEB = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data
 QUEUE = ProcessType(args=("serve",), ports=(Port(service="old--queue"),), is_singleton=True)
 
 
-@pytest.fixture(autouse=True)
-def no_route_delay(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(rename, "ROUTE_SWITCH_DELAY_S", 0)
-
-
 @pytest.mark.parametrize("step", ["_commit", "_update_routes", "_restart"])
 async def test_next_leader_finishes_a_rename(
     discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch, step: str

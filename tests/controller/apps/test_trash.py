@@ -15,7 +15,6 @@ from controller.scheduler import gc
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import PLACEHOLDER_PROCESS, App, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
-from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
@@ -26,13 +25,8 @@ from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, run
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_gc import app_with_volume
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
-
-
-@pytest.fixture(autouse=True)
-def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.05)
-    monkeypatch.setattr(trash, "POLL_INTERVAL_S", 0.05)
 
 
 async def test_deleted_app_stops_and_is_restored_with_everything(
@@ -63,7 +57,7 @@ async def test_deleted_app_stops_and_is_restored_with_everything(
         await client.create_app(NewApp(name="thief", id=app.id))
     backup = portable_records((await raw.range("")).items)
     assert [record.key for record in backup if app.id in f"{record.key}{record.value!r}"] == [keyspace.app(other.id)]
-    await asyncio.sleep(0.3)  # Several garbage collections run.
+    await asyncio.sleep(3 * gc.GC_INTERVAL_S)  # Several garbage collections run.
 
     await backend.trash.restore(app.id)
     await async_wait_until("it runs again", host.up_jobs)
@@ -140,9 +134,9 @@ async def test_expiry_depends_only_on_the_time_that_has_passed(
     monkeypatch.setattr(trash, "COUNTDOWN_STEP_S", 0.1)
     for name in ("kept", "expired"):
         await store.create_app(App(id=f"id-{name}", name=name))
-    with monkeypatch.context() as patch:
-        patch.setattr(clock, "now_s", lambda: 1e9)  # 2001
-        await AppTrash(store).delete("id-kept", "alice")
+    step_wall_clock(-1e9)  # 32 years
+    await AppTrash(store).delete("id-kept", "alice")
+    step_wall_clock(1e9)
     monkeypatch.setattr(trash, "DELETED_APP_RETENTION_S", 0.5)
     await AppTrash(store).delete("id-expired", "alice")
     await async_wait_until("one app is purged", lambda: store.is_purged("id-expired"))

@@ -27,6 +27,7 @@ from tests.support.waiting import async_wait_until
 
 CONTENT = random.Random(1).randbytes(40_000_000)
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
+REPAIR_TIMEOUT_S = replication.REPAIR_DELAY_S + 2 * replication.SCAN_INTERVAL_S
 SMALL_CONTENT = b"small"
 SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
@@ -61,10 +62,7 @@ async def test_two_instances_on_one_disk_count_as_one_copy(stores: BlobStoreClus
     assert stores.blob_path("disk", SMALL_DIGEST).exists()
 
 
-async def test_second_node_receives_replicas_without_the_repair_delay(
-    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.05)
+async def test_second_node_receives_replicas_without_the_repair_delay(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     await store_blob(stores.url("one"), SMALL_CONTENT)
     await stores.start("two")
@@ -73,8 +71,7 @@ async def test_second_node_receives_replicas_without_the_repair_delay(
     )
 
 
-async def test_single_instance_does_not_rescan_until_another_one_registers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(replication, "FAST_SCAN_INTERVAL_S", 0.01)
+async def test_single_instance_does_not_rescan_until_another_one_registers() -> None:
     disk, client = create_autospec(BlobDisk, instance=True), create_autospec(BlobClient, instance=True)
     disk.list.return_value = []
     disk.status.return_value = client.disk_status.return_value = Mock(spec=DiskStatus, id="own", free_bytes=1)
@@ -88,11 +85,7 @@ async def test_single_instance_does_not_rescan_until_another_one_registers(monke
         repair.cancel()
 
 
-async def test_replicas_are_restored_after_a_node_loses_its_data(
-    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
-        monkeypatch.setattr(replication, name, 0.05)
+async def test_replicas_are_restored_after_a_node_loses_its_data(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     await stores.start("two")
     await store_blob(stores.url("one"), SMALL_CONTENT)
@@ -101,7 +94,7 @@ async def test_replicas_are_restored_after_a_node_loses_its_data(
     shutil.rmtree(stores.root / "one")
     await stores.start("one")
     await async_wait_until(
-        "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}
+        "both instances have the blob", lambda: stores.instances_with(SMALL_DIGEST) == {"one", "two"}, REPAIR_TIMEOUT_S
     )
 
 
@@ -128,6 +121,7 @@ def _is_receiving(directory: Path) -> bool:
     return any(path.stat().st_size for path in (directory / "incoming").iterdir())
 
 
+@pytest.mark.real_time
 async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(
     stores: BlobStoreCluster, tmp_path: Path
 ) -> None:
@@ -148,6 +142,7 @@ async def test_upload_waits_for_another_replica_if_the_receiver_is_killed(
     assert stores.instances_with(DIGEST) == {"one", "three"}
 
 
+@pytest.mark.real_time
 async def test_killed_sender_leaves_no_partial_replica(stores: BlobStoreCluster, tmp_path: Path) -> None:
     await stores.start("two")
     process, stores.ports["one"] = await _start_subprocess(tmp_path / "one", stores.url("two"))
@@ -168,10 +163,8 @@ async def test_killed_sender_leaves_no_partial_replica(stores: BlobStoreCluster,
 
 
 async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
-    stores: BlobStoreCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    stores: BlobStoreCluster, tmp_path: Path
 ) -> None:
-    for name in ("REPAIR_DELAY_S", "SCAN_INTERVAL_S", "FAST_SCAN_INTERVAL_S"):
-        monkeypatch.setattr(replication, name, 0.05)
     await stores.start("one")
     await stores.start("two")
     await store_blob(stores.url("one"), CONTENT)
@@ -184,7 +177,9 @@ async def test_corrupt_blob_is_not_served_and_is_repaired_from_the_replica(
     )
     assert path.read_bytes() == CONTENT
     assert (tmp_path / "one" / "corrupt" / DIGEST[7:]).exists()
-    await async_wait_until("both instances have the blob", lambda: stores.instances_with(DIGEST) == {"one", "two"})
+    await async_wait_until(
+        "both instances have the blob", lambda: stores.instances_with(DIGEST) == {"one", "two"}, REPAIR_TIMEOUT_S
+    )
     assert stores.blob_path("one", DIGEST).read_bytes() == CONTENT
 
 

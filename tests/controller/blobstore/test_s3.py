@@ -24,6 +24,7 @@ from tests.controller.blobstore.test_daemon import truncating_proxy
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import async_wait_until
 
+pytestmark = pytest.mark.real_time  # The S3 client has threads of its own.
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload
 DIGEST = "sha256:" + hashlib.sha256(CONTENT).hexdigest()
 SMALL_CONTENT = b"small"

@@ -88,6 +88,7 @@ async def blobstore(tmp_path: Path) -> AsyncIterator[BlobStoreProcess]:
         await process.wait()
 
 
+@pytest.mark.real_time
 async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blob(
     blobstore: BlobStoreProcess, tmp_path: Path
 ) -> None:
@@ -118,6 +119,8 @@ async def test_reading_needs_the_key_a_node_certificate_or_a_ticket_for_that_blo
 
 
 @pytest.mark.parametrize("attack", ["ticket", "key", "pipeline"])
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_1024_stalled_readers_stay_within_the_memory_limit(blobstore: BlobStoreProcess, attack: str) -> None:
     token = await blobstore.client.create_read_ticket([blobstore.base_url], "some-lfs", [DIGEST], ttl_s=600)
     request = {
@@ -148,12 +151,10 @@ async def test_1024_stalled_readers_stay_within_the_memory_limit(blobstore: Blob
         assert blobstore.peak_memory_bytes() < 600 * MIB
 
 
-@pytest.mark.timing
 async def test_stalled_readers_and_writers_are_disconnected(
     stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, value in (("STALL_TIMEOUT_S", 1.0), ("UPLOAD_STALL_TIMEOUT_S", 1.0), ("TRANSFERS_MAX", 1)):
-        monkeypatch.setattr(daemon, name, value)
+    monkeypatch.setattr(daemon, "TRANSFERS_MAX", 1)
     await stores.start("one")
     await store_blob(stores.url("one"), CONTENT)
     incoming = stores.root / "one" / "incoming"
@@ -164,6 +165,7 @@ async def test_stalled_readers_and_writers_are_disconnected(
         reader.sendall(f"GET {BLOB_PATH} HTTP/1.1\r\nAuthorization: Bearer key\r\n\r\n".encode())
         writer.sendall(b"PUT /temp/some-name HTTP/1.1\r\nAuthorization: Bearer key\r\nContent-Length: 9\r\n\r\nx")
         await async_wait_until("the upload has started", lambda: any(incoming.iterdir()))
+        await asyncio.sleep(daemon.UPLOAD_STALL_TIMEOUT_S)
         await async_wait_until("the stalled upload is deleted", lambda: not any(incoming.iterdir()))
         await store_blob(stores.url("one"), b"other")  # these transfers need the stalled clients' slots
         await BlobClient(stores.url("one"), "key").fetch(DIGEST, stores.root / "fetched")
@@ -205,9 +207,7 @@ async def test_ticket_is_revoked_with_its_build_even_during_an_upload(stores: Bl
         await client.commit_temp(base_url, "some-slug")
 
 
-async def test_blob_store_caps_ttls_and_future_timestamps(
-    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_blob_store_caps_ttls_and_future_timestamps(stores: BlobStoreCluster) -> None:
     await stores.start("one")
     client = BlobClient(base_url := stores.url("one"), "key")
     await upload(
@@ -217,9 +217,10 @@ async def test_blob_store_caps_ttls_and_future_timestamps(
     assert temp_file.stat().st_mtime <= clock.now_s() + daemon.TEMP_TTL_S
     await client.put_replica(base_url, DIGEST, body(CONTENT), stored_at=4e9)
     assert stores.blob_path("one", DIGEST).stat().st_mtime <= clock.now_s()
-    monkeypatch.setattr(tickets, "TTL_MAX_S", 0.0)
+    url = await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, max_bytes=10)
+    await asyncio.sleep(tickets.TTL_MAX_S + 1)
     with pytest.raises(TicketRefused, match="expired"):
-        await upload(await client.create_ticket(base_url, "PUT", "other-slug", ttl_s=86400, max_bytes=10), b"x")
+        await upload(url, b"x")
 
 
 async def test_one_app_cannot_store_more_than_its_quota(tmp_path: Path) -> None:

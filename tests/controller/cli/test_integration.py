@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -16,11 +15,12 @@ from controller.errors import ReleaseOutdated
 from controller.types import NewApp, NewArtifact, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import LayerRef, Resources, VolumeMount
-from tests.controller.cli.conftest import CommandResult
+from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 
 AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
@@ -33,24 +33,32 @@ async def real_controller(discovery: MemoryDiscovery, host: FakeHost) -> AsyncIt
 
 
 @pytest.fixture
-async def flynn(real_controller: ControllerDaemon, home: Path) -> AsyncFlynnRunner:
-    """Run commands in a subprocess, while this process's event loop serves the controller."""
+async def flynn(
+    real_controller: ControllerDaemon,
+    unconfigured_flynn: FlynnRunner,
+    short_min_uptime: None,
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncFlynnRunner:
+    """Run commands in a thread, or with `stdin` in a subprocess, while this event loop serves the controller."""
+    monkeypatch.setenv("FLYNN_APP", "example")
 
-    async def run(*args: str, code: int = 0, stdin: bytes = b"") -> CommandResult:
+    async def run_process(args: tuple[str, ...], stdin: bytes) -> CommandResult:
+        pipe = asyncio.subprocess.PIPE
         process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "controller.cli.main",
-            *args,
-            env={**os.environ, "FLYNN_APP": "example"},
-            stdin=asyncio.subprocess.PIPE,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.PIPE,
+            sys.executable, "-m", "controller.cli.main", *args, stdin=pipe, stdout=pipe, stderr=pipe
         )
-        async with asyncio.timeout(60):
-            out, err = await process.communicate(stdin)
-        assert process.returncode == code, (args, out, err)
-        return CommandResult(process.returncode, out.decode(), err.decode())
+        out, err = await process.communicate(stdin)
+        return CommandResult(await process.wait(), out.decode(), err.decode())
+
+    async def run(*args: str, code: int = 0, stdin: bytes | None = None) -> CommandResult:
+        with real_time():
+            async with asyncio.timeout(60):
+                if stdin is None:
+                    result = await asyncio.to_thread(unconfigured_flynn, *args)
+                else:
+                    result = await run_process(args, stdin)
+        assert result.code == code, (args, result)
+        return result
 
     await run("cluster", "add", "default", f"http://127.0.0.1:{real_controller.port}", KEY)
     return run
@@ -198,7 +206,7 @@ async def test_one_off_jobs_run_detached_and_attached(
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     job_id = (await flynn("run", "-d", "never-up")).out.strip()
     assert job_id in (await flynn("ps", "-q")).out
-    await flynn("run", "--", "invalid-spec", code=64)
+    await flynn("run", "--", "invalid-spec", code=64, stdin=b"")
     attached_run = await flynn("run", "never-up", code=42, stdin=b"hello")
     assert attached_run.out == "HELLO"
 
@@ -287,7 +295,7 @@ async def test_exec_is_refused_in_a_job_with_other_code_than_the_release(
         layers = (LayerRef(digest="sha256:" + "12" * 32, size_bytes=1),)
         builder = await client.create_artifact(NewArtifact(kind="image", layers=layers))
         job = await client.run_job(app.id, NewJob(args=("serve",), artifact_ids=(builder.id,), is_detached=True))
-    assert "does not run the code of example" in (await flynn("exec", job.id, "env", code=77)).err
+    assert "does not run the code of example" in (await flynn("exec", job.id, "env", code=77, stdin=b"")).err
 
 
 async def test_ci_token_changes_an_app_without_reading_its_secrets(

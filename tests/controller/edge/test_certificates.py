@@ -13,7 +13,7 @@ from cryptography.x509.verification import PolicyBuilder
 from cryptography.x509.verification import Store as TrustStore
 from msgspec.structs import replace
 
-from controller.edge.certificates import manager, plan
+from controller.edge.certificates import plan
 from controller.edge.certificates.cluster_ca import ensure_ca
 from controller.edge.certificates.plan import DAY_S
 from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
@@ -27,16 +27,11 @@ from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
 PUBLIC_CA = certificates.create_ca("Public CA")
 SETTINGS = EdgeSettings(domain="c.test", alias_domains=("localhost", "1-2-3-4.sslip.io"))
-
-
-@pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager, "PASS_INTERVAL_MIN_S", 0.02)
-    monkeypatch.setattr(manager, "CLOCK_POLL_INTERVAL_S", 0.05)
 
 
 def new_certificate(*names: str, days: int = 90) -> NewCertificate:
@@ -107,6 +102,7 @@ def test_public_records_are_not_removed_at_once_because_of_the_calendar() -> Non
     assert plan.grace_period_s(record("a.c.test", "custom", "a"), {}, {}, 0) == plan.UNROUTED_GRACE_S
 
 
+@pytest.mark.parametrize("signer_in_process", [None], ids=["real_signer"])
 async def test_cluster_ca_certifies_routed_names_until_a_public_certificate_covers_them(
     client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,13 +133,12 @@ async def test_cluster_ca_certifies_routed_names_until_a_public_certificate_cove
 
 @pytest.mark.parametrize("offset_days", [-3650, 3650])
 async def test_wrong_clock_is_recovered_from_and_spares_public_certificates(
-    client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch, offset_days: int
+    client: FullControllerClient, raw_store: Store, offset_days: int
 ) -> None:
     await client.create_app(NewApp(name="shop"))
     await Certificates(raw_store).put(acme := record(f"shop.{DOMAIN}", "acme", expires_at=clock.now_s() + DAY_S))
-    now_s = clock.now_s()
-    for time_s in (now_s, now_s + offset_days * DAY_S, now_s):
-        monkeypatch.setattr(clock, "now_s", lambda time_s=time_s: time_s)
+    for step_days in (0, offset_days, -offset_days):
+        step_wall_clock(step_days * DAY_S)
         await wait_for_record(raw_store, "shop.localhost", lambda r: r.issued_at < clock.now_s() < r.expires_at)
     assert await Certificates(raw_store).get(acme.name) == acme
 

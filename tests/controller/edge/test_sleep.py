@@ -37,12 +37,7 @@ from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
-LONGER_THAN_IDLE_S = 1.5
-
-
-@pytest.fixture(autouse=True)
-def short_poll_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sleep, "POLL_INTERVAL_S", 0.05)
+LONGER_THAN_IDLE_S = 3.0
 
 
 async def set_sleep(client: FullControllerClient, app: App, after_s: float) -> SleepStatus:
@@ -113,7 +108,7 @@ async def test_app_sleeps_only_when_every_live_router_is_quiet_and_has_let_go(
     assert await phase(raw_store, app) == "awake", "a request is in progress"
     await report(raw_store, app)
     await wait_for_phase(raw_store, app, "draining")
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(4 * sleep.POLL_INTERVAL_S)
     assert (await phase(raw_store, app), host.stops) == ("draining", []), "the router may still forward requests"
 
 
@@ -171,15 +166,13 @@ async def test_changes_that_need_running_jobs_wake_an_app(
 
 
 async def test_disabling_ends_the_drain_before_the_routers_stop_holding_requests(
-    client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost, raw_store: Store
 ) -> None:
     app = await running_app(client, host, 1)
     await report(raw_store, app)
     await set_sleep(client, app, 1)
     await wait_for_phase(raw_store, app, "draining")
-    monkeypatch.setattr(sleep, "POLL_INTERVAL_S", 600)
-    await asyncio.sleep(0.5)  # Let the last poll pass.
-    await set_sleep(client, app, 0)
+    await set_sleep(client, app, 0)  # No virtual time passes, so the leader does not poll.
     assert await phase(raw_store, app) == "awake"
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.resources import background, inventory, manager, planning, service, store_keys
+from controller.resources import background, inventory, manager, planning, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import (
     Appliance,
@@ -140,13 +140,10 @@ async def test_only_relevant_jobs_start_a_pass_which_reads_the_inventory_once(
     await async_wait_until("each pass has read once", lambda: len(reads) == servers.pass_count - count)
 
 
-async def test_add_responds_when_the_server_reports_the_database(
-    servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_add_responds_when_the_server_reports_the_database(servers: ManagedServers) -> None:
     async def is_recorded() -> bool:
         return "shop-postgres" in (await servers.inventory.read()).resources
 
-    monkeypatch.setattr(service, "ADD_TIMEOUT_S", 600.0)
     appliance = await servers.add("db")
     await servers.change(appliance, is_shared=True)
     await servers.report(appliance, 1, role="primary")
@@ -201,9 +198,7 @@ async def test_hanging_test_restore_fails_and_the_next_one_starts(
     assert (len(task_ids), task_ids) == (2, servers.host.stops)
 
 
-async def test_tasks_that_cannot_start_are_reported_and_retried(
-    servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_tasks_that_cannot_start_are_reported_and_retried(servers: ManagedServers) -> None:
     async def start_errors() -> list[str]:
         await servers.finish_pass()
         current = await servers.inventory.read()
@@ -215,7 +210,6 @@ async def test_tasks_that_cannot_start_are_reported_and_retried(
     async def have_started() -> bool:
         return not any(await start_errors())
 
-    monkeypatch.setattr(background, "RETRY_DELAY_S", 0.1)
     appliance = await servers.add("db")
     await servers.change(appliance, is_shared=True, memory_bytes=2048 * MIB)
     await servers.inventory.set_image("postgres", ImageStatus())

@@ -23,7 +23,6 @@ async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) 
     async def accept(*_: object) -> None:
         """Accept a copy's source although its server does not run."""
 
-    monkeypatch.setattr("controller.resources.service.ADD_TIMEOUT_S", 0.0)
     monkeypatch.setattr(ResourceService, "_check_source", accept)
     meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
     app = await client.create_app(NewApp(name="shop", meta=meta))

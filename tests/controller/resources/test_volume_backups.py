@@ -13,7 +13,6 @@ import pytest
 from controller.cli.main import flynn as flynn_command
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import ImageStatus, StoredBackup
-from controller.resources.volume_backups import manager
 from controller.resources.volume_backups.service import VolumeBackupService
 from controller.resources.volume_backups.types import (
     VOLUME_BACKUP_PROBLEMS_KEY,
@@ -36,6 +35,7 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_volumes import FakeCluster, deploy_shop, mounted_volumes
 from tests.controller.scheduler.test_volumes import cluster as cluster
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="a", secret_access_key="hidden")
@@ -91,11 +91,7 @@ class BackedUpShop:
 
 
 @pytest.fixture
-async def shop(
-    discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[BackedUpShop]:
-    monkeypatch.setattr(manager, "POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr(manager, "CLEANUP_INTERVAL_S", 0.05)
+async def shop(discovery: MemoryDiscovery, cluster: FakeCluster, store: ControllerStore) -> AsyncIterator[BackedUpShop]:
     shop = BackedUpShop(discovery, cluster, store)
     await store.raw.put("/bootstrap/bucket", encode({"access": encode(BUCKET).decode()}))
     async with shop.leader:
@@ -117,7 +113,8 @@ async def test_restore_switches_only_after_success_and_keeps_the_old_copy(
     shop: BackedUpShop, home: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def flynn(*args: str) -> int:
-        return await asyncio.to_thread(run_cli, flynn_command, ["-a", "shop", *args])
+        with real_time():
+            return await asyncio.to_thread(run_cli, flynn_command, ["-a", "shop", *args])
 
     host, (original,) = shop.cluster.two, shop.cluster.two.volumes
     assert await flynn("cluster", "add", "default", shop.url, KEY) == 0

@@ -28,12 +28,8 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
-
-
-@pytest.fixture(autouse=True)
-def _short_gc_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
 
 
 async def app_with_volume(client: FullControllerClient, host: FakeHost, name: str = "example") -> App:
@@ -75,7 +71,7 @@ async def test_next_controller_finishes_an_interrupted_cleanup(discovery: Memory
             host.has_stuck_volumes = True
             await client.delete_app("example", with_volumes=True, purges=True)
             await async_wait_until("the app's job has ended", lambda: not host.running_jobs())
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(3 * gc.GC_INTERVAL_S)
             assert len(host.volumes) == 2
     host.has_stuck_volumes = False
     async with running_controller(discovery, "successor") as second:
@@ -138,9 +134,8 @@ def test_newest_inactive_slugs_are_kept_for_rollbacks(
 
 
 async def test_old_releases_are_deleted_with_their_slugs(
-    client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
-    monkeypatch.setattr(gc, "SLUG_MIN_AGE_S", -60)
     app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))
     layers = (LayerRef(digest=DIGEST, size_bytes=1),)
     for _ in range(4):
@@ -150,6 +145,7 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await async_wait_until(
         "the controller sees the release", lambda: controller.desired.apps[app.id].release_id == release.id
     )
+    step_wall_clock(gc.SLUG_MIN_AGE_S + 1)
     await gc.GarbageCollector(controller.store, controller.desired, controller.hosts).sweep()
     assert [release.number for release in await client.releases("example")] == [4, 3]
     assert len(await client.artifacts()) == 2

@@ -42,7 +42,6 @@ async def test_scaling_up_and_down_keeps_the_oldest_job(client: FullControllerCl
     assert len(host.starts) == 4
 
 
-@pytest.mark.timing
 async def test_killed_job_is_replaced_immediately(client: FullControllerClient, host: FakeHost) -> None:
     await running_app(client, host, count=2)
     victim = next(iter(up_job_ids(host)))

@@ -184,7 +184,6 @@ async def test_global_type_runs_once_on_each_node_including_new_ones(
     await async_wait_until("all jobs have stopped", lambda: up_counts(host, other_host) == (0, 0))
 
 
-@pytest.mark.timing
 async def test_singleton_of_a_lost_host_is_replaced_only_after_the_grace_period(
     client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack, nodes: NodeRecords
 ) -> None:
@@ -254,20 +253,14 @@ async def test_surplus_jobs_are_stopped_when_a_lost_host_rejoins(
 
 
 async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
-    client: FullControllerClient,
-    host: FakeHost,
-    other_host: FakeHost,
-    registration: AsyncExitStack,
-    monkeypatch: pytest.MonkeyPatch,
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
-    monkeypatch.setattr(loop, "STABLE_AFTER_S", 0.5)
-    monkeypatch.setattr(loop, "RESYNC_INTERVAL_S", 0.5)
     await registration.aclose()
     await deploy_app(client, "example", 4)
     await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (4, 0))
     await registration.enter_async_context(other_host.register())
-    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2))
-    await asyncio.sleep(1.5)  # allow time for an unexpected move
+    await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2), 120)
+    await asyncio.sleep(loop.STABLE_AFTER_S + 2 * loop.RESYNC_INTERVAL_S)  # allow time for an unexpected move
     assert up_counts(host, other_host) == (2, 2)
     assert (len(host.starts), len(other_host.starts)) == (4, 2)
 
@@ -298,18 +291,13 @@ async def test_failed_starts_are_retried_on_another_node_and_affect_no_other_app
 
 
 async def test_a_node_is_used_again_soon_after_a_single_failed_start(
-    client: FullControllerClient,
-    host: FakeHost,
-    other_host: FakeHost,
-    controller: ControllerDaemon,
-    monkeypatch: pytest.MonkeyPatch,
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, controller: ControllerDaemon
 ) -> None:
     host.is_disk_full = True
     app = await deploy_app(client, "example", 1)
     await async_wait_until("host two runs the job", lambda: up_counts(host, other_host) == (0, 1), 10)
     host.is_disk_full = False
-    monkeypatch.setattr("controller.scheduler.hosts.FAILURE_PENALTY_S", 1.0)
-    await async_wait_until("the failure has expired", lambda: not controller.hosts.failures((app.id, "job")))
+    await async_wait_until("the failure has expired", lambda: not controller.hosts.failures((app.id, "job")), 60)
     await client.scale(app.id, Scale(processes={"job": 2}))
     await async_wait_until("both hosts run a job", lambda: up_counts(host, other_host) == (1, 1), 10)
 
@@ -365,24 +353,18 @@ async def test_an_app_with_a_volume_restarts_and_runs_commands_on_its_drained_no
 
 
 async def test_apps_with_one_job_are_rebalanced_to_a_node_that_rejoins(
-    client: FullControllerClient,
-    host: FakeHost,
-    other_host: FakeHost,
-    registration: AsyncExitStack,
-    monkeypatch: pytest.MonkeyPatch,
+    client: FullControllerClient, host: FakeHost, other_host: FakeHost, registration: AsyncExitStack
 ) -> None:
-    for name in ("STABLE_AFTER_S", "RESYNC_INTERVAL_S", "REBALANCE_INTERVAL_S"):
-        monkeypatch.setattr(loop, name, 0.2)
     await registration.aclose()
     await deploy_app(client, "data", 1, volumes=(VolumeMount(name="data", path="/data"),))
     for number in range(7):
         await deploy_app(client, f"app{number}", 1)
     await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (8, 0))
     await registration.enter_async_context(other_host.register())
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(120):
         while up_counts(host, other_host) != (5, 3):
             assert sum(up_counts(host, other_host)) in (8, 9)
-            await asyncio.sleep(0.005)
-    await asyncio.sleep(1.5)  # allow time for an unexpected move
+            await asyncio.sleep(0.02)
+    await asyncio.sleep(loop.STABLE_AFTER_S + 2 * loop.RESYNC_INTERVAL_S)  # allow time for an unexpected move
     assert (len(host.starts), len(other_host.starts)) == (8, 3)
     assert not any(spec.volumes for spec in other_host.starts)

@@ -70,6 +70,7 @@ async def test_a_fixed_port_belongs_to_the_first_app_that_uses_it(raw_store: Sto
         await reservations.assign(web_job_spec("second", 5432), 1)
 
 
+@pytest.mark.real_time
 async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped_them(
     raw_store: Store, discovery: MemoryDiscovery, short_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
-from controller.scheduler import gc, problems, volume_manager
+from controller.scheduler import problems, volume_manager
 from controller.state.store import ControllerStore
 from controller.types import App, AppVolume, NewApp, NewDeployment, NewJob, ProcessType
 from discovery.client import Store
@@ -25,13 +25,6 @@ from tests.support.waiting import async_wait_until
 
 DATA_MOUNT = VolumeMount(name="data", path="/data")
 WEB_PROCESSES = {"web": ProcessType(args=("serve",), volumes=(DATA_MOUNT,))}
-
-
-@pytest.fixture(autouse=True)
-def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(volume_manager, "INVENTORY_INTERVAL_S", 0.2)
-    monkeypatch.setattr(gc, "GC_INTERVAL_S", 0.1)
-    monkeypatch.setattr(problems, "PUBLISH_INTERVAL_S", 0.2)
 
 
 class FakeCluster:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from controller.state import keyspace, leader
+from controller.state import keyspace
 from controller.state.leader import FencedStore, Leadership, Term, fencing_token
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation
@@ -113,11 +113,7 @@ class _FencedReadOnlyStore(FencedStore, _ReadOnlyStore):
     pass
 
 
-async def test_a_leader_that_cannot_write_steps_down_until_it_can(
-    discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(leader, "RENEW_INTERVAL_S", 0.1)
-    monkeypatch.setattr(leader, "TERM_VALIDITY_S", 2.0)
+async def test_a_leader_that_cannot_write_steps_down_until_it_can(discovery: MemoryDiscovery, raw_store: Store) -> None:
 
     async def campaign() -> None:
         async with leadership_term(store):
@@ -138,9 +134,8 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(
 
 @pytest.mark.parametrize("condition", [Condition("clock", "2 days ahead"), Condition("disk", "full", "", True)])
 async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
-    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, condition: Condition, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, condition: Condition
 ) -> None:
-    monkeypatch.setattr(leader, "DEFER_DELAY_S", 2.0)
     other_host = FakeHost("two", discovery.directory / "two", discovery.address)
     for fake in (host, other_host):
         labels = {"app": "controller", "type": "web", "origin": "bootstrap"}

@@ -13,6 +13,7 @@ from tests.controller.conftest import KEY
 from tests.support.browser import browser_page
 from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
+from tests.support.virtual_time import real_time
 
 DASHBOARD_KEY = "d" * 32
 
@@ -28,5 +29,6 @@ async def web(controller: ControllerDaemon, tmp_path: Path) -> AsyncIterator[Pag
 @pytest.fixture
 async def page(web: PageClient) -> AsyncIterator[Page]:
     """A browser with the session of `web`."""
-    async with browser_page(web.origin, web.address, web.token) as page:
-        yield page
+    with real_time():
+        async with browser_page(web.origin, web.address, web.token) as page:
+            yield page

@@ -9,7 +9,7 @@ from playwright.async_api import Page, expect
 
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
-from controller.resources import service, store_keys
+from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import ImageStatus, MemberReport, NewResource
 from controller.state.store import ControllerStore, encode
@@ -28,8 +28,7 @@ DATABASES = "/apps/example/databases"
 
 
 @pytest.fixture
-async def postgres_image(client: FullControllerClient, store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "ADD_TIMEOUT_S", 0.01)
+async def postgres_image(client: FullControllerClient, store: ControllerStore) -> None:
     release = await new_release(client, await client.create_app(NewApp(name="platform")))
     await client.set_release("platform", release.id)
     await store.raw.put("/controller/app_names/controller", release.app_id.encode())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import pkgutil
 import subprocess
 import sys
 from collections import Counter
@@ -18,6 +19,7 @@ import pytest
 from controller.admin import signin as root_command
 from controller.auth.signin import accounts, factors, links, service, throttle
 from controller.auth.signin.types import UserCredentials
+from controller.auth.signin.worker import SigninWorkers
 from controller.daemon import ControllerDaemon
 from controller.errors import (
     RecentSigninRequired,
@@ -29,7 +31,6 @@ from controller.errors import (
 )
 from controller.state import keyspace
 from discovery.client import Store
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY, running_controller
@@ -37,6 +38,7 @@ from tests.support.dashboard import add_dashboard_route
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.oidc import authorize, running_oidc_provider
 from tests.support.signin import PASSWORD, totp_code
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
 ORIGIN = "https://dashboard.localhost"
@@ -87,7 +89,13 @@ async def api(controller: ControllerDaemon, short_dir: Path, capsys: pytest.Capt
 
 
 @pytest.fixture
-async def alice(api: SigninClient) -> dict[str, Any]:
+async def alice(api: SigninClient, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The first administrator. Only the tests without her pay for the child process of each password check."""
+
+    async def call_directly(_: object, function: str, into: type, **arguments: object) -> object:
+        return pkgutil.resolve_name(f"controller.auth.signin.{function}")(**arguments)
+
+    monkeypatch.setattr(SigninWorkers, "in_process", call_directly)
     return await api.set_up(await api.root_link(), "alice")
 
 
@@ -161,7 +169,6 @@ async def test_guesses_from_elsewhere_do_not_lock_out_a_known_address(
 
 
 async def test_counters_are_bounded_and_expire(raw_store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(throttle, "PER_ADDRESS", throttle.PER_ADDRESS._replace(window_s=2))
     monkeypatch.setattr(throttle, "ADMISSIONS_PER_MINUTE_MAX", 5)
     limiter = throttle.SigninThrottle(raw_store)
     for number in range(5):
@@ -172,6 +179,7 @@ async def test_counters_are_bounded_and_expire(raw_store: Store, monkeypatch: py
     async def is_empty() -> bool:
         return not (await raw_store.range(keyspace.SIGNIN_PREFIX)).items
 
+    await asyncio.sleep(throttle.PER_ADDRESS.window_s)
     await async_wait_until("the counters expire", is_empty, 30)
     assert throttle.network_of("2001:db8:0:1::1") == throttle.network_of("2001:db8:0:2::9")
 
@@ -195,7 +203,7 @@ async def test_reset_ends_sessions_and_unfinished_signins(api: SigninClient, ali
 
 
 async def test_link_ends_with_its_time_its_creator_or_its_user(
-    api: SigninClient, alice: dict[str, Any], raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    api: SigninClient, alice: dict[str, Any], raw_store: Store
 ) -> None:
     bob = await api.set_up(await api.invite("bob"))
     with pytest.raises(Forbidden):
@@ -212,8 +220,7 @@ async def test_link_ends_with_its_time_its_creator_or_its_user(
     assert await outcomes(*(api("/signin/link", link=link) for link in (from_alice, for_dave))) == {SigninExpired: 2}
     assert not (await raw_store.range(keyspace.CREDENTIALS_PREFIX)).items
 
-    later_s = clock.now_s() + links.INVITATION_LIFETIME_S + 1
-    monkeypatch.setattr(clock, "now_s", lambda: later_s)
+    step_wall_clock(links.INVITATION_LIFETIME_S + 1)
     with pytest.raises(SigninExpired):
         await api("/signin/link", link=for_erin)
 
@@ -242,6 +249,7 @@ async def test_credential_changes_need_a_recent_signin(
     ) == {RecentSigninRequired: 7}
 
 
+@pytest.mark.real_time
 async def test_oidc_signs_in_only_the_invited_identity(
     api: SigninClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

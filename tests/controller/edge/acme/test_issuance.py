@@ -30,8 +30,10 @@ from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRe
 from tests.router.helpers import route, running_discovery
 from tests.support.acme import CaExchange, CannedResponse, KnotServer, PebbleCa, problem, running_knot, running_pebble
 from tests.support.ports import free_port
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
+pytestmark = [pytest.mark.real_time, pytest.mark.slow]
 SERVERS_ADDRESS, ROUTER_ADDRESS = "127.0.0.2", "127.0.0.1"
 TIMEOUT_S = 120
 KNSUPDATE_HOOK = """#!/bin/sh
@@ -392,18 +394,16 @@ async def test_forgotten_account_is_replaced_and_routers_stop_answering_for_it(c
     assert (await client.read_settings(cluster.store)).acme_thumbprint not in ("", old.thumbprint)
 
 
-async def test_wrong_clock_causes_no_order_and_is_forgotten(
-    cluster: AcmeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ca, real_clock = cluster.start_ca(certificateValidityPeriod=90 * 86400), clock.now_s
+async def test_wrong_clock_causes_no_order_and_is_forgotten(cluster: AcmeCluster) -> None:
+    ca = cluster.start_ca(certificateValidityPeriod=90 * 86400)
     await cluster.enable(ca)
     await cluster.add_route("shop.test")
     await cluster.certificate("shop.test")
-    for offset_s in (365 * 86400, 0):
-        monkeypatch.setattr(clock, "now_s", lambda offset_s=offset_s: real_clock() + offset_s)
+    for offset_s in (365 * 86400, -365 * 86400):
+        step_wall_clock(offset_s)
         await cluster.add_route(f"wake{offset_s}.localhost", address="")
 
-        async def is_checked(is_ahead: bool = bool(offset_s)) -> bool:
+        async def is_checked(is_ahead: bool = offset_s > 0) -> bool:
             problems = await cluster.store.get(ACME_PROBLEMS_KEY)
             assert problems
             assert (b"shop.test is overdue" in problems.value) == is_ahead

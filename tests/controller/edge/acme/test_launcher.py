@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from msgspec.structs import replace
 
 from controller.edge.acme import launcher
@@ -23,9 +22,8 @@ SETTINGS = AcmeSettings(account_key="hidden-key", thumbprint="t", cas=(AcmeCa(di
 
 
 async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_outdated(
-    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore
 ) -> None:
-    monkeypatch.setattr(launcher, "RESTART_DELAY_MAX_S", 0.1)
     seen_ids: list[str] = []
 
     async def next_job() -> JobSpec:

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from controller.daemon import ControllerDaemon
-from controller.edge.autoscaling import loop, records
+from controller.edge.autoscaling import records
 from controller.edge.autoscaling.records import AutoscaleRules
 from controller.errors import AutoscaleRuleNotFound, NoRelease, UnknownProcessType
 from controller.state import keyspace
@@ -27,12 +27,6 @@ from tests.controller.fake_host import FakeHost
 from tests.support.waiting import async_wait_until
 
 
-@pytest.fixture(autouse=True)
-def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(loop, "SAMPLE_INTERVAL_S", 0.1)
-    monkeypatch.setattr(records, "DOWN_AFTER_MIN_S", 1)
-
-
 @pytest.fixture
 async def http(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
     async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
@@ -45,7 +39,7 @@ async def app(client: FullControllerClient, host: FakeHost) -> App:
 
 
 async def autoscale(http: HttpClient, type: str = "web", **fields: Any) -> AutoscaleRule:
-    body = {"min_count": 1, "max_count": 4, "down_after_s": 1} | fields
+    body = {"min_count": 1, "max_count": 4, "down_after_s": records.DOWN_AFTER_MIN_S} | fields
     return await http.request("PUT", f"/apps/example/autoscaling/{type}", into=AutoscaleRule, body=body)
 
 
@@ -59,7 +53,7 @@ async def report_requests(store: Store, app: App, count: int) -> None:
 
 
 async def wait_for_jobs(host: FakeHost, count: int) -> None:
-    await async_wait_until(f"{count} jobs are up", lambda: len(host.up_jobs()) == count)
+    await async_wait_until(f"{count} jobs are up", lambda: len(host.up_jobs()) == count, 120)
 
 
 async def test_count_follows_requests_and_each_change_has_a_reason(
