@@ -10,8 +10,10 @@ child that itself waits for a timer of the loop, needs `real_time`.
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import selectors
 import socket
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,10 +24,25 @@ from discovery.wire import clock
 T = TypeVar("T")
 ReadyFiles = list[tuple[selectors.SelectorKey, int]]
 
-ITERATION_S = 1e-6
-"""The duration of one iteration of the loop. It gives successive events different timestamps, as a real clock does."""
+TICK_S = 1e-6
+"""How long an iteration of the loop or a reading of the wall clock takes, so that timestamps differ as in real time."""
 STALL_TIMEOUT_S = 8.0
 """How long, in real time, the loop waits without any event while its clock stands still."""
+TCP_TIMER_MAX_S = 1.0
+"""How long, in real time, the kernel may hold back data that a receiver wants, for pacing or a delayed ACK."""
+_SIOCOUTQNSD = 0x894B  # tcp(7). Missing from the standard library.
+
+
+def _unsent_bytes(fd: int) -> int:
+    return int.from_bytes(fcntl.ioctl(fd, _SIOCOUTQNSD, bytes(4)), sys.byteorder)
+
+
+def _is_tcp_connection(fd: int) -> bool:
+    try:
+        _unsent_bytes(fd)
+    except OSError:
+        return False
+    return True
 
 
 class VirtualTimeSelector(selectors.DefaultSelector):
@@ -36,6 +53,8 @@ class VirtualTimeSelector(selectors.DefaultSelector):
         self._is_busy = is_busy
         self._virtual_s = 1000.0
         self._real_since_s: float | None = None
+        self._tcp_fds: set[int] = set()
+        self._stuck_bytes = 0
         self._loopback = socket.socket(type=socket.SOCK_DGRAM)
         self._loopback.bind(("127.0.0.1", 0))
         self._loopback.connect(self._loopback.getsockname())
@@ -54,7 +73,7 @@ class VirtualTimeSelector(selectors.DefaultSelector):
     def select(self, timeout: float | None = None) -> ReadyFiles:
         if self.is_real_time:
             return super().select(timeout)
-        self._virtual_s += ITERATION_S
+        self._virtual_s += TICK_S
         ready = super().select(0)
         if ready or timeout == 0:
             return ready
@@ -64,10 +83,23 @@ class VirtualTimeSelector(selectors.DefaultSelector):
                 raise RuntimeError("virtual time is stalled; if a thread or process waits for a timer, use real_time")
             return ready
         self._flush_loopback()
-        ready = super().select(0)
+        unsent_bytes = sum(map(_unsent_bytes, self._tcp_fds))
+        ready = super().select(0 if unsent_bytes in (0, self._stuck_bytes) else TCP_TIMER_MAX_S)
         if not ready:
+            self._stuck_bytes = unsent_bytes  # The receiver does not read, so do not wait for these bytes again.
             self._virtual_s += timeout
         return ready
+
+    def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
+        key = super().register(fileobj, events, data)
+        if _is_tcp_connection(key.fd):
+            self._tcp_fds.add(key.fd)
+        return key
+
+    def unregister(self, fileobj: Any) -> selectors.SelectorKey:
+        key = super().unregister(fileobj)
+        self._tcp_fds.discard(key.fd)
+        return key
 
     def _flush_loopback(self) -> None:
         """Wait for packets in transit. A busy kernel may deliver them after `send` returns, but keeps the order."""
@@ -93,8 +125,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.selector.monotonic_s()
 
+    def _read_wall_clock(self) -> float:
+        self.wall_offset_s += TICK_S
+        return self.time() + self.wall_offset_s
+
     def run_forever(self) -> None:
-        with clock.replaced(lambda: self.time() + self.wall_offset_s, self.time):
+        with clock.replaced(self._read_wall_clock, self.time):
             super().run_forever()
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]

@@ -57,9 +57,14 @@ class InProcessControllerHost(FakeHost):
 
 
 @pytest.fixture
-async def bootstrap_host(discovery: MemoryDiscovery, request: pytest.FixtureRequest) -> AsyncIterator[FakeHost]:
+async def bootstrap_host(
+    discovery: MemoryDiscovery, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[FakeHost]:
     """A host that runs the controller, as a real process in a `real_time` test."""
-    host_type = FakeHost if request.node.get_closest_marker("real_time") else InProcessControllerHost
+    host_type = FakeHost
+    if not request.node.get_closest_marker("real_time"):
+        host_type = InProcessControllerHost
+        monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
     fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller.daemon"])
     async with fake_host.serve(), fake_host.register():
         yield fake_host

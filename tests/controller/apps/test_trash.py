@@ -131,15 +131,15 @@ async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
 async def test_expiry_depends_only_on_the_time_that_has_passed(
     controller: ControllerDaemon, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trash, "COUNTDOWN_STEP_S", 0.1)
+    monkeypatch.setattr(trash, "COUNTDOWN_STEP_S", 10)
     for name in ("kept", "expired"):
         await store.create_app(App(id=f"id-{name}", name=name))
     step_wall_clock(-1e9)  # 32 years
     await AppTrash(store).delete("id-kept", "alice")
     step_wall_clock(1e9)
-    monkeypatch.setattr(trash, "DELETED_APP_RETENTION_S", 0.5)
+    monkeypatch.setattr(trash, "DELETED_APP_RETENTION_S", 50)
     await AppTrash(store).delete("id-expired", "alice")
-    await async_wait_until("one app is purged", lambda: store.is_purged("id-expired"))
+    await async_wait_until("one app is purged", lambda: store.is_purged("id-expired"), 120)
     assert not await store.is_purged("id-kept")
 
 

@@ -31,11 +31,18 @@ SMALL_CONTENT = b"small"
 SMALL_DIGEST = "sha256:" + hashlib.sha256(SMALL_CONTENT).hexdigest()
 
 
-@pytest.fixture
-def s3(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[S3Server]:
-    monkeypatch.setattr("controller.blobstore.s3.BUCKET_MOVE_INTERVAL_S", 0.05)
-    with s3_server(tmp_path) as server:
+@pytest.fixture(scope="module")
+def shared_s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    with s3_server(tmp_path_factory.mktemp("s3")) as server:
         yield server
+
+
+@pytest.fixture
+def s3(shared_s3: S3Server, monkeypatch: pytest.MonkeyPatch) -> S3Server:
+    monkeypatch.setattr("controller.blobstore.s3.BUCKET_MOVE_INTERVAL_S", 0.05)
+    shared_s3.resume()
+    shared_s3.delete("")
+    return shared_s3
 
 
 def encode_access(access: BucketAccess) -> str:
@@ -90,6 +97,7 @@ async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: BlobStor
     assert s3.objects() == {}
 
 
+@pytest.mark.slow
 @pytest.mark.timing
 async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     stores: BlobStoreCluster, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from controller.admin.domain import set_domain
-from controller.ci import runner
+from controller.ci import builds, runner
 from controller.ci.types import WebhookInfo
 from controller.daemon import ControllerDaemon
 from controller.edge.acme.names import select_names
@@ -67,8 +67,9 @@ async def test_secrets_are_not_shown_and_survive_an_update(http: HttpClient, sec
 
 @pytest.mark.parametrize("deleted_path", ["/apps/shop?purge", "/apps/shop/webhook"])
 async def test_burst_is_accepted_and_an_outage_is_reported(
-    controller: ControllerDaemon, http: HttpClient, secret: str, deleted_path: str
+    controller: ControllerDaemon, http: HttpClient, secret: str, monkeypatch: pytest.MonkeyPatch, deleted_path: str
 ) -> None:
+    monkeypatch.setattr(builds, "CONNECT_TIMEOUT_S", 0)  # Otherwise each attempt of each delivery polls for 40 s.
     events = [push_event(forge) for forge in FORGES * 10]
     assert set(await asyncio.gather(*(post(http, event.headers(secret), event.body) for event in events))) == {200}
 

@@ -83,6 +83,7 @@ async def test_file_is_applied_once_and_exported(
 
 
 @pytest.mark.usefixtures("flynn")
+@pytest.mark.real_time
 async def test_interrupted_apply_still_restarts_the_jobs_for_a_new_link(
     client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -181,6 +181,7 @@ def test_request_is_retried_while_the_controller_is_unavailable(
     assert flynn("-a", "example", "ps").code == 0
 
 
+@pytest.mark.real_time
 async def test_local_controller_is_reached_without_the_router(
     unconfigured_flynn: FlynnRunner, controller: FakeControllerApi, short_dir: Path
 ) -> None:

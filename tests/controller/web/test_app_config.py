@@ -60,6 +60,7 @@ async def wait_for_text(web: PageClient, path: str, text: str) -> None:
 
 
 @pytest.mark.usefixtures("postgres_image")
+@pytest.mark.slow
 async def test_app_restarts_once_its_database_is_ready(
     web: PageClient,
     page: Page,

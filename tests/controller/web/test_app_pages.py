@@ -34,6 +34,7 @@ async def deployed_env(client: FullControllerClient) -> dict[str, str]:
     return (await client.release("example", (await client.app("example")).release_id)).env
 
 
+@pytest.mark.slow
 async def test_edit_variables_beside_another_user_then_roll_back_and_scale(
     page: Page, web: PageClient, client: FullControllerClient, host: FakeHost
 ) -> None:

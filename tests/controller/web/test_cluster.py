@@ -17,6 +17,7 @@ from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, hook_receive
 from tests.support.browser import assert_accessible
 
 
+@pytest.mark.slow
 async def test_lost_node_appears_without_a_reload_and_can_be_drained(
     page: Page, client: FullControllerClient, host: FakeHost, store: ControllerStore
 ) -> None:
@@ -40,6 +41,7 @@ async def test_lost_node_appears_without_a_reload_and_can_be_drained(
 
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")  # aiosmtpd sets it itself
+@pytest.mark.slow
 async def test_channels_are_added_and_tested(page: Page, tmp_path: Path) -> None:
     async with mail_receiver(tmp_path) as mail, hook_receiver() as hook:
         await page.goto("/alerts")

@@ -15,6 +15,7 @@ from tests.support.dashboard_client import PageClient
 from tests.support.users import sign_in
 
 
+@pytest.mark.slow
 async def test_log_is_followed_searched_and_linked(
     page: Page, web: PageClient, client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -52,6 +53,8 @@ async def test_log_is_followed_searched_and_linked(
     await expect(page.locator("#log-no-match")).to_be_visible()
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_terminal_opens_on_request_and_closes_on_revocation(
     web: PageClient, client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
 ) -> None:

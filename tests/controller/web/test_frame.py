@@ -50,6 +50,7 @@ def components_page(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(overview, "pages", [*overview.pages, *added])
 
 
+@pytest.mark.slow
 async def test_update_keeps_input_and_errors_and_forms_still_work(page: Page, client: FullControllerClient) -> None:
     await page.goto("/components")
     await page.get_by_label("Size").select_option("m")

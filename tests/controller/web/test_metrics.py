@@ -13,6 +13,7 @@ from tests.controller.fake_host import FakeHost
 from tests.support.browser import assert_accessible
 
 
+@pytest.mark.slow
 async def test_load_appears_without_a_reload_and_can_be_read_by_keyboard(
     page: Page, client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:

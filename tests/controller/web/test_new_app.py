@@ -22,6 +22,8 @@ from tests.support.debian import debian13_program
 from tests.support.users import sign_in
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_build_survives_a_reload_is_private_and_can_be_retried(
     web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -63,6 +65,8 @@ async def test_build_survives_a_reload_is_private_and_can_be_retried(
     assert images == ["typo", "tiny"]
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_plan_changes_nothing_and_cannot_interpolate_the_dashboards_environment(
     web: PageClient, controller: ControllerDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,7 @@ SET_HIDDEN = """value => {
 }"""
 
 
+@pytest.mark.slow
 async def test_overview_follows_the_cluster(
     page: Page,
     controller: ControllerDaemon,

@@ -27,6 +27,8 @@ async def submit(web: PageClient, path: str, **form: str) -> str:
     return reply.text
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_invitation_is_shown_once(web: PageClient, controller: ControllerDaemon) -> None:
     team = await controller.backend.directory.add_team("shop")
     async with browser_page(web.origin, web.address, await sign_in(controller, "alice", ROOT_GRANT)) as page:

@@ -106,6 +106,7 @@ async def test_refused_page_is_audited(
     assert [(entry.actor, entry.action, entry.app) for entry in page.entries] == [("alice", "job_exec", OWN)]
 
 
+@pytest.mark.real_time
 async def test_open_page_closes_when_its_session_is_revoked(web: PageClient, controller: ControllerDaemon) -> None:
     token = await sign_in(controller, "alice", RoleGrant(role="viewer"))
     async with browser_page(web.origin, web.address, token) as page:

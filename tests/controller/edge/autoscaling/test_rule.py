@@ -15,7 +15,7 @@ from controller.types import AutoscaleRule
 
 MINUTE_S, HOUR_S = 60, 3600
 WINDOW_S = 300
-SEEDS = range(3)
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))]
 
 
 class CountChange(NamedTuple):
