@@ -7,6 +7,7 @@ import time
 from collections.abc import Coroutine
 from typing import Any
 
+import anyio.to_thread
 import pytest
 
 from discovery.wire import clock
@@ -49,6 +50,7 @@ def test_threads_child_processes_and_tcp_take_no_time() -> None:
     async def work() -> None:
         async with asyncio.timeout(0.05), await asyncio.start_server(greet, "127.0.0.1") as server:
             await asyncio.to_thread(time.sleep, 0.1)
+            await anyio.to_thread.run_sync(time.sleep, 0.1)
             await (await asyncio.create_subprocess_exec("sleep", "0.1")).wait()
             for _ in range(100):
                 reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())

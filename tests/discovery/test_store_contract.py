@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
@@ -24,7 +25,7 @@ from discovery.client import (
 from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.types import Delete, Instance, KeyValue, Put, WatchEvent
 from discovery.wire import clock
-from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from tests.discovery.conftest import DaemonProcess
 from tests.support.memory_store import MemoryDiscovery, memory_discovery
@@ -48,6 +49,9 @@ class ProcessDiscovery:
 
     async def stop(self) -> None:
         self.process.kill()
+
+    def erase(self) -> None:
+        shutil.rmtree(self.process.directory / "state")
 
     def pause(self) -> None:
         assert self.process.child
@@ -128,7 +132,7 @@ async def test_oversized_and_ambiguous_transactions_are_refused(store: Store) ->
         [Put(f"/t/{number}", b"") for number in range(2000)],
         [Put("/t/a", b"1"), Put("/t/a", b"2")],
     ):
-        with pytest.raises(Invalid):
+        with pytest.raises(ServiceError, match="too large|too many|duplicate key"):
             await store.txn([], writes)
     assert not (await store.range("/t/")).items
 
@@ -217,6 +221,20 @@ async def test_restart_keeps_keys_instances_leases_and_watches(discovery: AnyDis
         return await store.get("/t/expiring") is None
 
     await async_wait_until("a lease from before the restart expires", has_expired)
+
+
+async def test_erased_store_starts_over_and_watches_report_the_loss(discovery: AnyDiscovery, store: Store) -> None:
+    lease = await store.lease_grant(600)
+    revision = await store.put("/t/a", b"", lease=lease)
+    async with aclosing(store.watch("/t/")) as events:
+        assert [(await anext(events)).is_current for _ in range(2)] == [False, True]
+        await discovery.stop()
+        discovery.erase()
+        await discovery.start()
+        event = await asyncio.wait_for(anext(events), 30)
+    assert (event.key, event.value, event.revision < revision) == ("/t/a", None, True)
+    with pytest.raises(LeaseNotFound):
+        await store.lease_keep_alive(lease)
 
 
 async def test_paused_store_answers_only_after_it_resumes(discovery: AnyDiscovery, store: Store) -> None:

@@ -130,6 +130,10 @@ class MemoryDiscovery:
             await asyncio.wait([self._task])
             self._task = None
 
+    def erase(self) -> None:
+        """Lose all data. Call this while the daemon is stopped."""
+        self._log.clear()
+
     def pause(self) -> None:
         """Accept requests without answering them, like a process that received SIGSTOP."""
         self._is_running.clear()

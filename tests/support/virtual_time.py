@@ -19,13 +19,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
+import anyio.to_thread
+
 from discovery.wire import clock
 
 T = TypeVar("T")
 ReadyFiles = list[tuple[selectors.SelectorKey, int]]
 
 TICK_S = 1e-6
-"""How long an iteration of the loop or a reading of the wall clock takes, so that timestamps differ as in real time."""
+"""The duration of a loop iteration or a reading of the wall clock, so that timestamps differ as in real time."""
 STALL_TIMEOUT_S = 8.0
 """How long, in real time, the loop waits without any event while its clock stands still."""
 TCP_TIMER_MAX_S = 1.0
@@ -121,6 +123,12 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         self.selector.set_real_time(is_real_time)
         super().__init__(self.selector)
         self.wall_offset_s = (clock.now_s() if start_at is None else start_at) - self.time()
+        self._anyio_threads: anyio.CapacityLimiter | None = None
+        self.create_task(self._find_anyio_threads())
+
+    async def _find_anyio_threads(self) -> None:
+        """Starlette reads files in anyio's threads, which are not those of the loop's executor."""
+        self._anyio_threads = anyio.to_thread.current_default_thread_limiter()
 
     def time(self) -> float:
         return self.selector.monotonic_s()
@@ -145,7 +153,9 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return transport, protocol
 
     def _is_busy(self) -> bool:
-        return bool(self._thread_jobs) or any(child.get_returncode() is None for child in self._children)
+        if self._thread_jobs or (self._anyio_threads and self._anyio_threads.borrowed_tokens):
+            return True
+        return any(child.get_returncode() is None for child in self._children)
 
 
 def _running_loop() -> VirtualTimeLoop:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -26,6 +27,8 @@ def test_old_snapshots_expire_except_the_newest_and_after_clock_jumps(days: list
     assert [int(snapshot.id) for snapshot in expired_snapshots(snapshots)] == expired_days
 
 
+@pytest.mark.real_time
+@pytest.mark.slow
 async def test_keys_in_s3_are_deleted_only_if_their_repository_has_no_content(tmp_path: Path) -> None:
     with s3_server(tmp_path) as server:
         kept = {"used/keys/1", "used/snapshots/1", "unused-2/keys/1", "unused/keys-2"}

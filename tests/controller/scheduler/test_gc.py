@@ -28,7 +28,6 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery
-from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
 
@@ -145,7 +144,9 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await async_wait_until(
         "the controller sees the release", lambda: controller.desired.apps[app.id].release_id == release.id
     )
-    step_wall_clock(gc.SLUG_MIN_AGE_S + 1)
-    await gc.GarbageCollector(controller.store, controller.desired, controller.hosts).sweep()
+    collector = gc.GarbageCollector(controller.store, controller.desired, controller.hosts)
+    await collector.sweep()
+    await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+    await collector.sweep()
     assert [release.number for release in await client.releases("example")] == [4, 3]
     assert len(await client.artifacts()) == 2

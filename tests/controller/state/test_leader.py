@@ -71,7 +71,7 @@ async def test_a_store_that_lost_its_history_does_not_lock_out_the_next_leader(
             await discovery.stop()
             with pytest.raises(Unavailable, match="node one cannot reach the store"):
                 await client.stop("job")
-            (discovery.directory / "state").rename(discovery.directory / "lost")
+            discovery.erase()
             await discovery.start()
         async with leadership_term(raw_store, "new"):
             await client.stop("job")
