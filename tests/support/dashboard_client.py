@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import select
 import ssl
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -53,6 +55,8 @@ class PageClient:
     origin: str
     address: str
     token: str = ""
+    idle_connections: list[http.client.HTTPSConnection] | None = None
+    """With a list, connections are reused, and its owner must close those that remain in it."""
 
     async def get(self, path: str, headers: Mapping[str, str] = {}) -> PageReply:
         return await self.request("GET", path, headers=headers)
@@ -71,14 +75,35 @@ class PageClient:
             "Content-Type": "application/x-www-form-urlencoded",
             **headers,
         }
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
 
         def exchange() -> PageReply:
-            with closing(http.client.HTTPSConnection(self.address, context=context, timeout=60)) as connection:
+            with ExitStack() as cleanup:
+                connection = self._connection()
+                cleanup.callback(connection.close)
                 connection.request(method, path, body, {name: value for name, value in fields.items() if value})
                 with connection.getresponse() as response:
                     is_stream = response.headers.get_content_type() == "text/event-stream"
-                    return PageReply(response.status, response.headers, b"" if is_stream else response.read())
+                    reply = PageReply(response.status, response.headers, b"" if is_stream else response.read())
+                if self.idle_connections is not None and connection.sock and not is_stream and "Upgrade" not in fields:
+                    self.idle_connections.append(connection)
+                    cleanup.pop_all()
+                return reply
 
         return await asyncio.to_thread(exchange)
+
+    def _connection(self) -> http.client.HTTPSConnection:
+        while self.idle_connections:
+            connection = self.idle_connections.pop()
+            poller = select.poll()
+            poller.register(connection.sock, select.POLLIN)
+            if not poller.poll(0):
+                return connection
+            connection.close()  # The server has closed it.
+        return http.client.HTTPSConnection(self.address, context=_unverified_context(), timeout=60)
+
+
+@cache
+def _unverified_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context

@@ -28,7 +28,7 @@ ReadyFiles = list[tuple[selectors.SelectorKey, int]]
 
 TICK_S = 1e-6
 """The duration of a loop iteration or a reading of the wall clock, so that timestamps differ as in real time."""
-STALL_TIMEOUT_S = 8.0
+STALL_TIMEOUT_S = 60.0
 """How long, in real time, the loop waits without any event while its clock stands still."""
 TCP_TIMER_MAX_S = 1.0
 """How long, in real time, the kernel may hold back data that a receiver wants, for pacing or a delayed ACK."""

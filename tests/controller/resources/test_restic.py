@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from datetime import UTC, datetime
 from pathlib import Path
 

@@ -3,27 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from http.client import HTTPSConnection
 from pathlib import Path
 
+import jinja2
 import pytest
 from playwright.async_api import Page
 
 from controller.daemon import ControllerDaemon
+from controller.web.assets import StaticAssets
+from controller.web.rendering import create_templates
 from tests.controller.conftest import KEY
 from tests.support.browser import browser_page
 from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
+from tests.support.npm import assets_dir
 from tests.support.virtual_time import real_time
 
 DASHBOARD_KEY = "d" * 32
 
 
+@pytest.fixture(scope="session")
+def templates() -> jinja2.Environment:
+    """One environment for all tests, so that each template is compiled once."""
+    return create_templates(StaticAssets(assets_dir()))
+
+
 @pytest.fixture
-async def web(controller: ControllerDaemon, tmp_path: Path) -> AsyncIterator[PageClient]:
+async def web(
+    controller: ControllerDaemon, tmp_path: Path, templates: jinja2.Environment, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[PageClient]:
     """A client with all permissions. `dataclasses.replace(web, token=...)` is another user."""
+    monkeypatch.setattr("controller.web.app.create_templates", lambda _: templates)
     origin = await add_dashboard_route(controller.store)
     async with running_dashboard(f"http://127.0.0.1:{controller.port}", DASHBOARD_KEY, tmp_path) as address:
-        yield PageClient(origin, address, KEY)
+        connections: list[HTTPSConnection] = []
+        yield PageClient(origin, address, KEY, connections)
+        for connection in connections:
+            connection.close()
 
 
 @pytest.fixture
