@@ -30,6 +30,7 @@ from tests.support.dashboard_client import PageClient
 from tests.support.oidc import running_oidc_provider
 from tests.support.signin import PASSWORD, totp_code
 
+pytestmark = pytest.mark.real_time
 GET_PASSKEY = """async options => JSON.stringify(
     await navigator.credentials.get({publicKey: PublicKeyCredential.parseRequestOptionsFromJSON(options)}))"""
 
@@ -126,6 +127,7 @@ async def test_first_administrator_uses_every_factor(
     await expect(page.get_by_text("Password changed")).to_be_visible()
 
 
+@pytest.mark.slow
 async def test_invited_user_signs_in_the_cli_through_a_provider(
     page: Page,
     web: PageClient,
