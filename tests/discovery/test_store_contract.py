@@ -8,7 +8,6 @@ import signal
 from collections.abc import AsyncIterator, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass
-from pathlib import Path
 
 import pytest
 
@@ -132,7 +131,7 @@ async def test_oversized_and_ambiguous_transactions_are_refused(store: Store) ->
         [Put(f"/t/{number}", b"") for number in range(2000)],
         [Put("/t/a", b"1"), Put("/t/a", b"2")],
     ):
-        with pytest.raises(ServiceError, match="too large|too many|duplicate key"):
+        with pytest.raises(ServiceError, match=r"too large|too many|duplicate key"):
             await store.txn([], writes)
     assert not (await store.range("/t/")).items
 

@@ -66,7 +66,6 @@ async def test_build_survives_a_reload_is_private_and_can_be_retried(
 
 
 @pytest.mark.real_time
-@pytest.mark.slow
 async def test_plan_changes_nothing_and_cannot_interpolate_the_dashboards_environment(
     web: PageClient, controller: ControllerDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
