@@ -2,10 +2,8 @@
 SHELL := /bin/bash
 PROVISION := vagrant/provision.sh
 VENV := .venv
-# Tests start thousands of Python processes. Without cached bytecode, each would compile its imports again.
-PYTHON := env -u PYTHONDONTWRITEBYTECODE $(VENV)/bin/python
-PYTEST := $(PYTHON) -m pytest
-TIER := $(PYTHON) -m tests.tiers
+PYTEST := $(VENV)/bin/python -m pytest
+TIER := $(VENV)/bin/python -m tests.tiers
 
 .PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test wake-test partition-test fuzz properties scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
@@ -24,7 +22,7 @@ purge: ## Run make down, then delete the data, images and installed code
 deps: ## Install the test dependencies
 	@$(PROVISION) packages test
 	@$(PROVISION) venv $(VENV) test,legacy
-	@$(PYTHON) -m tests.support.npm
+	@$(VENV)/bin/python -m tests.support.npm
 
 check: deps ## Check lint, types, imports and documents (part of make test)
 	@$(PYTEST) -q tests/test_static_checks.py tests/test_style.py tests/test_documents.py
@@ -51,16 +49,16 @@ test-all: images ## Run all other tests, and resume after an interruption (root,
 	@$(TIER) test-all $(addprefix --part=,$(PART)) $(ARGS)
 
 apps: images ## Deploy about thirty sample apps and check that each serves (root, an hour; APP="flask next" or BROKEN=50)
-	@$(PYTHON) -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
+	@$(VENV)/bin/python -m tests.e2e.apps $(APP) --broken $(or $(BROKEN),0)
 
 lab: images ## Start a multi-node cluster in namespaces, for fault injection (root; N=3)
-	@$(PYTHON) -m vagrant.lab up $(or $(N),3)
+	@$(VENV)/bin/python -m vagrant.lab up $(or $(N),3)
 
 fault-injection-test: images ## Run the fault-injection test, which checks recovery from random faults (root; ROUNDS=20 SEED=1 NODES=3 STORE=etcd FAULTS="power disk")
-	@$(PYTHON) -m tests.lab.fault_injection --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
+	@$(VENV)/bin/python -m tests.lab.fault_injection --rounds $(or $(ROUNDS),20) --seed $(or $(SEED),1) --nodes $(or $(NODES),3) --store $(or $(STORE),own) $(if $(FAULTS),--faults $(FAULTS))
 
 database-failover-test: images ## Fail PostgreSQL over under constant writes, and check every commit (root, hours; ROUNDS=200 SEED=1 FAULTS="kill power")
-	@$(PYTHON) -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
+	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
 
 wake-test: images ## Wake sleeping apps during reloads and deployments, and check every request (root, 10 minutes; WAKES=1000 SEED=1)
 	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m slow -rP tests/lab/test_sleep.py
@@ -70,32 +68,32 @@ partition-test: images ## Test every network partition of three nodes (root, 10 
 
 test-vm: images ## Run the kernel tests in a VM with cgroup v2, systemd and a power cut (root, three hours; PART=isolation, kernel, jobs or systemd; ARCH=arm64)
 	@$(PROVISION) packages vm
-	@$(PYTHON) -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
+	@$(VENV)/bin/python -m tests.vm $(if $(PART),--part $(PART)) $(if $(ARCH),--arch $(ARCH))
 
 fuzz: deps ## Fuzz the C plan parser, or the parser that TARGET names (root; TARGET=layers SECONDS=600)
 	@$(VENV)/bin/python -c 'import atheris' 2>/dev/null || $(VENV)/bin/pip install -q atheris==3.0.0 || true
-	@$(PYTHON) -m tests.fuzz $(or $(TARGET),plans) --seconds $(or $(SECONDS),600)
+	@$(VENV)/bin/python -m tests.fuzz $(or $(TARGET),plans) --seconds $(or $(SECONDS),600)
 
 properties: deps ## Compare the store with a simple model on random commands (EXAMPLES=5000 SEED=1)
-	@$(PYTHON) -m tests.discovery.store.test_state_model --examples $(or $(EXAMPLES),5000) --seed $(or $(SEED),1)
+	@$(VENV)/bin/python -m tests.discovery.store.test_state_model --examples $(or $(EXAMPLES),5000) --seed $(or $(SEED),1)
 
 scale: deps ## Measure memory, idle CPU and restart time of a store with 100,000 keys (several minutes)
-	@$(PYTHON) -m tests.discovery.scale
+	@$(VENV)/bin/python -m tests.discovery.scale
 
 crash-recovery-test: images ## Kill hostd and the spawner at random moments (root; ROUNDS=1000 SEED=1)
-	@$(PYTHON) -m tests.hostd.crash_recovery --rounds $(or $(ROUNDS),1000) --spawner-rounds $(or $(SPAWNER_ROUNDS),200) --combined-rounds $(or $(COMBINED_ROUNDS),50) --seed $(or $(SEED),1)
+	@$(VENV)/bin/python -m tests.hostd.crash_recovery --rounds $(or $(ROUNDS),1000) --spawner-rounds $(or $(SPAWNER_ROUNDS),200) --combined-rounds $(or $(COMBINED_ROUNDS),50) --seed $(or $(SEED),1)
 
 failover: deps ## Measure how long writes are unavailable after the store's leader is killed (RUNS=50)
-	@$(PYTHON) -m tests.discovery.failover --runs $(or $(RUNS),50)
+	@$(VENV)/bin/python -m tests.discovery.failover --runs $(or $(RUNS),50)
 
 crash-test: deps ## Check linearizability under kills, power cuts and packet loss (root, 45 minutes; ROUNDS=500 SEED=1)
-	@$(PYTHON) -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),daemon)
+	@$(VENV)/bin/python -m tests.discovery.crash --rounds $(or $(ROUNDS),500) --seed $(or $(SEED),1) --core $(or $(CORE),daemon)
 
 corruption-test: deps ## Start a store member on corrupt files and failing disks (45 minutes; FLIPS=1000 SEED=1)
-	@$(PYTHON) -m tests.discovery.crash.corruption --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)
+	@$(VENV)/bin/python -m tests.discovery.crash.corruption --flips $(or $(FLIPS),1000) --seed $(or $(SEED),1)
 
 hostile-clients: deps ## Measure a store member's latency and memory under attack (root; SECONDS=120 KINDS=noise)
-	@$(PYTHON) -m tests.discovery.crash.hostile_clients --seconds $(or $(SECONDS),120) --idle 2000 $(if $(KINDS),--kinds $(KINDS))
+	@$(VENV)/bin/python -m tests.discovery.crash.hostile_clients --seconds $(or $(SECONDS),120) --idle 2000 $(if $(KINDS),--kinds $(KINDS))
 
 bench: deps ## Run the benchmarks and write bench/results.json (root)
 	@bench/run

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import ast
 import gc
+import os
 import random
 import signal
+import sys
 from collections.abc import Generator
 from typing import Any
 
@@ -19,6 +21,10 @@ MAX_FLAKY_TESTS = 5
 # Hypothesis's own time limits would fail correct tests on a busy machine.
 hypothesis.settings.register_profile("untimed", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
 hypothesis.settings.load_profile("untimed")
+
+# Tests start thousands of Python processes. Without cached bytecode, each would compile its imports again.
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+sys.dont_write_bytecode = False
 
 # nohup and a shell's `&` ignore these signals, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -44,6 +44,10 @@ class TierPart:
     """Whether the progress display has a line for each test, instead of a dot."""
 
 
+def lab_files(names: str) -> tuple[str, ...]:
+    return tuple(f"lab/test_{name}.py" for name in names.split())
+
+
 TIERS = {
     # Most of these tests wait for a process, so there are more workers than cores.
     "test": (
@@ -53,9 +57,16 @@ TIERS = {
     "test-cluster": (TierPart("cluster", "cluster", ("lab/*",)),),
     "test-all": (
         TierPart("single-node", SLOW_MARKERS, ("e2e/*",)),
-        TierPart("databases", SLOW_MARKERS, ("lab/test_database*",)),
-        TierPart("edge", SLOW_MARKERS, ("lab/test_acme.py",)),
-        TierPart("cluster-faults", SLOW_MARKERS, ("lab/*",)),
+        TierPart("databases", SLOW_MARKERS, ("lab/test_database*", "lab/test_volume*")),
+        TierPart(
+            "edge", SLOW_MARKERS, lab_files("acme autoscaling dashboard* domain listeners long_* protocols sleep")
+        ),
+        TierPart(
+            "operations",
+            SLOW_MARKERS,
+            lab_files("backup blobstore cluster etcd growth image_apps mesh restore_app rotate team_* update"),
+        ),
+        TierPart("faults", SLOW_MARKERS, ("lab/*",)),
         TierPart("components", SLOW_MARKERS, worker_count=3),
     ),
 }

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -52,14 +51,6 @@ async def run_signer_in_process(request: dict[str, Any], into: type[T]) -> T:
 @pytest.fixture(autouse=True)
 def signer_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_ca, "_run_signer", run_signer_in_process)
-
-
-@pytest.fixture(autouse=True)
-def cached_bytecode(pytestconfig: pytest.Config, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let child processes share bytecode outside the tree, if the environment forbids writing it next to the source."""
-    if os.environ.get("PYTHONDONTWRITEBYTECODE"):
-        monkeypatch.delenv("PYTHONDONTWRITEBYTECODE")
-        monkeypatch.setenv("PYTHONPYCACHEPREFIX", str(pytestconfig.rootpath / ".pytest_cache" / "bytecode"))
 
 
 @pytest.fixture

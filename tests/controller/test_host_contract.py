@@ -51,7 +51,7 @@ from tests.discovery.conftest import running_daemon
 from tests.support.waiting import async_wait_until
 from vagrant.lab.node import LabNode, up_node
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.real_time, pytest.mark.timeout(120)]
 
 HOST_ID = "testhost"
 VOLUME = "shop.data+0123456789abcdef"

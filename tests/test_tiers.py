@@ -1,0 +1,70 @@
+"""The tiers omit no test, and their runner reports the truth and resumes."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests import tiers
+from tests.tiers import TIERS, TierPart, part_files, run_tier
+from vagrant.lab.sandbox import ROOT
+
+PART = TierPart("sample", "", worker_count=1)
+PASSING_TEST = "def test_it():\n    with open(__file__ + '.runs', 'a') as runs: runs.write('.')\n"
+FAILING_TEARDOWN = """
+import pytest
+@pytest.fixture
+def broken():
+    yield
+    raise RuntimeError
+def test_it(broken): pass
+"""
+RunSampleTier = Callable[[], tuple[bool, str]]
+
+
+def test_every_file_belongs_to_one_part_of_test_all() -> None:
+    counts = Counter(name for part in TIERS["test-all"] for name in part_files("test-all", part))
+    assert counts == {str(path.relative_to(ROOT)): 1 for path in ROOT.glob("tests/**/test_*.py")}
+
+
+def test_every_pattern_matches_a_file() -> None:
+    patterns = {pattern for parts in TIERS.values() for part in parts for pattern in part.patterns}
+    assert not [pattern for pattern in patterns if not list(ROOT.glob(f"tests/{pattern}"))]
+
+
+@pytest.fixture
+def run_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> RunSampleTier:
+    """Run `test-all` on the test files in `tmp_path`, and return its verdict and its last line."""
+    (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tests.support.results -p no:hypothesispytest\n")
+    (tmp_path / "tests").mkdir()
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setattr(tiers, "ROOT", tmp_path)
+    monkeypatch.setattr(tiers, "RESULTS_DIR", tmp_path / "results")
+    monkeypatch.setattr(tiers, "content_digest", lambda *_: "unchanged")
+    monkeypatch.setitem(TIERS, "test-all", (PART,))
+    return lambda: (run_tier("test-all", [PART], []), capfd.readouterr().out.splitlines()[-1])
+
+
+def test_second_run_repeats_only_the_file_that_failed(tmp_path: Path, run_samples: RunSampleTier) -> None:
+    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
+    (tmp_path / "tests/test_bad.py").write_text(FAILING_TEARDOWN)
+    has_passed, summary = run_samples()
+    assert not has_passed
+    assert re.match(r"make test-all FAILED in .*: 1 passed, 1 failed, 0 skipped", summary)
+    (tmp_path / "tests/test_bad.py").write_text(PASSING_TEST)
+    has_passed, summary = run_samples()
+    assert has_passed
+    assert re.match(r"make test-all passed in .*: 2 passed, 0 failed, 0 skipped", summary)
+    assert (tmp_path / "tests/test_good.py.runs").read_text() == "."
+
+
+def test_file_that_cannot_be_imported_fails_the_run(tmp_path: Path, run_samples: RunSampleTier) -> None:
+    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
+    (tmp_path / "tests/test_bad.py").write_text("import no_such_module\n")
+    has_passed, summary = run_samples()
+    assert not has_passed
+    assert summary.endswith("the part sample failed")
