@@ -1,0 +1,178 @@
+"""`hostd update` on virtual time, with a real store API and simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import pytest
+
+from discovery.wire.errors import Internal, NotFound
+from discovery.wire.http.server import Endpoint, RequestContext, application, listen_unix
+from hostd.cli.update import ClusterUpdate
+from hostd.config import load
+from hostd.node import self_update, updates
+from hostd.node.cluster import roster as rosters
+from hostd.node.identity import node_uuid
+from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
+from hostd.types import Node, Roster
+from tests.support.memory_store import memory_discovery
+from tests.support.virtual_time import VirtualTimeLoop
+
+OLD, NEW = "0" * 12, "1" * 12
+
+
+@dataclass
+class UpdatableNode:
+    """The update API of one node. A switch succeeds unless `outcomes` has an entry for the version."""
+
+    version: str
+    is_up: bool = True
+    outcomes: dict[str, UpdateOutcome] = field(default_factory=dict)
+    attempt: UpdateAttempt = field(default_factory=UpdateAttempt)
+
+    async def status(self, _: RequestContext) -> UpdateStatus:
+        return UpdateStatus(running_version=self.version, boot_version=self.version, last_attempt=self.attempt)
+
+    async def switch(self, request: RequestContext) -> None:
+        version = request.body.version_id
+        outcome = self.outcomes.get(version, "updated")
+        self.attempt = UpdateAttempt(id=request.body.id, version_id=version, outcome=outcome, error="a check failed")
+        if outcome in ("updated", "postponed"):
+            self.version = version
+
+    def endpoints(self) -> list[Endpoint]:
+        return [
+            Endpoint("GET", "/update", self.status, "Get the status", UpdateStatus),
+            Endpoint("POST", "/update", self.switch, "Switch versions", request=UpdateRequest),
+        ]
+
+
+class UpdateRig:
+    """A cluster at version `OLD`, after `make up` has switched the local node `a` to `NEW`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        settings = {"host_id": "a", "state_dir": str(directory / "state"), "run_dir": str(directory)}
+        self._config = load(settings, file=directory / "none")
+        self.nodes = {"a": UpdatableNode(NEW), "b": UpdatableNode(OLD), "c": UpdatableNode(OLD)}
+        self._uuids = {"a": node_uuid(self._config), "b": "uuid-b", "c": "uuid-c"}
+        members = {id: Node(id=id, uuid=uuid, address="192.0.2.1") for id, uuid in self._uuids.items()}
+        rosters.write(self._config, Roster(nodes=members))
+        self._platform_file = directory / "platform"
+        self._platform_file.write_text(OLD)
+        self._stored_values: dict[str, str] = {}
+        for version in (OLD, NEW):
+            self.install(version)
+
+    def install(self, version: str, *, deploy_status: int = 0) -> None:
+        """Install a version whose script changes the platform's apps, and then exits with `deploy_status`."""
+        script = self_update.version_dir(version) / "source/vagrant/provision.sh"
+        script.parent.mkdir(parents=True, exist_ok=True)
+        script.write_text(f"printf {version} >{self._platform_file}; exit {deploy_status}")
+
+    def update(self, *node_ids: str) -> None:
+        with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+            runner.run(self._update(node_ids))
+
+    async def _update(self, node_ids: tuple[str, ...]) -> None:
+        api_dir = self._config.api_socket.parent
+        (api_dir / "nodes").mkdir(parents=True, exist_ok=True)
+        async with (
+            memory_discovery(self._directory),
+            updates.open_store(self._config) as store,
+            AsyncExitStack() as stack,
+        ):
+            for id, node in self.nodes.items():
+                if node.is_up:
+                    path = self._config.api_socket if id == "a" else api_dir / f"nodes/{id}.sock"
+                    await stack.enter_async_context(listen_unix(application("fake", "0", node.endpoints()), path))
+            await store.put(updates.CLUSTER_VERSION_KEY, OLD.encode())
+            # The store's task group would wrap an error in an exception group.
+            (error,) = await asyncio.gather(
+                ClusterUpdate(self._config, store).update_cluster(node_ids), return_exceptions=True
+            )
+            self._stored_values = {item.key: item.value.decode() for item in (await store.range("/")).items}
+        if error:
+            raise error
+
+    def versions(self) -> dict[str, str]:
+        """Return the versions of the nodes and of the platform's apps, and the one recorded for the cluster."""
+        return {id: node.version for id, node in self.nodes.items()} | {
+            "platform": self._platform_file.read_text(),
+            "cluster": self._stored_values[updates.CLUSTER_VERSION_KEY],
+        }
+
+    def pending_versions(self) -> dict[str, str]:
+        keys = {id: updates.PENDING_UPDATES_PREFIX + uuid for id, uuid in self._uuids.items()}
+        return {id: self._stored_values[key] for id, key in keys.items() if key in self._stored_values}
+
+
+def everywhere(version: str) -> dict[str, str]:
+    return dict.fromkeys(("a", "b", "c", "platform", "cluster"), version)
+
+
+@pytest.fixture
+def rig(monkeypatch: pytest.MonkeyPatch) -> Iterator[UpdateRig]:
+    with tempfile.TemporaryDirectory(prefix="up-", dir="/tmp") as name:  # a socket's path is limited to 107 bytes
+        monkeypatch.setattr(self_update, "INSTALL_PREFIX", Path(name))
+        yield UpdateRig(Path(name))
+
+
+def test_update_reaches_every_node_and_the_platform(rig: UpdateRig) -> None:
+    rig.update()
+    assert (rig.versions(), rig.pending_versions()) == (everywhere(NEW), {})
+
+
+def test_failed_platform_deployment_rolls_back_the_nodes_and_the_platform(rig: UpdateRig) -> None:
+    rig.install(NEW, deploy_status=1)
+    with pytest.raises(Internal, match=f"(?s)failed to deploy the platform.*was rolled back to version {OLD}"):
+        rig.update()
+    assert rig.versions() == everywhere(OLD)
+
+
+def test_failed_node_rolls_back_the_other_nodes_without_deploying_the_platform(rig: UpdateRig) -> None:
+    rig.nodes["c"].outcomes[NEW] = "rolled-back"
+    rig.install(OLD, deploy_status=1)  # a deployment would make the rollback incomplete
+    with pytest.raises(Internal, match=f"(?s)update of c .* a check failed.*was rolled back to version {OLD}"):
+        rig.update()
+    assert rig.versions() == everywhere(OLD)
+
+
+def test_incomplete_rollback_continues_and_reports_each_failure(rig: UpdateRig) -> None:
+    rig.nodes["c"].outcomes[OLD] = "failed"
+    for version in (OLD, NEW):
+        rig.install(version, deploy_status=1)
+    with pytest.raises(Internal, match=f"is incomplete: the update of c .*; failed to deploy .* version {OLD}"):
+        rig.update()
+    assert rig.versions() == everywhere(OLD) | {"c": NEW}
+
+
+def test_nodes_that_are_down_or_postponed_switch_later(rig: UpdateRig) -> None:
+    rig.nodes["b"].outcomes[NEW] = "postponed"
+    rig.nodes["c"].is_up = False
+    rig.update()
+    assert (rig.versions(), rig.pending_versions()) == (everywhere(NEW) | {"c": OLD}, {"b": NEW, "c": NEW})
+
+
+def test_node_that_is_down_does_not_switch_to_a_version_that_was_rolled_back(rig: UpdateRig) -> None:
+    rig.nodes["c"].is_up = False
+    rig.install(NEW, deploy_status=1)
+    with pytest.raises(Internal):
+        rig.update()
+    assert rig.pending_versions() == {"c": OLD}
+
+
+def test_platform_is_not_deployed_while_a_reachable_node_has_the_old_version(rig: UpdateRig) -> None:
+    rig.update("b")
+    assert rig.versions() == everywhere(OLD) | {"a": NEW, "b": NEW}
+
+
+def test_unknown_node_is_refused_before_any_node_is_updated(rig: UpdateRig) -> None:
+    with pytest.raises(NotFound, match="'d'"):
+        rig.update("b", "d")
+    assert rig.versions() == everywhere(OLD) | {"a": NEW}
