@@ -154,6 +154,30 @@ async def test_disk_pressure_removes_least_recently_used_images_until_below_low_
     assert {image.name for image in harness.storage.images.images()} == {"base", "used"}
 
 
+async def test_removing_an_image_keeps_the_layers_that_other_images_and_jobs_need(
+    harness: GcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared_layer, job_layer, old_layer, new_layer = [await harness.add_layer(name) for name in "abcd"]
+    harness.add_image("old", shared_layer, job_layer, old_layer)
+    harness.add_image("new", shared_layer, new_layer)
+    harness.add_running_job("job", job_layer)
+    harness.backdate(old_layer)
+    monkeypatch.setattr(gc, "excess_bytes", lambda *_: 1)
+    images, layers = harness.storage.images, harness.storage.layers
+
+    dry_run_objects = await harness.collector.gc(is_dry_run=True, has_disk_pressure=True)
+    assert (len(images.images()), len(layers.digests())) == (2, 4)
+    assert await harness.collector.run_once() == dry_run_objects
+    assert [image.name for image in images.images()] == ["new"]
+    kept_digests = {layer.digest for layer in (shared_layer, job_layer, new_layer)}
+    assert set(layers.digests()) == kept_digests
+    assert {digest for digest in (*kept_digests, old_layer.digest) if images.blob(digest).exists()} == kept_digests
+
+    await harness.collector.run_once()  # The shared layer is removed with its last image.
+    assert set(layers.digests()) == {job_layer.digest}
+    assert not images.blob(shared_layer.digest).exists()
+
+
 async def test_ended_jobs_and_their_logs_are_removed_by_age(harness: GcHarness) -> None:
     now_s = clock.now_s()
     for name, time_s in (("old", now_s - 1e6), ("fresh", now_s - 60)):
