@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from discovery.client import compare_missing
 from discovery.daemon import Daemon
-from discovery.errors import LeaseNotFound, ServiceNotFound, TransactionFailed
+from discovery.errors import Compacted, LeaseNotFound, ServiceNotFound, TransactionFailed
 from discovery.etcd import replies, requests, tls_listener
 from discovery.etcd.access import Role
 from discovery.proxy import encode, mirror
@@ -262,6 +262,37 @@ async def test_changes_compacted_while_disconnected_are_delivered_as_a_diff(
         assert agent.mirror.resync_count == 2
         assert [instance.id for instance in agent.catalog.instances("web")] == ["unchanged", "modified", "added"]
         task.cancel()
+
+
+async def test_key_watches_do_not_skip_changes_that_a_new_snapshot_covers(
+    daemon: Daemon, address: str, tmp_path: Path
+) -> None:
+    """A watch that began with a snapshot gets the difference. A watch from a revision fails as compacted."""
+    link = tmp_path / "link.sock"
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        running_agent(tmp_path / "a.sock", f"unix://{link}") as agent,
+        ExtendedStore(address) as store,
+        ExtendedStore(f"unix://{tmp_path / 'a.sock'}") as local_store,
+        aclosing(local_store.watch("w/")) as from_snapshot,
+        aclosing(local_store.watch("w/", from_revision=2)) as from_revision,
+    ):
+        async with server.listen_unix(daemon.application(), link):
+            await wait_connected(agent)
+            for watch in (from_snapshot, from_revision):
+                assert (await anext(watch)).is_current
+            await store.put("w/removed", b"1")
+            for watch in (from_snapshot, from_revision):
+                assert (await anext(watch)).key == "w/removed"
+        await async_wait_until("the agent disconnects", lambda: not agent.mirror.is_connected)
+        await store.delete("w/removed")
+        await store.put("w/added", b"2")
+        await daemon.member.propose(Compact(revision=await store.put("other", b"3")))
+        async with server.listen_unix(daemon.application(), link):
+            changes = [await anext(from_snapshot) for _ in range(2)]
+            assert {change.key: change.value for change in changes} == {"w/removed": None, "w/added": b"2"}
+            with pytest.raises(Compacted):
+                await anext(from_revision)
 
 
 async def test_replaced_store_triggers_a_new_snapshot(tmp_path: Path) -> None:
