@@ -5,6 +5,8 @@ import hashlib
 import os
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,6 +18,7 @@ from hostd.client import HostClient
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, NameInvalid
 from rootfs.oci.store import ImageStore
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.web import serving
 
 CONTENT = os.urandom(3_000_000)
@@ -74,6 +77,12 @@ class BlobServer:
     async def send_not_found(self, request: Request) -> Response:
         return Response(status_code=404)
 
+    async def send_corrupt(self, request: Request) -> Response:
+        return Response(CONTENT[::-1])
+
+    async def send_unavailable(self, request: Request) -> Response:
+        return Response(status_code=503)
+
     async def send_redirect(self, request: Request) -> Response:
         return Response(status_code=302, headers={"Location": "http://127.0.0.1:1/"})
 
@@ -113,10 +122,7 @@ async def test_service_name_is_resolved_and_dead_address_is_skipped(server: Blob
 
 async def test_missing_or_corrupt_blob_is_fetched_from_the_next_instance(server: BlobServer, store: ImageStore) -> None:
     empty_server, corrupt_server = BlobServer(), BlobServer()
-    empty_server.handler, corrupt_server.handler = (
-        empty_server.send_not_found,
-        lambda _: asyncio.sleep(0, Response(CONTENT[::-1])),
-    )
+    empty_server.handler, corrupt_server.handler = empty_server.send_not_found, corrupt_server.send_corrupt
     async with serving(empty_server.handle) as empty_server.port, serving(corrupt_server.handle) as corrupt_server.port:
 
         async def resolve(_: str) -> list[tuple[str, int]]:
@@ -125,6 +131,43 @@ async def test_missing_or_corrupt_blob_is_fetched_from_the_next_instance(server:
         path = await ArtifactFetcher(store, resolve=resolve).fetch("http://blobstore.discoverd/sha256/x", DIGEST)
     assert path.read_bytes() == CONTENT
     assert [len(blob_server.requests) for blob_server in (empty_server, corrupt_server, server)] == [1, 1, 1]
+
+
+def fetch_from_instances(store: ImageStore, *handlers: Callable[[BlobServer, Request], Awaitable[Response]]) -> Path:
+    """Fetch the blob from a service with one instance for each handler. Retry delays pass in virtual time."""
+
+    async def fetch() -> Path:
+        async with AsyncExitStack() as stack:
+            addresses = []
+            for handler in handlers:
+                instance = BlobServer()
+                instance.handler = partial(handler, instance)
+                addresses.append(("127.0.0.1", await stack.enter_async_context(serving(instance.handle))))
+
+            async def resolve(_: str) -> list[tuple[str, int]]:
+                return addresses
+
+            try:
+                return await ArtifactFetcher(store, resolve=resolve).fetch("http://blobstore.discoverd/x", DIGEST)
+            finally:
+                await stack.aclose()  # Otherwise the servers' task groups would wrap an error in exception groups.
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        return runner.run(fetch())
+
+
+def test_busy_instance_is_retried_although_the_others_lack_the_blob(store: ImageStore) -> None:
+    path = fetch_from_instances(store, BlobServer.send_not_found, BlobServer.fail_once, BlobServer.send_corrupt)
+    assert path.read_bytes() == CONTENT
+
+
+def test_blob_is_reported_missing_only_if_every_instance_lacks_it(store: ImageStore) -> None:
+    with pytest.raises(BlobMissing):
+        fetch_from_instances(store, BlobServer.send_not_found, BlobServer.send_not_found)
+    with pytest.raises(FetchFailed, match="HTTP 503"):
+        fetch_from_instances(store, BlobServer.send_unavailable, BlobServer.send_not_found)
+    with pytest.raises(FetchFailed, match="no address"):
+        fetch_from_instances(store)
 
 
 async def test_broken_connection_is_retried_and_then_reported(server: BlobServer, store: ImageStore) -> None:
