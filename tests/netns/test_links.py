@@ -225,6 +225,21 @@ def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:
     assert not backup_file.exists()
 
 
+def test_sysctls_keep_their_first_original_value_across_later_changes(tmp_path: Path) -> None:
+    backup_file, ports, ttl = tmp_path / "network.json", "ipv4/ip_local_reserved_ports", "ipv4/ip_default_ttl"
+    sysctls.write(ports, "8080")
+    sysctls.write(ttl, "50")
+    sysctls.ensure({ports: sysctls.with_port_ranges(range(55000, 56000))}, backup_file)
+    assert sysctls.original_value(ttl, backup_file) == "50", "an unchanged sysctl has its current value"
+    sysctls.ensure({ports: sysctls.with_port_ranges(range(60000, 61000)), ttl: sysctls.set_to("60")}, backup_file)
+    assert sysctls.read(ports) == "8080,55000-55999,60000-60999"
+    sysctls.write(ttl, "70")  # Another program changes the value, and the next pass repairs it.
+    assert sysctls.ensure({ttl: sysctls.set_to("60")}, backup_file) == {ttl: "60"}
+    assert [sysctls.original_value(name, backup_file) for name in (ports, ttl)] == ["8080", "50"]
+    sysctls.restore(backup_file)
+    assert [sysctls.read(name) for name in (ports, ttl)] == ["8080", "50"]
+
+
 def test_namespace_helpers_identify_namespaces() -> None:
     fds = namespaces.create()
     current_fd = namespaces.open_current()
