@@ -133,3 +133,33 @@ async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path:
             await daemon.member.propose(PutRequest(key=b"after"))
             await asyncio.sleep(0.1)
         assert daemon.member.state.lease(second_lease.id) is not None
+
+
+@pytest.mark.parametrize("cause", ["request", "expiry"])
+async def test_keepalive_is_refused_while_the_revocation_is_being_committed(tmp_path: Path, cause: str) -> None:
+    async with running_daemon(tmp_path) as daemon:
+        leases = daemon.leases
+        lease = await leases.grant(60)
+        with blocked_revocations(daemon.member) as (blocked, released):
+            async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
+                if cause == "request":
+                    group.create_task(leases.revoke(lease.id))
+                else:
+                    leases._deadlines_s[lease.id] = 0.0
+                    leases._changed.set()
+                await blocked.wait()
+                ttl_s = await leases.keep_alive(lease.id)
+                released.set()
+            await async_wait_until("the lease is revoked", lambda: daemon.member.state.lease(lease.id) is None)
+        assert ttl_s == 0
+
+
+async def test_lease_can_be_renewed_after_an_abandoned_revocation(tmp_path: Path) -> None:
+    async with running_daemon(tmp_path) as daemon:
+        lease = await daemon.leases.grant(60)
+        with blocked_revocations(daemon.member) as (blocked, _):
+            async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
+                revocation = group.create_task(daemon.leases.revoke(lease.id))
+                await blocked.wait()
+                revocation.cancel()
+        assert await daemon.leases.keep_alive(lease.id) == 60
