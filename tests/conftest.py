@@ -59,11 +59,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Run the slow end-to-end tests first unless the files are shuffled, and check the `flaky` markers."""
+    """Start the longest files first unless the files are shuffled, and check the `flaky` markers."""
     if seed := config.option.shuffle_files:
         items.sort(key=lambda item: random.Random(f"{seed} {item.nodeid.partition('::')[0]}").random())
     else:
-        items.sort(key=lambda item: item.get_closest_marker("e2e") is None)
+        items.sort(key=lambda item: not item.get_closest_marker("e2e") and item.path.name != "test_static_checks.py")
     flaky_markers = {item: marker for item in items if (marker := item.get_closest_marker("flaky"))}
     if len(flaky_markers) > MAX_FLAKY_TESTS:
         raise pytest.UsageError(f"{len(flaky_markers)} tests are marked flaky; the limit is {MAX_FLAKY_TESTS}")
@@ -71,6 +71,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if marker.args or set(marker.kwargs) != {"reason"}:
             raise pytest.UsageError(f"{item.nodeid}: use @pytest.mark.flaky(reason=...), which retries once")
         item.user_properties.append(("flaky", marker.kwargs["reason"]))
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules and the collected tests from garbage collection, which would scan them many times."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -1,4 +1,4 @@
-"""Run one tier of the test suite: `python -m tests.tiers TIER [--part NAME]... [PYTEST_OPTION]...`.
+"""Run one tier of the test suite: `python -m tests.tiers TIER [--part NAME]... [--coverage] [PYTEST_OPTION]...`.
 
 A tier consists of parts, which run one after another. The tier `test-all` resumes: it omits the files that have already
 passed on the same code. The result and the durations of each file are kept in build/test-results.
@@ -25,7 +25,8 @@ from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
 COVERAGE_FLOOR_PERCENT = 70
-"""The least line coverage of `make test` as root."""
+COVERAGE_PART = "parallel"
+"""The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
 DEFAULT_MARKERS = "not cluster and not slow"
 SLOW_MARKERS = "slow and not cluster"
 """A file that is marked `slow` can contribute single tests to `make test-cluster`."""
@@ -39,7 +40,6 @@ class TierPart:
     markers: str
     patterns: tuple[str, ...] = ("*",)
     worker_count: int = 2
-    has_coverage: bool = False
     lists_tests: bool = True
     """Whether the progress display has a line for each test, instead of a dot."""
 
@@ -51,7 +51,7 @@ def lab_files(names: str) -> tuple[str, ...]:
 TIERS = {
     # Most of these tests wait for a process, so there are more workers than cores.
     "test": (
-        TierPart("parallel", f"{DEFAULT_MARKERS} and not timing", worker_count=5, has_coverage=True, lists_tests=False),
+        TierPart("parallel", f"{DEFAULT_MARKERS} and not timing", worker_count=5, lists_tests=False),
         TierPart("timing", f"{DEFAULT_MARKERS} and timing", worker_count=1, lists_tests=False),
     ),
     "test-cluster": (TierPart("cluster", "cluster", ("lab/*",)),),
@@ -98,7 +98,7 @@ def run_part(tier: str, part: TierPart, pytest_options: Sequence[str]) -> tuple[
     resumed = f" ({len(passed_paths)} files have already passed on this code)" if passed_paths else ""
     print(f"----- make {tier}: {part.name}{resumed}", flush=True)
     status = run_to_end([*pytest_command(part, results_file), *pytest_options, *paths]) if paths else 0
-    if status == pytest.ExitCode.NO_TESTS_COLLECTED and (passed_paths or pytest_options):
+    if status == pytest.ExitCode.NO_TESTS_COLLECTED and (passed_paths or "-k" in pytest_options):
         status = 0
     return latest_results(results_file), status == 0
 
@@ -116,8 +116,7 @@ def run_to_end(command: Sequence[str]) -> int:
 def pytest_command(part: TierPart, results_file: Path) -> list[str]:
     command = [sys.executable, "-m", "pytest", "-m", part.markers, "--results-file", str(results_file)]
     command += ["-n", str(part.worker_count), "--dist", "loadfile", "--no-loadscope-reorder"]
-    command += ["-p", "tests.support.watchdog", "-rfE", "-v" if part.lists_tests else "-q"]
-    return [*command, "--cov", "--cov-report="] if part.has_coverage else command
+    return [*command, "-p", "tests.support.watchdog", "-rfE", "-v" if part.lists_tests else "-q"]
 
 
 def latest_results(results_file: Path) -> list[FileResult]:
@@ -134,13 +133,16 @@ def describe_skips(results: Sequence[FileResult]) -> str:
     return "\n".join(["Left out on this machine:", *(f"{count:7}  {text}" for text, count in reasons.most_common())])
 
 
-def run_tier(tier: str, parts: Sequence[TierPart], pytest_options: Sequence[str]) -> bool:
+def run_tier(
+    tier: str, parts: Sequence[TierPart], pytest_options: Sequence[str], *, has_coverage: bool = False
+) -> bool:
     """Run the parts, even after one has failed. Print a report that ends in a summary line. Return the verdict."""
     started_s = time.monotonic()
     results: list[FileResult] = []
     problems = []
     for part in parts:
-        part_results, has_passed = run_part(tier, part, pytest_options)
+        coverage_options = ("--cov", "--cov-report=") if has_coverage and part.name == COVERAGE_PART else ()
+        part_results, has_passed = run_part(tier, part, [*coverage_options, *pytest_options])
         results += part_results
         if not has_passed:
             problems.append(f"the part {part.name} failed")
@@ -148,7 +150,7 @@ def run_tier(tier: str, parts: Sequence[TierPart], pytest_options: Sequence[str]
     facts = [f"{counts['passed']} passed, {counts['failed']} failed, {counts['skipped']} skipped"]
     if os.geteuid() != 0:
         facts.append("run it as root to include the kernel and cluster tests")
-    elif any(part.has_coverage for part in parts) and not problems and not pytest_options:
+    if has_coverage and not problems:
         percent = coverage_percent()
         facts.append(f"line coverage {percent}%")
         if percent < COVERAGE_FLOOR_PERCENT:
@@ -166,14 +168,18 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tiers", description=__doc__, allow_abbrev=False)
     parser.add_argument("tier", choices=TIERS)
     parser.add_argument("--part", action="append", default=[], help="run only this part; may be repeated")
+    parser.add_argument("--coverage", action="store_true", help="measure line coverage, and fail below the floor")
     arguments, pytest_options = parser.parse_known_args()
     parts = {part.name: part for part in TIERS[arguments.tier]}
     if unknown_names := [name for name in arguments.part if name not in parts]:
         parser.error(f"{arguments.tier} has no part {unknown_names[0]}; choose from: {', '.join(parts)}")
     if arguments.tier != "test" and os.geteuid() != 0:
         parser.error(f"{arguments.tier} creates namespaces and cgroups. Run: sudo make {arguments.tier}")
+    selected_parts = [parts[name] for name in arguments.part or parts]
+    if arguments.coverage and COVERAGE_PART not in (part.name for part in selected_parts):
+        parser.error(f"--coverage measures only the part {COVERAGE_PART} of make test")
     try:
-        return 0 if run_tier(arguments.tier, [parts[name] for name in arguments.part or parts], pytest_options) else 1
+        return 0 if run_tier(arguments.tier, selected_parts, pytest_options, has_coverage=arguments.coverage) else 1
     except KeyboardInterrupt:
         print(f"make {arguments.tier} was interrupted", file=sys.stderr)
         return 130
