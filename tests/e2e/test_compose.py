@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import textwrap
 from collections.abc import Iterator
@@ -157,7 +158,8 @@ def test_crashing_client_is_retried_and_a_silent_port_is_not_deployed(project: C
     project.write("compose.yaml", text)
     project.write_cgi("start.sh", "mkdir /data/first-attempt && exit 1; exec nc -ll -p 80 -e echo hello")
     output = project.fail()
-    assert ("Retrying client" in output, "does not answer HTTP" in output) == (True, True)
+    assert "Retrying client" in output
+    assert re.search(r"shop-client is not serving: no valid HTTP/1.1 response at .* flynn.http-port=none", output)
 
 
 def test_migration_runs_before_the_services_that_share_its_volume(project: ComposeDirectory) -> None:
