@@ -100,7 +100,7 @@ def test_failing_starts_set_a_condition_that_clears_without_new_jobs(node: LabNo
 @needs_root
 def test_jobs_on_a_read_only_volume_are_reported_and_restarted_once_the_disk_has_space(node: LabNode) -> None:
     script = (
-        "trap exit TERM; cat /data/first; echo synced > /data/first && sync /data/first && echo writable; "
+        "trap exit TERM; cat /data/first; echo synced >> /data/first && sync /data/first && echo writable; "
         "while :; do mktemp -d -p /data > /dev/null; sync -f /data; sleep 0.2; done 2> /dev/null"
     )
     volumes = (VolumeMount(name="shared", path="/data", size_bytes=64 * MIB),)
