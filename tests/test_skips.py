@@ -12,7 +12,8 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.support import machine
-from tests.test_style import PACKAGES, ROOT
+from tests.support.checkout import PACKAGES
+from vagrant.lab.sandbox import ROOT
 
 SAMPLE_TESTS = """
 import os, unittest, pytest

@@ -10,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.checkout import PACKAGES
+
 ROOT = Path(__file__).parent.parent
-PACKAGES = ("buildpack", "controller", "discovery", "hostd", "netns", "rootfs", "router")
 MODULES_PER_PACKAGE_MAX = 16
 FUNCTION_LINES_MAX = 50
 
@@ -33,6 +34,7 @@ DISCOURAGED_WORDS = {
     r"the article": "state the behaviour itself",
 }
 """Patterns of words that this project used in place of the standard terms, each with its replacement."""
+ANY_DISCOURAGED_WORD = re.compile(rf"\b(?:{'|'.join(DISCOURAGED_WORDS)})\b")
 EXTERNAL_TERMS = ("synced_folder", "flake8-tidy-imports", "YARN_CACHE_FOLDER", "YARN_GLOBAL_FOLDER", "--cache-folder")
 UNCHECKED_PATHS = ("tests/apps/", "tests/fuzz/corpus/", "tests/test_style.py", "LICENSE")
 
@@ -42,6 +44,8 @@ def discouraged_words(line: str) -> list[str]:
     for term in EXTERNAL_TERMS:
         line = line.replace(term, "")
     words = re.sub(r"(?<=[a-z])(?=[A-Z])|_", " ", line).lower()
+    if not ANY_DISCOURAGED_WORD.search(words):  # one search instead of fifteen, for almost every line
+        return []
     return [
         f"{match[0]!r}: {advice}"
         for pattern, advice in DISCOURAGED_WORDS.items()

@@ -70,6 +70,7 @@ async def test_sigkill_under_load_keeps_acknowledged_writes(process: DaemonProce
     assert "CRITICAL" not in process.log
 
 
+@pytest.mark.slow
 async def test_sigkill_during_compaction_keeps_acknowledged_writes(process: DaemonProcess) -> None:
     """Large values grow the log quickly, so snapshots are frequent."""
     process.start()

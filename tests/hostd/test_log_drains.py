@@ -98,6 +98,7 @@ def run_job(node: LabNode, job_id: str, script: str, app: str = "shop") -> None:
     assert node.wait_ended(job_id).exit_status == 0
 
 
+@pytest.mark.slow
 def test_rsyslog_gets_each_new_line_once_despite_an_outage_and_a_crash(
     node: LabNode, receiver_fd: int, tmp_path: Path
 ) -> None:

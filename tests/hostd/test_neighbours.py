@@ -33,6 +33,7 @@ def ended_job(node: LabNode, job_id: str) -> Job | None:
     return job if job.ended_at else None
 
 
+@pytest.mark.slow
 def test_service_responds_while_hostile_jobs_run_and_each_limit_is_logged(node: LabNode) -> None:
     service = neighbours.start_service(node)
     small_limits = Resources(memory_bytes=256 * MIB, temp_disk_bytes=256 * MIB, pids_max=100)
@@ -71,6 +72,7 @@ def test_fork_bomb_is_contained_and_other_jobs_respond_and_start(node: LabNode) 
         assert node.stop(job_id).end_reason == "stopped"
 
 
+@pytest.mark.slow
 def test_900_parallel_processes_are_not_killed(node: LabNode) -> None:
     step = "i=0; while [ $i -lt 5000 ]; do i=$((i+1)); done; echo done >> /tmp/steps"
     # With nice, nearly all processes start before the first one finishes, even with few cores.
@@ -80,6 +82,7 @@ def test_900_parallel_processes_are_not_killed(node: LabNode) -> None:
     assert (job.end_reason, job.exit_status, node.log("make")) == ("exited", 0, ["900"])
 
 
+@pytest.mark.slow
 def test_service_keeps_responding_while_its_workers_are_oom_killed(node: LabNode) -> None:
     worker_script = "import time; time.sleep(0.2); x = bytearray(512 << 20)"
     supervisor_script = f"""

@@ -35,14 +35,9 @@ CHECKSUM_SQL = "SELECT sum(length(data)), md5(string_agg(id || md5(data), '' ORD
 
 
 @pytest.fixture(scope="module")
-def nodes(three_nodes: list[Machine]) -> list[Machine]:
-    return three_nodes
-
-
-@pytest.fixture(scope="module")
-def diary(nodes: list[Machine]) -> DatabaseApp:
+def diary(three_nodes: list[Machine]) -> DatabaseApp:
     """The Django sample, on a PostgreSQL cluster that has three members."""
-    app = deploy(nodes[0], "diary", "postgres", "django", "django-postgres")
+    app = deploy(three_nodes[0], "diary", "postgres", "django", "django-postgres")
     wait_until_replicated(app)
     return app
 
@@ -63,10 +58,10 @@ def get_page(node: Machine, app_name: str, address: str = "127.0.0.1", path: str
     return node.run("curl", "-fsS", "-m", "30", "-H", f"Host: {app_name}.flynn.test", f"http://{address}{path}")
 
 
-def pages_of_all_nodes(nodes: list[Machine], app_name: str, path: str = "/") -> list[str]:
+def pages_of_all_nodes(three_nodes: list[Machine], app_name: str, path: str = "/") -> list[str]:
     """Request a page from each node's router, and directly from its web job, which a router might not choose."""
     pages = []
-    for node in nodes:
+    for node in three_nodes:
         jobs = node.request("api/hostd.sock", "/jobs?active", list[Job])
         jobs = [
             job for job in jobs if (job.spec.labels.get("app_name"), job.spec.labels.get("type")) == (app_name, "web")
@@ -87,18 +82,18 @@ def push_review_app(parent: DatabaseApp, branch: str) -> DatabaseApp:
     return app
 
 
-def test_django_app_is_migrated_and_serves_from_every_node(nodes: list[Machine], diary: DatabaseApp) -> None:
+def test_django_app_is_migrated_and_serves_from_every_node(three_nodes: list[Machine], diary: DatabaseApp) -> None:
     assert diary.query("SELECT name FROM django_migrations WHERE app = 'diary'") == [("0001_visits",)]
-    pages = wait_until("every node serves", lambda: pages_of_all_nodes(nodes, diary.name), 60)
+    pages = wait_until("every node serves", lambda: pages_of_all_nodes(three_nodes, diary.name), 60)
     counts = [int(count) for count in re.findall(r"The diary has (\d+) visits", "".join(pages))]
     assert len(counts) == 6
     assert counts == sorted(set(counts)), "each request must see the rows of all earlier ones"
 
 
-def test_node_app_runs_queued_jobs_from_every_node(nodes: list[Machine]) -> None:
-    app = deploy(nodes[0], "queue", "redis", "bullmq")
+def test_node_app_runs_queued_jobs_from_every_node(three_nodes: list[Machine]) -> None:
+    app = deploy(three_nodes[0], "queue", "redis", "bullmq")
     app.flynn("scale", "worker=1")
-    pages = wait_until("every node serves", lambda: pages_of_all_nodes(nodes, app.name, "/square/12"), 120)
+    pages = wait_until("every node serves", lambda: pages_of_all_nodes(three_nodes, app.name, "/square/12"), 120)
     assert [page.partition(": ")[2] for page in pages] == ["144\n"] * 6
     assert len(set(pages)) == 6, "job IDs must come from one queue"
 
@@ -120,8 +115,8 @@ def test_review_app_gets_an_empty_database_or_a_copy(diary: DatabaseApp) -> None
     wait_until("their databases are deleted", lambda: not names & {item.name for item in diary.resources("--all")}, 60)
 
 
-def test_one_gibibyte_is_dumped_and_restored_unchanged(nodes: list[Machine]) -> None:
-    source, target = (DatabaseApp.create(nodes[0], name) for name in ("source", "target"))
+def test_one_gibibyte_is_dumped_and_restored_unchanged(three_nodes: list[Machine]) -> None:
+    source, target = (DatabaseApp.create(three_nodes[0], name) for name in ("source", "target"))
     wait_until_replicated(source)
     # Random bytes do not compress, so the stream between the two commands also exceeds 1 GiB.
     source.query("CREATE EXTENSION pgcrypto; CREATE TABLE filler (id serial PRIMARY KEY, data bytea NOT NULL)")
@@ -132,6 +127,6 @@ def test_one_gibibyte_is_dumped_and_restored_unchanged(nodes: list[Machine]) -> 
     checksum = source.query(CHECKSUM_SQL)
     assert checksum[0][0] == 2**30
     script = "set -o pipefail; flynn -a source pg dump | flynn -a target pg restore"
-    nodes[0].run("bash", "-c", script, timeout_s=BUILD_TIMEOUT_S)
+    three_nodes[0].run("bash", "-c", script, timeout_s=BUILD_TIMEOUT_S)
     assert target.query(CHECKSUM_SQL) == checksum
     wait_until_replicated(target)

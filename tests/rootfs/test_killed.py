@@ -15,7 +15,7 @@ from rootfs.oci.store import ImageStore
 from tests.rootfs.ociimages import LAYER_ONE, LAYER_TWO, archive, image, sha256_digest
 from tests.rootfs.tars import compress, directory, file, link, save_blob, tar_of
 
-pytestmark = pytest.mark.needs_root
+pytestmark = [pytest.mark.slow, pytest.mark.needs_root]
 
 # Count the calls that change the disk, and kill the process just before or after the chosen one.
 _KILL_POINTS_SCRIPT = """

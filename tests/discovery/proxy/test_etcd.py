@@ -82,6 +82,7 @@ async def test_each_write_is_applied_once_across_a_leader_failure(etcd: TlsEtcdC
     etcd.start(killed_member)
 
 
+@pytest.mark.slow
 async def test_snapshot_migrates_the_store_to_etcd_and_back(
     etcd: TlsEtcdCluster, daemon: Daemon, address: str, tmp_path: Path
 ) -> None:

@@ -78,6 +78,7 @@ for chunk in range({CHUNK_COUNT}):
 """
 
 
+@pytest.mark.slow
 def test_killing_hostd_during_heavy_output_loses_and_repeats_no_lines() -> None:
     with node(2, has_discovery=False) as lab_node:
         lab_node.settings["HOSTD_LOG_SEGMENT_BYTES"] = str(2**30)

@@ -129,6 +129,7 @@ def test_jobs_on_a_read_only_volume_are_reported_and_restarted_once_the_disk_has
 
 
 @needs_root
+@pytest.mark.slow
 def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -> None:
     def run_hog(job_id: str) -> str:
         node.start(node.spec(job_id, "/usr/bin/tail", "/dev/zero"))

@@ -21,6 +21,7 @@ def test_every_package_has_a_hash_and_names_no_registry(project_dir: Path) -> No
         assert "resolved" not in packages[name], "pass --omit-lockfile-registry-resolved to npm"
 
 
+@pytest.mark.slow
 def test_host_without_npm_gets_the_same_assets(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     expected_script = (assets_dir() / "htmx.org/dist/htmx.min.js").read_bytes()
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -108,6 +108,7 @@ async def test_empty_subnet_file_is_ignored(subnet_file: Path) -> None:
     assert str(await select_subnet(subnet_file)) == subnet_file.read_text().strip()
 
 
+@pytest.mark.slow
 def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:
     with new_node(31) as node:
         node.subnet = "100.100.0.0/22"
