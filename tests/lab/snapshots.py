@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from discovery.types import Instance
-from hostd.types import NodeStatus
+from hostd.types import Job, NodeStatus
 from tests.support.checkout import PACKAGES, content_digest
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import BASE_IMAGE, HOST_CACHE_DIR, Lab
@@ -47,6 +47,16 @@ def is_serving(machine: Machine) -> bool:
     return machine.try_run("curl", "-s", "-m", "5", "-H", "Host: hello.flynn.test", "http://127.0.0.1").out == "Hello\n"
 
 
+def up_jobs(machine: Machine, app: str) -> list[Job]:
+    jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
+    return [job for job in jobs if job.is_up and job.spec.labels.get("app_name") == app]
+
+
+def blobs_on(machine: Machine) -> set[str]:
+    job_id = up_jobs(machine, "blobstore")[0].spec.id
+    return set(machine.run("hostd", "exec", job_id, "--", "find", "/data/blobs/sha256", "-type", "f").split())
+
+
 def start_empty_node(lab: Lab) -> Machine:
     """Start a one-node cluster without apps or SSH keys. It shares no secret with the other snapshots."""
     (node,) = _start(lab, "empty-node", _install)
@@ -55,13 +65,13 @@ def start_empty_node(lab: Lab) -> Machine:
 
 def start_node(lab: Lab) -> Machine:
     """Start a one-node cluster that runs two jobs of the app `hello`, whose repository is /root/hello."""
-    (node,) = _start(lab, "node", lambda lab: _install(lab).run("bash", "-c", DEPLOY_HELLO_SCRIPT))
+    (node,) = _start(lab, "node", _install_with_hello)
     _wait_for_hello(lab)
     return node
 
 
 def start_three_nodes(lab: Lab) -> list[Machine]:
-    """Start the cluster of `start_node` with two more nodes. All three vote."""
+    """Like `start_node`, with three nodes that all vote. The blobs of `hello` are on two of them."""
     nodes = _start(lab, "three-nodes", _install_three_nodes)
     _wait_for_hello(lab)
     return nodes
@@ -76,12 +86,17 @@ def _install(lab: Lab) -> Machine:
     return node
 
 
+def _install_with_hello(lab: Lab) -> None:
+    _install(lab).run("bash", "-c", DEPLOY_HELLO_SCRIPT)
+
+
 def _install_three_nodes(lab: Lab) -> None:
-    start_node(lab)
-    for _ in range(2):
-        lab.add_node()
+    # This does not start from the snapshot of one node, because a restarted blob store delays replication for minutes.
+    _install_with_hello(lab)
+    first_node, other_nodes = lab["a"], [lab.add_node(), lab.add_node()]
     _wait_for_platform(lab)
     _wait_for_hello(lab)
+    wait_until("the blobs are replicated", lambda: blobs_on(first_node) <= set().union(*map(blobs_on, other_nodes)))
 
 
 def _start(lab: Lab, name: str, install: Callable[[Lab], object]) -> list[Machine]:
@@ -123,30 +138,36 @@ def _version_dir() -> Path:
     version_dir = SNAPSHOTS_DIR / f"{time.strftime('%F')}-{content_digest(*INPUT_PATHS)}"
     version_dir.mkdir(parents=True, exist_ok=True)
     version_dir.touch()
+    SNAPSHOTS_DIR.chmod(0o700)  # the disks contain the keys of the clusters
     for old_dir in sorted(SNAPSHOTS_DIR.iterdir(), key=lambda path: path.stat().st_mtime)[:-KEPT_VERSION_COUNT]:
         shutil.rmtree(old_dir, ignore_errors=True)
     return version_dir
 
 
-def _wait_for_platform(lab: Lab) -> None:
-    names = {machine.name for machine in lab.machines()}
+def _instance_nodes(lab: Lab, app: str, service: str) -> list[str]:
+    """Return the node of each instance. Asserts that none is left over from before the snapshot's power cut."""
+    instances = lab["a"].request("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
+    job_ids = {job.spec.id for machine in lab.machines() for job in up_jobs(machine, app)}
+    assert {instance.meta["job_id"] for instance in instances} == job_ids, (instances, job_ids)
+    return sorted(instance.meta["host_id"] for instance in instances)
 
-    def is_ready(machine: Machine) -> bool:
+
+def _wait_for_platform(lab: Lab) -> None:
+    names = [machine.name for machine in lab.machines()]
+
+    def is_ready() -> bool:
         for service in PLATFORM_SERVICES:
-            instances = machine.request("discovery/discovery.sock", f"/services/{service}/instances", list[Instance])
-            assert {instance.meta["host_id"] for instance in instances} == names, f"{service}: {instances}"
-        nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
-        assert {node.id for node in nodes if node.is_up and node.raft_role in ("leader", "voter")} == names, nodes
+            assert _instance_nodes(lab, service, service) == names, service
+        for machine in lab.machines():
+            assert up_jobs(machine, "router"), machine.name
+            nodes = machine.request("api/hostd.sock", "/nodes", list[NodeStatus])
+            assert sorted(node.id for node in nodes if node.is_up and node.raft_role in ("leader", "voter")) == names
+        lab["a"].run("flynn", "apps")
         return True
 
-    for machine in lab.machines():
-        wait_until(f"the platform runs on {machine.name}", functools.partial(is_ready, machine), START_TIMEOUT_S)
-    wait_until("the API responds", lambda: lab["a"].run("flynn", "apps"), START_TIMEOUT_S)
+    wait_until("the platform runs on every node", is_ready, START_TIMEOUT_S)
 
 
 def _wait_for_hello(lab: Lab) -> None:
-    def has_two_instances() -> bool:
-        return len(lab["a"].request("discovery/discovery.sock", "/services/hello-web/instances", list[Instance])) == 2
-
-    wait_until("both jobs of hello are up", has_two_instances, START_TIMEOUT_S)
+    wait_until("hello has two jobs", lambda: len(_instance_nodes(lab, "hello", "hello-web")) == 2, START_TIMEOUT_S)
     wait_until("every node serves hello", lambda: all(map(is_serving, lab.machines())), START_TIMEOUT_S)

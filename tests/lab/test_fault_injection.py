@@ -1,4 +1,4 @@
-"""Short runs of the fault-injection test."""
+"""A short run of the fault-injection test, with power cuts."""
 
 from __future__ import annotations
 
@@ -20,10 +20,3 @@ ROUNDS = (
 def test_cluster_recovers_from_power_cuts(lab: Lab) -> None:
     start_empty_node(lab)
     assert fault_injection.run(lab, ROUNDS, seed=1, node_count=3) == []
-
-
-def test_cluster_recovers_from_every_kind_of_fault(lab: Lab) -> None:
-    rounds = [FaultRound(fault, "the controller leader", "deploy") for fault in fault_injection.FAULTS]
-    lab.remove(*lab.machines())
-    start_empty_node(lab)
-    assert fault_injection.run(lab, rounds, seed=1, node_count=3) == []

@@ -8,13 +8,11 @@ from typing import Any
 import pytest
 
 from controller.state.missing_blobs import PROBLEMS_KEY
+from tests.lab.snapshots import up_jobs
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
 
 pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(900)]
-DELETE_BLOBS_COMMAND = (
-    "hostd exec $(hostd ps | grep -oE 'blobstore-web-[0-9a-f]+' | head -1) -- sh -c 'rm -r /data/blobs/sha256/*'"
-)
 
 
 def published_problems(node: Machine) -> str:
@@ -25,7 +23,7 @@ def published_problems(node: Machine) -> str:
 
 def test_missing_blobs_are_reported_with_their_app(node: Machine) -> None:
     node.run("hostd", "backup", "/root/complete.tar.zst")
-    node.run("sh", "-c", DELETE_BLOBS_COMMAND)
+    node.run("hostd", "exec", up_jobs(node, "blobstore")[0].spec.id, "--", "sh", "-c", "rm -r /data/blobs/sha256/*")
     backup = node.try_run("hostd", "backup", "/root/incomplete.tar.zst")
     assert backup.status == 69, backup.text
     wait_until("the controller reports the blobs", lambda: published_problems(node), 90)

@@ -28,12 +28,6 @@ def node(three_nodes: list[Machine]) -> Machine:
 
 @pytest.fixture(scope="module", autouse=True)
 def settled_cluster(lab: Lab, node: Machine) -> None:
-    apps = ("controller", "blobstore", "router", "gitreceive")
-    wait_until(
-        "the platform runs on node c", lambda: all(any(j.is_up for j in jobs_on(lab["c"], app)) for app in apps), 120
-    )
-    first, *other_nodes = lab.machines()
-    wait_until("the blobs are replicated", lambda: blobs_on(first) <= set().union(*map(blobs_on, other_nodes)), 30)
     lab["c"].install_clock()
     for machine in lab.machines():
         wait_until("the node serves", lambda machine=machine: is_serving(machine), 90)  # type: ignore[misc]
@@ -42,11 +36,6 @@ def settled_cluster(lab: Lab, node: Machine) -> None:
 def jobs_on(machine: Machine, app: str) -> list[Job]:
     jobs = machine.request("api/hostd.sock", "/jobs?active", list[Job])
     return [job for job in jobs if job.spec.labels.get("app_name") == app]
-
-
-def blobs_on(machine: Machine) -> set[str]:
-    job_id = jobs_on(machine, "blobstore")[0].spec.id
-    return set(machine.run("hostd", "exec", job_id, "--", "find", "/data/blobs/sha256", "-type", "f").split())
 
 
 def leader_node(machines: list[Machine]) -> Machine | None:
