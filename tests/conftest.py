@@ -26,6 +26,9 @@ hypothesis.settings.load_profile("untimed")
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
+# Debian installs HAProxy and other servers there, and leaves these directories out of a normal user's PATH.
+os.environ["PATH"] += ":/usr/sbin:/sbin"
+
 # nohup and a shell's `&` ignore these signals, and every process that a test starts would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)

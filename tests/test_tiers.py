@@ -62,6 +62,12 @@ def test_second_run_repeats_only_the_file_that_failed(tmp_path: Path, run_sample
     assert (tmp_path / "tests/test_good.py.runs").read_text() == "."
 
 
+def test_file_whose_worker_crashed_is_not_recorded_as_passed(tmp_path: Path, run_samples: RunSampleTier) -> None:
+    (tmp_path / "tests/test_crash.py").write_text("import os\ndef test_crash(): os._exit(1)\n" + PASSING_TEST)
+    assert not run_samples()[0]
+    assert not [result for file in (tmp_path / "results").iterdir() for result in tiers.latest_results(file)]
+
+
 def test_file_that_cannot_be_imported_fails_the_run(tmp_path: Path, run_samples: RunSampleTier) -> None:
     (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
     (tmp_path / "tests/test_bad.py").write_text("import no_such_module\n")

@@ -90,7 +90,7 @@ install_packages() {
         [ "$(dpkg-query -W -f '${db:Status-Status}' "$name" 2>/dev/null)" = installed ] || missing+=("$name")
     done
     [ ${#missing[@]} -gt 0 ] || return 0
-    [[ ${1:-} != test || $(id -u) = 0 ]] || die "the tests need Debian packages that only root can install: ${missing[*]}. Run once: sudo make deps"
+    [[ ${1:-} != test || $(id -u) = 0 ]] || die "the tests need Debian packages that only root can install: ${missing[*]}. Run once: sudo vagrant/provision.sh packages test"
     require_root
     log_step "Installing Debian packages"
     echo "${missing[*]}"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
@@ -11,6 +10,7 @@ import pytest
 
 from tests.lab.observers import SingletonMonitor
 from tests.lab.snapshots import start_node, start_three_nodes
+from tests.lab.temporary import temporary_lab_dir
 from vagrant.lab.cluster import Lab
 from vagrant.lab.machine import Machine, cut_power
 from vagrant.lab.sandbox import entered_namespace, host_state, sh
@@ -33,7 +33,7 @@ flynn scale web=3 clock=singleton
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """A lab without machines. The module's tests run in its gateway's network namespace."""
-    with tempfile.TemporaryDirectory(dir="/var/tmp", prefix="hostd-e2e-") as directory:
+    with temporary_lab_dir() as directory:
         lab = Lab(Path(directory) / "lab")
         lab.open_private()
         try:

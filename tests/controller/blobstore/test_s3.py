@@ -97,7 +97,6 @@ async def test_blobs_move_from_the_disks_to_the_bucket_and_back(stores: BlobStor
     assert s3.objects() == {}
 
 
-@pytest.mark.slow
 @pytest.mark.timing
 async def test_s3_outage_is_reported_and_pending_blobs_are_uploaded_afterwards(
     stores: BlobStoreCluster, s3: S3Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -156,7 +156,8 @@ async def test_add_responds_when_the_server_reports_the_database(servers: Manage
         assert not response.done()
         status = applied_status((await servers.inventory.read()).resources["shop-postgres"])
         await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
-        assert (await response).state == "ready"
+        # Sooner than ADD_TIMEOUT_S, after which the request would be answered anyway.
+        assert (await asyncio.wait_for(response, 0.5)).state == "ready"
 
 
 async def test_image_is_rebuilt_only_for_a_new_failure_of_its_current_build(servers: ManagedServers) -> None:
