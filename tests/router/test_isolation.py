@@ -88,6 +88,7 @@ def listening_on(port: int, *options: int) -> Iterator[socket.socket]:
 
 
 @pytest.mark.parametrize("options", [(), (socket.SO_REUSEADDR, socket.SO_REUSEPORT)], ids=["alone", "shared"])
+@pytest.mark.needs_root
 async def test_port_in_use_affects_only_its_own_route(settings: HaproxySettings, options: tuple[int, ...]) -> None:
     settings = replace(settings, user="haproxy")
     settings.directory.chmod(0o755)

@@ -341,6 +341,7 @@ def test_job_that_does_not_read_its_stdin_causes_no_dead_peer_timeout(tls_server
     assert (result.returncode, result.stdout, result.stderr) == (0, b"20000000\n", b"")
 
 
+@pytest.mark.needs_root
 def test_dead_server_is_detected_during_an_upload(tls_server: tuple[str, str]) -> None:
     address, pin = tls_server
     command = [*client_command(address, "/dead", prelude=SHORT_TIMEOUTS_SCRIPT), pin]

@@ -50,6 +50,7 @@ def test_tree_excludes_devices_logs_documentation_and_host_specific_files(tmp_pa
     assert "usr/share/man/man1" in member_modes(tmp_path / "out")
 
 
+@pytest.mark.needs_root
 def test_layer_has_correct_size_and_digest(tmp_path: Path) -> None:
     layer = layer_tar.pack_files([("a/b", b"x", 0o644)], tmp_path / "out")
     assert layer.size_bytes == (tmp_path / "out").stat().st_size

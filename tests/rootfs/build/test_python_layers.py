@@ -56,6 +56,7 @@ def test_deps_layer_has_extension_modules_but_no_scripts() -> None:
     assert all(name.startswith("opt/hostd/deps/") and ".." not in name for name, _, _ in files)
 
 
+@pytest.mark.needs_root
 def test_bytecode_is_unchecked_reproducible_and_has_the_image_path() -> None:
     source = b"def f() -> set[str]:\n    return {'a', 'b', 'c'} & {'x'}\n"
     files: list[python_layers.LayerFile] = [("opt/x/m.py", source, 0o644), ("opt/x/bad.py", b"def (", 0o644)]

@@ -88,6 +88,7 @@ async def test_node_that_does_not_read_is_not_considered_dead(proxied_streams: t
 
 
 @pytest.mark.parametrize("unread_bytes", [0, UPLOAD_BYTES], ids=["open window", "closed window"])
+@pytest.mark.needs_root
 async def test_dead_node_is_detected_while_data_is_pending(
     proxied_streams: tuple[StreamPair, StreamPair], unread_bytes: int
 ) -> None:

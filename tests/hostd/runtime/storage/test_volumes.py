@@ -190,6 +190,7 @@ def test_open_rolls_back_interrupted_restore(volumes: VolumeStore) -> None:
 NAME_WITH_ID = "shop.data+0123456789abcdef"
 
 
+@pytest.mark.needs_root
 def test_volume_with_an_id_is_initialized_once_and_never_created_by_a_mount(volumes: VolumeStore) -> None:
     def fill(path: Path) -> None:
         (path / "seed").write_text("image")
