@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from discovery.types import StoreStatus
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import HostImage, HostStatus, Job, JobSpec, LogLine, Port, Resources
 from vagrant.lab.timeouts import DEFAULT_TIMEOUT_S, TIMEOUT_MULTIPLIER, wait_until
@@ -278,6 +279,9 @@ def up_node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
     with node(index, has_discovery=has_discovery) as lab_node:
         before = kernel_state(lab_node)
         lab_node.up()
+        if has_discovery:  # `hostd up` does not wait for the store
+            store = SyncHttpClient(f"unix://{lab_node.run_dir}/discovery/discovery.sock")
+            wait_until("the store has a leader", lambda: store.request("GET", "/status", into=StoreStatus).leader_id)
         yield lab_node
         lab_node.down()
         assert kernel_state(lab_node) == before
