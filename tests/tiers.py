@@ -25,7 +25,7 @@ from tests.support.results import FileResult, describe_slowest, read_results
 from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
-COVERAGE_FLOOR_PERCENT = 55
+COVERAGE_FLOOR_PERCENT = 80
 COVERAGE_PART = "parallel"
 """The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
 DEFAULT_MARKERS = "not cluster and not slow"
