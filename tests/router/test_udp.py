@@ -145,8 +145,9 @@ async def test_changes_and_crashes_of_one_route_keep_the_sessions_of_others(harn
             quiet_pids = nginx_pids()
             await harness.add(busy, old_port)
             await wait_for_reply(busy_client, "old")
-            await harness.register(busy, new_port)
+            # In this order, only the last nginx of the route can answer "new".
             await harness.services.deregister("busy", str(old_port))
+            await harness.register(busy, new_port)
             busy_session = await wait_for_reply(busy_client, "new")
             (pid,) = set(nginx_pids()) - set(quiet_pids)
             os.kill(pid, signal.SIGKILL)
