@@ -62,10 +62,23 @@ def test_second_run_repeats_only_the_file_that_failed(tmp_path: Path, run_sample
     assert (tmp_path / "tests/test_good.py.runs").read_text() == "."
 
 
+def test_passed_file_runs_again_after_a_change_to_a_file_that_it_imports(
+    tmp_path: Path, run_samples: RunSampleTier
+) -> None:
+    (tmp_path / "tests/test_base.py").write_text(PASSING_TEST)
+    (tmp_path / "tests/test_importer.py").write_text(PASSING_TEST + "def unused(): from tests import test_base\n")
+    (tmp_path / "tests/test_other.py").write_text(PASSING_TEST)
+    assert run_samples()[0]
+    (tmp_path / "tests/test_base.py").write_text(PASSING_TEST + "# changed\n")
+    assert "3 passed" in run_samples()[1]
+    runs = [(tmp_path / f"tests/test_{name}.py.runs").read_text() for name in ("base", "importer", "other")]
+    assert runs == ["..", "..", "."]
+
+
 def test_file_whose_worker_crashed_is_not_recorded_as_passed(tmp_path: Path, run_samples: RunSampleTier) -> None:
     (tmp_path / "tests/test_crash.py").write_text("import os\ndef test_crash(): os._exit(1)\n" + PASSING_TEST)
     assert not run_samples()[0]
-    assert not [result for file in (tmp_path / "results").iterdir() for result in tiers.latest_results(file)]
+    assert not [result for file in (tmp_path / "results").glob("*.jsonl") for result in tiers.latest_results(file)]
 
 
 def test_file_that_cannot_be_imported_fails_the_run(tmp_path: Path, run_samples: RunSampleTier) -> None:

@@ -7,6 +7,7 @@ passed on the same code. The result and the durations of each file are kept in b
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
 import sys
@@ -17,14 +18,17 @@ from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from tests.lab.temporary import remove_abandoned_labs
-from tests.support.checkout import content_digest
+from tests.support.checkout import content_digest, import_digest
 from tests.support.results import FileResult, describe_slowest, read_results
 from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
+SHARED_INPUTS = (".", ":!*.md", ":(exclude,glob)tests/**/test_*.py")
+"""The pathspecs of what any result depends on. A test file affects only itself and the files that import it."""
 COVERAGE_FLOOR_PERCENT = 80
 COVERAGE_PART = "parallel"
 """The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
@@ -89,19 +93,36 @@ def run_part(tier: str, part: TierPart, pytest_options: Sequence[str]) -> tuple[
     """Run a part. Return the latest result of each file, and whether pytest succeeded."""
     # Options can select a subset of a file's tests, so such a run neither resumes nor can be resumed.
     is_resumable = tier == "test-all" and not pytest_options
-    suffix = f"-{content_digest('.', ':!*.md')}" if is_resumable else ""
-    results_file = RESULTS_DIR / f"{part.name}{suffix}.jsonl"
+    results_file = RESULTS_DIR / f"{part.name}.jsonl"
     RESULTS_DIR.mkdir(parents=True, exist_ok=True)
-    if not is_resumable:
+    paths = part_files(tier, part)
+    passed_paths = set()
+    if is_resumable:
+        results_file = results_file.with_stem(f"{part.name}-{content_digest(*SHARED_INPUTS)}")
+        passed_paths = keep_valid_results(results_file, paths)
+    else:
         results_file.unlink(missing_ok=True)
-    passed_paths = {result.path for result in latest_results(results_file) if result.has_passed}
-    paths = [path for path in part_files(tier, part) if path not in passed_paths]
+    paths = [path for path in paths if path not in passed_paths]
     resumed = f" ({len(passed_paths)} files have already passed on this code)" if passed_paths else ""
     print(f"----- make {tier}: {part.name}{resumed}", flush=True)
     status = run_to_end([*pytest_command(part, results_file), *pytest_options, *paths]) if paths else 0
     if status == pytest.ExitCode.NO_TESTS_COLLECTED and (passed_paths or "-k" in pytest_options):
         status = 0
     return latest_results(results_file), status == 0
+
+
+def keep_valid_results(results_file: Path, paths: Sequence[str]) -> set[str]:
+    """Keep only the results of files that passed and have not changed since, and return their paths."""
+    digests = {path: import_digest(ROOT, path) for path in paths}
+    digests_file = results_file.with_suffix(".digests")
+    old_digests = json.loads(digests_file.read_text()) if digests_file.exists() else {}
+    unchanged_paths = {path for path in paths if old_digests.get(path) == digests[path]}
+    results = [
+        result for result in latest_results(results_file) if result.has_passed and result.path in unchanged_paths
+    ]
+    results_file.write_bytes(msgspec.json.Encoder().encode_lines(results))
+    digests_file.write_text(json.dumps(digests))
+    return {result.path for result in results}
 
 
 def run_to_end(command: Sequence[str]) -> int:

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import ast
+import functools
 import hashlib
+from pathlib import Path
 
 from vagrant.lab.sandbox import ROOT, sh
 
@@ -17,3 +20,28 @@ def content_digest(*pathspecs: str) -> str:
         if (ROOT / name).is_file():
             digest.update(f"{name}\0".encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
     return digest.hexdigest()[:12]
+
+
+def import_digest(root: Path, name: str) -> str:
+    """Return a short digest of a file in `root` and of every module in tests/ that it imports, directly or not."""
+    sources: dict[str, bytes] = {}
+    pending_names = [name]
+    while pending_names:
+        name = pending_names.pop()
+        if name not in sources and (root / name).is_file():
+            sources[name] = (root / name).read_bytes()
+            modules = _imported_modules(sources[name])
+            pending_names += [f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")]
+    return hashlib.sha256(repr(sorted(sources.items())).encode()).hexdigest()[:12]
+
+
+@functools.cache
+def _imported_modules(source: bytes) -> list[str]:
+    """Return every name that may be an imported module. In `from a import b`, both `a` and `a.b` may be."""
+    modules = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            modules += [alias.name for alias in node.names]
+        elif isinstance(node, ast.ImportFrom) and node.module:
+            modules += [node.module, *(f"{node.module}.{alias.name}" for alias in node.names)]
+    return modules

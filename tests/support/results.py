@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 SLOWEST_COUNT = 10
+FAILURE_LINE_COUNT = 25
 
 
 class FileResult(msgspec.Struct):
@@ -65,6 +66,21 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     if config.option.results_file:
         config.pluginmanager.register(ResultRecorder(config.option.results_file))
+        if config.option.verbose > 0 and not hasattr(config, "workerinput"):
+            config.pluginmanager.register(FailurePrinter(config))
+
+
+class FailurePrinter:
+    """Print the end of each failure at once. pytest prints failures when the run ends, which can be an hour later."""
+
+    def __init__(self, config: pytest.Config) -> None:
+        self._config = config
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if report.failed:
+            lines = [line for line in report.longreprtext.splitlines() if line.startswith(("E ", "> ", "tests/"))]
+            self._config.get_terminal_writer().line("\n".join(["", *lines[-FAILURE_LINE_COUNT:]]), red=True)
 
 
 def _cpu_s() -> float:
