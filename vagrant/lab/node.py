@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import functools
 import os
 import shutil
 import signal
@@ -201,27 +202,30 @@ def copy_images(state_dir: Path) -> None:
         build_images(state_dir / "images", IMAGE_CACHE_DIR, names=["base", "system"], progress=lambda text: None)
 
 
-def _link_layers(state_dir: Path) -> None:
-    """Hard-link the unpacked layers into a state directory, which saves each node seconds of unpacking."""
-    layers_dir = _unpack_layers(state_dir / "images")
-    if layers_dir.stat().st_dev != state_dir.stat().st_dev:
-        return
-    sh("cp", "-al", str(layers_dir), str(state_dir / "layers"))
-    for marker in layers_dir.glob("*.ready"):  # each node records its last use of the layer in this file
-        (state_dir / "layers" / marker.name).unlink()
-        shutil.copy2(marker, state_dir / "layers")
+def _link_images(state_dir: Path) -> None:
+    """Hard-link the blobs and the unpacked layers into a state directory, which saves each node seconds."""
+    template_dir = _template_state_dir()
+    sh("cp", "-al", str(template_dir / "images"), str(template_dir / "layers"), str(state_dir))
+    # Each node changes or locks its own index and layer markers.
+    for file in (*template_dir.glob("images/*"), *template_dir.glob("layers/*.ready")):
+        if file.is_file():
+            own_file = state_dir / file.relative_to(template_dir)
+            own_file.unlink()
+            shutil.copy2(file, own_file)
 
 
-_unpacked_layer_dirs: list[Path] = []
-
-
-def _unpack_layers(images: Path) -> Path:
-    """Unpack all layers of an image store, once per process. They are deleted at exit."""
+@functools.cache
+def _template_state_dir() -> Path:
+    """Return a directory with the images and their unpacked layers. It is deleted when the process exits."""
     from rootfs.layers.cache import LayerCache
     from rootfs.oci.store import ImageStore
 
-    async def unpack(layers_dir: Path) -> None:
-        store, layers = ImageStore(images), LayerCache(layers_dir)
+    directory = Path(tempfile.mkdtemp(prefix="hostd-test-layers-"))
+    atexit.register(shutil.rmtree, directory, ignore_errors=True)
+    copy_images(directory)
+    store, layers = ImageStore(directory / "images"), LayerCache(directory / "layers")
+
+    async def unpack() -> None:
         layers.open()
         for digest in {layer.digest for image in store.images() for layer in image.layers}:
 
@@ -231,14 +235,10 @@ def _unpack_layers(images: Path) -> Path:
             await layers.ensure(digest, blob)
         layers.close()
 
-    if not _unpacked_layer_dirs:
-        directory = Path(tempfile.mkdtemp(prefix="hostd-test-layers-"))
-        atexit.register(shutil.rmtree, directory, ignore_errors=True)
-        # Use a thread, because the calling test may be running an event loop.
-        with ThreadPoolExecutor(1) as threads:
-            threads.submit(lambda: asyncio.run(unpack(directory / "layers"))).result()
-        _unpacked_layer_dirs.append(directory / "layers")
-    return _unpacked_layer_dirs[0]
+    # Use a thread, because the calling test may be running an event loop.
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(lambda: asyncio.run(unpack())).result()
+    return directory
 
 
 @contextlib.contextmanager
@@ -257,8 +257,7 @@ def node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
         ):
             sh(*lab_node.netns_command(*command.split()))
         lab_node.state_dir.mkdir(mode=0o700)
-        copy_images(lab_node.state_dir)
-        _link_layers(lab_node.state_dir)
+        _link_images(lab_node.state_dir)
         yield lab_node
     finally:
         output = ""
