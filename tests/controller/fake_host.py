@@ -91,6 +91,7 @@ from hostd.types import (
 )
 from tests.support.ports import free_port
 
+LEASE_TTL_S = 600
 DIGEST = "sha256:" + "a" * 64
 LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
@@ -652,15 +653,25 @@ class FakeHost:
     async def register(self) -> AsyncIterator[None]:
         async with Services(self.discoverd) as services, Store(self.discoverd) as store:
             self._services = services
-            self.lease = await store.lease_grant(600)
+            self.lease = await store.lease_grant(LEASE_TTL_S)
             instance = Instance(
                 id=self.id, service="hostd", host="127.0.0.1", port=1113, meta={"url": f"unix://{self.socket}"}
             )
             await services.register(instance, lease=self.lease)
             self._is_registered = True
-            yield
+            renewals = asyncio.create_task(self._renew_lease(store))
+            try:
+                yield
+            finally:
+                renewals.cancel()
             self._is_registered = False
             await services.deregister("hostd", self.id)
+
+    async def _renew_lease(self, store: Store) -> None:
+        while True:
+            await asyncio.sleep(LEASE_TTL_S / 3)
+            with suppress(ServiceError):
+                await store.lease_keep_alive(self.lease)
 
     async def report_conditions(self, *conditions: Condition) -> None:
         """Replace the host's published conditions with `conditions`."""

@@ -272,13 +272,8 @@ async def test_failed_step_is_reported_and_the_next_run_resumes(
         msgspec.json.encode(manifest).replace(b'"controller.blobstore.daemon"', b'"x"'), type=BootstrapManifest
     )
     text = msgspec.json.encode(broken_manifest).replace(b'["python3","-m","x"]', b'["launch-error"]')
-    blobstore_index = [step.id for step in manifest.steps].index("blobstore")
-    # The earlier steps need the normal timeout.
-    await run_bootstrap(discovery, BootstrapManifest(steps=manifest.steps[:blobstore_index]))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("controller.admin.bootstrap.actions.START_TIMEOUT_S", 2.0)
-        with pytest.raises(StepFailed, match="blobstore was not up"):
-            await run_bootstrap(discovery, parse_manifest(text))
+    with pytest.raises(StepFailed, match="blobstore was not up"):
+        await run_bootstrap(discovery, parse_manifest(text))
     assert re.search(r"deploy-app blobstore error: blobstore was not up.*no layer", capsys.readouterr().out)
     await run_bootstrap(discovery, manifest)
     assert set(running_jobs(bootstrap_host)) == {"controller", "blobstore", "router", "gitreceive"}

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.apps.rollout import is_noop, plan
+from controller.apps.rollout import LAUNCH_TIMEOUT_S, is_noop, plan
 from controller.daemon import ControllerDaemon
 from controller.errors import DeploymentInProgress
 from controller.types import (
@@ -170,17 +170,13 @@ async def test_job_that_never_comes_up_fails_the_deployment_at_the_timeout(
 
 
 @pytest.mark.parametrize("is_stalled", [False, True])
-async def test_slow_launch_has_its_own_timeout(
-    client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
-) -> None:
+async def test_slow_launch_has_its_own_timeout(client: FullControllerClient, host: FakeHost, is_stalled: bool) -> None:
     app = await running_app(client, host, count=1)
-    if is_stalled:
-        monkeypatch.setattr("controller.apps.rollout.LAUNCH_TIMEOUT_S", 0.0)
-    process = ProcessType(args=("launch-after", "600" if is_stalled else "4"))
-    release = await new_release(client, app, processes={"web": process})
-    deployment, _ = await wait_finished(
-        client, await client.create_deployment("example", NewDeployment(release_id=release.id, timeout_s=3))
-    )
+    launch_s = 2 * LAUNCH_TIMEOUT_S if is_stalled else 4
+    release = await new_release(client, app, processes={"web": ProcessType(args=("launch-after", str(launch_s)))})
+    deployment = await client.create_deployment("example", NewDeployment(release_id=release.id, timeout_s=3))
+    await asyncio.sleep(min(launch_s, LAUNCH_TIMEOUT_S))
+    deployment, _ = await wait_finished(client, deployment)
     assert deployment.status == ("failed" if is_stalled else "complete")
     assert ("the app never ran" in deployment.error) == is_stalled
 

@@ -177,7 +177,7 @@ async def test_disabling_ends_the_drain_before_the_routers_stop_holding_requests
 
 
 async def test_job_that_hangs_while_starting_keeps_its_app_awake_only_for_a_while(
-    client: FullControllerClient, host: FakeHost, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    client: FullControllerClient, host: FakeHost, raw_store: Store
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     await deploy(client, app, await new_release(client, app, "never-up"))
@@ -187,7 +187,7 @@ async def test_job_that_hangs_while_starting_keeps_its_app_awake_only_for_a_whil
     await set_sleep(client, app, 1)
     await asyncio.sleep(LONGER_THAN_IDLE_S)
     assert await phase(raw_store, app) == "awake"
-    monkeypatch.setattr(sleep, "START_GRACE_S", 0)
+    await asyncio.sleep(sleep.START_GRACE_S - LONGER_THAN_IDLE_S)
     await wait_for_phase(raw_store, app, "draining")
 
 

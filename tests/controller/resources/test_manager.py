@@ -233,9 +233,7 @@ async def has_failed_build(servers: ManagedServers) -> str:
     return (await servers.inventory.image("postgres")).error  # The fake host cannot build images.
 
 
-async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_one(
-    servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_one(servers: ManagedServers) -> None:
     appliance = await servers.add("db", member_count=2)
     size_bytes = appliance.volume_bytes + MIB
 
@@ -252,7 +250,7 @@ async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_on
     await servers.finish_pass()
     assert resized_members() == {"member-2"}
     assert "member-1 with new settings is waiting, because member-2 on node one is starting" in await waiting_reason()
-    monkeypatch.setattr(manager, "STALLED_AFTER_S", 0.0)
+    await asyncio.sleep(manager.STALLED_AFTER_S)
     await servers.finish_pass()
     await async_wait_until("the primary is resized", lambda: len(resized_members()) == 2)
     assert await waiting_reason() == ""
