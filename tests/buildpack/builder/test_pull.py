@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -13,15 +14,23 @@ import msgspec
 import pytest
 
 from buildpack.builder import registries
-from buildpack.builder.image import health_check
+from buildpack.builder.errors import BuildError
+from buildpack.builder.image import (
+    default_processes,
+    health_check,
+    image_defaults,
+)
 from buildpack.builder.packs.docker.private_images import replace_images
+from buildpack.builder.pull import job
 from buildpack.builder.pull.job import cache_images
 from buildpack.receive.pipeline.images import image_notices
+from buildpack.types import BuildResult
 from controller.types import PULL_COMMAND, ProcessType, Release
 from hostd.types import HealthCheck, ImageDefaults, VolumeMount
 from rootfs.oci.skopeo import Skopeo
-from tests.rootfs.ociimages import image, write_layout
-from tests.rootfs.registries import PASSWORD, USER, create_certificate, push, real_registry
+from tests.buildpack.builder.conftest import MemoryBlobServer
+from tests.rootfs.ociimages import OTHER_ARCHITECTURE, image, sha256_digest, write_layout
+from tests.rootfs.registries import PASSWORD, USER, create_certificate, fake_registry, push, real_registry
 
 
 def test_images_are_cached_from_a_mirror_with_a_login_and_a_private_ca(
@@ -110,3 +119,62 @@ def test_concurrent_build_cannot_redirect_a_pull(tmp_path: Path, monkeypatch: py
         with pytest.raises(FileExistsError):
             cache_images(skopeo, [f"{host}/app"], cache)
     assert program.read_text() == "marker"
+
+
+@pytest.mark.parametrize("architecture", [registries.ARCHITECTURE, OTHER_ARCHITECTURE])
+def test_pulled_image_is_published_only_for_this_platform(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    blob_server: MemoryBlobServer,
+    job_environment: dict[str, str],
+    architecture: str,
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    files = image(architecture=architecture)
+    with fake_registry(files) as registry:
+        Path(job_environment["REGISTRIES_FILE"]).write_text(json.dumps([{"host": registry.name, "is_insecure": True}]))
+        job_environment |= {"LAYERS_URL": blob_server.url("layer"), "RESULT_URL": blob_server.url("result")}
+        job_environment["PULL_IMAGE"] = f"{registry.name}/app"
+        status = job.main()
+    if architecture == OTHER_ARCHITECTURE:
+        assert (status, blob_server.uploads) == (1, [])
+        return
+    assert (status, blob_server.uploads) == (0, ["layer--0", "layer--1", "result"])
+    result = msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)
+    manifest = registry.files["manifests/latest"]
+    assert (result.processes, result.image_digest) == ({"web": ""}, sha256_digest(manifest))
+    for index, (layer, descriptor) in enumerate(zip(result.layers, json.loads(manifest)["layers"], strict=True)):
+        assert {"digest": layer.digest, "size": layer.size_bytes, "mediaType": layer.media_type} == descriptor
+        assert sha256_digest(blob_server.blobs[f"layer--{index}"]) == layer.digest
+        assert layer.unpacked_max_bytes == 2**20 + 3 * 2**14
+    assert result.image == ImageDefaults(
+        entrypoint=("/bin/echo",),
+        cmd=("hello",),
+        env={"HOME": "/srv", "A": "1", "PATH": "/bin", "PORT": "8080"},
+        working_dir="/srv",
+        user="1001:1002,50",
+        volumes=("/data",),
+        exposed_ports=("8080/tcp",),
+        stop_signal="SIGQUIT",
+    )
+
+
+def test_images_own_variables_and_health_check_take_precedence() -> None:
+    check = {"Test": ["CMD", "check"], "Interval": 60e9, "Timeout": 1e6, "StartPeriod": 10e9, "Retries": 2}
+    defaults = image_defaults({"Env": ["PORT=1", "HOME=/a=b"], "ExposedPorts": ["80/tcp"], "Healthcheck": check}, [])
+    assert (defaults["env"], defaults["user"], default_processes(defaults)) == (
+        {"PORT": "1", "HOME": "/a=b"},
+        "0:0",
+        {},
+    )
+    assert defaults["health_check"] == {
+        "kind": "command",
+        "command": ["check"],
+        "requires_connection": True,
+        "interval_s": 60,
+        "timeout_s": 1,
+        "failures_until_down": 2,
+        "start_timeout_s": 70,
+    }
+    with pytest.raises(BuildError, match="USER: the image has no user"):
+        image_defaults({"User": "missing"}, [])

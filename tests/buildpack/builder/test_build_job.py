@@ -1,0 +1,240 @@
+"""The build job from its environment to its uploads, in process. A script and prepared layers stand in for buildah."""
+
+from __future__ import annotations
+
+import base64
+import gzip
+import json
+import shutil
+import tarfile
+from collections.abc import Callable
+from io import BytesIO
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import zstandard
+
+from buildpack.builder import compile, context, registries
+from buildpack.types import BuildResult
+from hostd.types import ImageDefaults
+from tests.buildpack.builder.conftest import MemoryBlobServer
+from tests.rootfs.ociimages import encode_json, sha256_digest
+from tests.rootfs.tars import file, tar_of
+from tests.support.build_tools import FakeBuildTools
+
+RunJob = Callable[..., BuildResult | None]
+CUSTOM_BUILDPACK = {
+    "pack/bin/detect": "#!/bin/sh\necho noise; echo Custom",
+    "pack/bin/compile": '#!/bin/sh\necho run >>"$2/runs"; cat "$2/runs" "$3/A" "$3/B" bin/data >"$1/built"',
+    "pack/bin/release": "#!/bin/sh\necho 'default_process_types:\n  web: default\n  clock: tick'",
+    "pack/bin/data": "!",
+}
+LAYER_FILES = {"lower": ("etc/passwd", b"app:x:7:8::/srv:/bin/sh\n"), "upper": ("server", b"program")}
+IMAGE_ID, BASE_ID, OLD_ID = ("a" * 64, "b" * 64, "c" * 64)
+
+
+@pytest.fixture
+def run_job(tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]) -> RunJob:
+    """Return a function that builds files with the app's variables, and returns the result unless the job fails."""
+    job_environment |= {f"{name.upper()}_URL": blob_server.url(name) for name in ("source", "slug", "result", "layers")}
+    job_environment |= {f"{name.upper()}_DIR": str(tools.root / name) for name in ("build", "cache")}
+    job_environment |= {"PATH": tools.path, "WORK_DIR": str(tools.root), "APP_NAME": "shop", "SOURCE_VERSION": "abc"}
+    job_environment["SLUG_UNPACKED_MAX_BYTES"] = str(2**30)
+
+    def run(files: dict[str, str], **variables: str) -> BuildResult | None:
+        shutil.rmtree(tools.root / "build", ignore_errors=True)
+        blob_server.uploads.clear()
+        blob_server.blobs["source"] = tar_of(*(file(name, text.encode(), mode=0o755) for name, text in files.items()))
+        job_environment["APP_ENV"] = json.dumps(variables)
+        if compile.main() != 0:
+            assert "result" not in blob_server.uploads
+            return None
+        assert blob_server.uploads[-1] == "result"
+        return msgspec.json.decode(blob_server.blobs["result"], type=BuildResult)
+
+    return run
+
+
+def decompress(blob: bytes) -> bytes:
+    return zstandard.ZstdDecompressor().decompressobj().decompress(blob)
+
+
+def test_custom_buildpack_gets_its_directories_and_the_procfile_overrides_its_defaults(
+    run_job: RunJob, tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]
+) -> None:
+    job_environment["PLACEHOLDER_ENV"] = '{"A": "placeholder", "B": "2"}'
+    context.write(tools.root / "cache/pack/runs", "of another stack")
+    files = CUSTOM_BUILDPACK | {"Procfile": "web: mine", "Aptfile": "# tools\nfake-a=1.0 # pinned\n\nfake-b"}
+    files |= {".slugignore": "*.psd", "a.psd": "", "b.tmp": ""}
+    files = {f"api/{name}": text for name, text in files.items()} | {".slugignore": "*.tmp"}
+    for _ in range(2):
+        result = run_job(files, BUILDPACK_URL="pack", A="1", APP_BASE="api")
+    assert result
+    assert (result.buildpack, result.processes) == ("Custom", {"web": "mine", "clock": "tick"})
+    assert result.paths == (":(literal)api", ":(literal).gitattributes", ":(literal).gitmodules")
+    assert tools.take_commands() == ["debian-install runtime fake-a=1.0 fake-b"] * 2
+    slug = blob_server.blobs["slug"]
+    assert (result.digest, result.size_bytes) == (sha256_digest(slug), len(slug))
+    with tarfile.open(fileobj=BytesIO(decompress(slug))) as tar:
+        names = {"app/.hostd/start", "app/.hostd/processes/clock", "app/api/built"}
+        assert {*names, "app/api/a.psd", "app/api/b.tmp"}.intersection(tar.getnames()) == names
+    assert (tools.root / "build/api/built").read_text() == "run\nrun\n12!"
+    assert "/api" in (tools.root / "build/.hostd/start").read_text()
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        ({"pack/bin/compile": "#!/bin/sh\nexit 1"}, "The buildpack failed to compile the app\n !     See its output"),
+        ({"pack/bin/compile": "#!/bin/sh\necho No space left on device; exit 1"}, "The build ran out of disk space"),
+        ({"pack/bin/release": "#!/bin/sh\necho why >&2; exit 3"}, "bin/release failed (exit status 3)\n !     why"),
+        ({"Aptfile": "--allow-unauthenticated"}, "is not a Debian package name"),
+    ],
+)
+def test_failed_build_prints_its_cause(
+    run_job: RunJob, capsys: pytest.CaptureFixture[str], files: dict[str, str], message: str
+) -> None:
+    assert run_job(CUSTOM_BUILDPACK | files, BUILDPACK_URL="pack", A="", B="") is None
+    assert message in capsys.readouterr().out
+
+
+# Dockerfiles
+
+
+def write_storage(root: Path) -> None:
+    """Write a base image, the app's image on top of it, and the image of an earlier build, as buildah stores them."""
+    layers = []
+    for (id, (name, content)), parent in zip(LAYER_FILES.items(), (None, "lower"), strict=True):
+        context.write(root / "overlay" / id / "diff" / name, content.decode())
+        tar = tar_of(file(name, content))
+        header, padding = (base64.b64encode(part).decode() for part in tar.split(content))
+        entries = [{"type": 2, "payload": header}, {"type": 1, "name": name, "size": len(content)}]
+        lines = b"\n".join(map(encode_json, [*entries, {"type": 2, "payload": padding}]))
+        (root / "overlay-layers").mkdir(exist_ok=True)
+        (root / "overlay-layers" / f"{id}.tar-split.gz").write_bytes(gzip.compress(lines))
+        layers.append({"id": id, "parent": parent, "diff-digest": sha256_digest(tar), "diff-size": len(tar)})
+    images = [
+        {"id": BASE_ID, "layer": "lower", "names": ["example.test/base:1"]},
+        {"id": OLD_ID, "layer": "lower"},
+        {"id": IMAGE_ID, "layer": "upper", "names": ["localhost/built-app:latest"]},
+    ]
+    context.write(root / "overlay-layers/layers.json", json.dumps(layers))
+    context.write(root / "overlay-images/images.json", json.dumps(images))
+    config = {"Cmd": ["/server"], "User": "app", "ExposedPorts": {"80/tcp": {}, "8080/tcp": {}}}
+    config_name = "=" + base64.b64encode(f"sha256:{IMAGE_ID}".encode()).decode()
+    context.write(root / "overlay-images" / IMAGE_ID / config_name, json.dumps({"config": config}))
+
+
+@pytest.fixture
+def disk(tools: FakeBuildTools, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Install the stand-in for buildah, and return the usage of the cache's volume."""
+    write_storage(tools.root / "built")
+    script = f"""store=${{1#--root=}}; shift 4; buildah "$@" || exit
+    case $1 in
+    pull) echo {BASE_ID} ;;
+    build) [ -d "$store" ] || cp -a {tools.root}/built "$store"; echo 'STEP 2/2: COPY . .\n--> {IMAGE_ID[:12]}' ;;
+    esac"""
+    tools.add("buildah")
+    program = tools.add("buildah-with-storage", script, is_recorded=False)
+    tools.add("conda-install", f'mkdir -p "$1/bin"; ln -s {program} "$1/bin/buildah"')
+    tools.add("unshare", '[ "$1" = --mount ] && shift && exec "$@"', is_recorded=False)
+    tools.add("sync", is_recorded=False)
+    usage = SimpleNamespace(used=50, total=100)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    return usage
+
+
+@pytest.mark.usefixtures("disk")
+def test_dockerfile_build_publishes_only_new_layers(
+    run_job: RunJob, tools: FakeBuildTools, blob_server: MemoryBlobServer, job_environment: dict[str, str]
+) -> None:
+    text = "FROM x\nARG A SOURCE_VERSION\nRUN --mount=type=secret,id=B b\nCOPY --chmod=g+w . .\nEXPOSE 8080\n"
+    files = {"Dockerfile": text, "Dockerfile.dockerignore": "logs", "Aptfile": "ignored"}
+    result = run_job(files, A="argument", B="secret", C="private", DOCKERFILE_TARGET="final")
+    assert result
+    assert (result.buildpack, result.processes, result.digest) == ("Dockerfile", {"web": ""}, "")
+    assert result.image == ImageDefaults(
+        cmd=("/server",),
+        env={"HOME": "/srv", "PORT": "8080"},
+        working_dir="/",
+        user="7:8",
+        exposed_ports=("80/tcp", "8080/tcp"),
+    )
+    blobs = [blob_server.blobs[f"layers--{index}"] for index in range(2)]
+    assert [*map(decompress, blobs)] == [tar_of(file(*member)) for member in LAYER_FILES.values()]
+    described = [(layer.digest, layer.size_bytes, layer.unpacked_max_bytes) for layer in result.layers]
+    assert described == [(sha256_digest(blob), len(blob), 2**20 + 2**14) for blob in blobs]
+    install, build, prune = tools.take_commands()
+    assert (install.split()[2], prune) == ("buildah", f"buildah rmi --force {OLD_ID}")
+    (work_dir,) = tools.root.glob("build-*")
+    options = set(build.replace(f"/{work_dir.name}", "").split())
+    assert options >= {"--file=/Dockerfile", "--build-arg=A", "--secret=id=B,src=/secret-0", "--target=final"}
+    assert options >= {"--isolation=chroot", "--layers", "--build-context=chmod-672b77=/chmod-672b77"}
+    assert (work_dir / "secret-0").read_text() == "secret"
+    assert (work_dir / "chmod-672b77/Aptfile").stat().st_mode & 0o020
+    assert (tools.root / "build/.dockerignore").read_text() == "logs"
+    assert not (tools.root / "cache/dockerfile/layers/unsynced").exists()
+
+    job_environment["KNOWN_LAYERS"] = result.layers[0].digest
+    (tools.root / "cache/dockerfile/layers/store/overlay-layers/lower.tar-split.gz").unlink()  # An export would fail.
+    assert run_job(files) == result
+    assert blob_server.uploads == ["layers--1", "result"]
+    assert [command.split()[1] for command in tools.take_commands()] == ["build", "rmi"]
+
+
+@pytest.mark.usefixtures("disk")
+def test_failed_dockerfile_build_got_only_declared_variables(
+    run_job: RunJob, tools: FakeBuildTools, capsys: pytest.CaptureFixture[str]
+) -> None:
+    tools.add("buildah", "echo 'Error: manifest unknown'; exit 125")
+    assert run_job({"Dockerfile": "ARG A SOURCE_VERSION TMPDIR"}, A="1", B="2", TMPDIR="/elsewhere") is None
+    assert "Failed to build the Dockerfile\n !     The registry has no such image" in capsys.readouterr().out
+    variables = tools.environment("buildah")
+    assert [variables.get(name) for name in ("A", "B", "SOURCE_VERSION", "RESULT_URL")] == ["1", None, "abc", None]
+    assert (variables["TMPDIR"], variables["PWD"]) == ("/cache/dockerfile/layers/tmp", "/build")
+
+
+@pytest.mark.parametrize("event", ["killed", "rebooted", "full", "unusable", "corrupt"])
+def test_layer_cache_survives_only_a_killed_build(
+    run_job: RunJob, tools: FakeBuildTools, disk: SimpleNamespace, event: str
+) -> None:
+    cache = tools.root / "cache/dockerfile/layers"
+    assert run_job({"Dockerfile": ""})
+    for name in ("buildah-cache-0", "leftover"):
+        (cache / "tmp" / name).touch()
+    if event in ("killed", "unusable"):
+        tools.add("sync", "exit 1", is_recorded=False)  # The marker remains, as it does after a kill.
+        assert run_job({"Dockerfile": ""})
+        tools.add("buildah", '[ "$1" != rm ]' if event == "unusable" else "")
+    elif event == "rebooted":
+        (cache / "unsynced").write_text("another boot")
+    elif event == "full":
+        disk.used += 1
+    else:
+        (cache / "store/overlay/upper/diff/server").write_text("garbage")
+        assert run_job({"Dockerfile": ""}) is None
+    assert run_job({"Dockerfile": ""})
+    assert [path.name for path in (cache / "tmp").iterdir()] == (["buildah-cache-0"] if event == "killed" else [])
+
+
+@pytest.mark.usefixtures("disk")
+def test_private_base_image_is_requested_and_then_loaded_from_the_cache(
+    run_job: RunJob, tools: FakeBuildTools, job_environment: dict[str, str]
+) -> None:
+    Path(job_environment["REGISTRIES_FILE"]).write_text('[{"host": "private.test", "username": "me"}]')
+    files = {"Dockerfile": "FROM private.test/base\nCOPY --from=public.test/tool a b\n"}
+    assert run_job(files) == BuildResult(buildpack="", processes={}, required_images=("private.test/base",))
+    job_environment["HAS_PULLED_IMAGES"] = "1"
+    assert run_job(files) is None
+    assert tools.take_commands() == []
+    name = f"cache/{registries.PULLED_IMAGES_DIR}/{registries.pulled_image_name('private.test/base', 'sha256:1')}"
+    (tools.root / name).mkdir(parents=True)
+    assert run_job(files)
+    assert f"buildah pull --quiet dir:/{name}" in tools.take_commands()
+    (dockerfile,) = tools.root.glob("build-*/Dockerfile")
+    assert dockerfile.read_text() == files["Dockerfile"].replace("private.test/base", BASE_ID)
+    tools.add("buildah", '[ "$1" != pull ]')
+    assert run_job(files) is None
+    assert not (tools.root / name).exists()

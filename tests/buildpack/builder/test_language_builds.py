@@ -1,0 +1,162 @@
+"""The Ruby, PHP, Go, Java and static buildpacks, and Debian packages, with stand-ins for their tools."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import pytest
+
+from buildpack.builder import debian
+from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import go, java, php, ruby, static
+from tests.buildpack.builder.conftest import new_build, runtime_environment
+from tests.support.build_tools import FakeBuildTools
+
+LOCAL_INSTALL = "bundle install --local --quiet"
+BUNDLE_SCRIPT = '[ "$2" = --local ] && exec test -d "$GEM_HOME/rack"; mkdir -p "$GEM_HOME/rack"'
+
+
+def test_gems_are_downloaded_only_if_the_cache_lacks_them(tools: FakeBuildTools) -> None:
+    tools.add("bundle", BUNDLE_SCRIPT)
+    runtime = "debian-install runtime ruby ruby-dev bundler libyaml-dev"
+    for files, downloads in (({}, ["bundle install --jobs 4"]), ({"Gemfile.lock": ""}, [])):
+        ruby.compile(ctx := new_build(tools, {"Gemfile": "", **files}))
+        assert tools.take_commands() == [runtime, LOCAL_INSTALL, *downloads]
+        expected = {"BUNDLE_FROZEN": "true" if files else "false", "BUNDLE_WITHOUT": "development:test"}
+        assert tools.environment("bundle").items() >= expected.items()
+    variables = runtime_environment(ctx.app)
+    assert (variables["GEM_HOME"], variables.get("SECRET_KEY_BASE")) == ("/app/.hostd/gems", None)
+
+
+def test_other_ruby_comes_from_conda_forge_and_its_pin_is_removed(tools: FakeBuildTools) -> None:
+    tools.add("bundle")
+    tools.add("conda-install", 'd=$1/lib/ruby/a/b; mkdir -p "$d"; echo CC=x86_64-conda-linux-gnu-cc >"$d/rbconfig.rb"')
+    files = {"Gemfile": "ruby '3.4.1'\ngem 'rack'", "Gemfile.lock": "GEM\nRUBY VERSION\n   ruby 3.4.1p0\n"}
+    ruby.compile(ctx := new_build(tools, files))
+    assert tools.take_commands() == ["conda-install /app/.hostd/ruby ruby 3.4.1 3.4", LOCAL_INSTALL]
+    assert [(ctx.app / name).read_text().strip() for name in files] == ["gem 'rack'", "GEM"]
+    assert (ctx.app / ".hostd/ruby/lib/ruby/a/b/rbconfig.rb").read_text() == "CC=cc\n"
+
+
+def test_rails_app_gets_assets_and_a_stable_secret_unless_it_has_one(tools: FakeBuildTools) -> None:
+    def build(task: str, **variables: str) -> tuple[str, str]:
+        tools.add("ruby", f"echo bin/rails {task}")
+        ruby.compile(ctx := new_build(tools, {"Gemfile": "", "bin/rails": ""}, **variables))
+        return tools.take_commands()[-1].split()[-1], runtime_environment(ctx.app).get("SECRET_KEY_BASE", "")
+
+    tools.add("bundle")
+    last_task, secret = build("assets:precompile")
+    assert (last_task, len(secret), tools.environment("ruby")["RAILS_ENV"]) == ("assets:precompile", 128, "production")
+    assert build("db:migrate") == ("--prereqs", secret)
+    assert build("", RAILS_MASTER_KEY="key", RAILS_ENV="staging") == ("--prereqs", "")
+    assert tools.environment("ruby")["RAILS_ENV"] == "staging"
+
+
+@pytest.mark.parametrize(
+    ("files", "web"),
+    [
+        ({"bin/rails": "", "config.ru": ""}, "bin/rails server -b 0.0.0.0 -p $PORT"),
+        ({"Gemfile": "gem 'puma'", "config.ru": ""}, "bundle exec puma -b tcp://0.0.0.0:$PORT config.ru"),
+        ({"Gemfile": "", "config.ru": ""}, "bundle exec rackup -o 0.0.0.0 -p $PORT config.ru"),
+        ({"Gemfile": ""}, None),
+    ],
+)
+def test_default_ruby_server(tools: FakeBuildTools, files: dict[str, str], web: str | None) -> None:
+    assert ruby.release(new_build(tools, files).app).get("web") == web
+
+
+@pytest.mark.parametrize(("newer_series", "program"), [("", "php"), ("8.5", "conda-php")])
+def test_php_gets_its_extensions_version_and_dependencies(
+    tools: FakeBuildTools, newer_series: str, program: str
+) -> None:
+    tools.add("php", f'[ "$4" != ^8 ] || printf "{newer_series}"')
+    tools.add("conda-install", f'mkdir -p "$1/bin"; ln -s {tools.add("conda-php")} "$1/bin/php"')
+    requirements = '"php": "^8", "ext-Redis": "*", "ext-json": "*", "ext-pdo_mysql": "*", "ext-a;b": "*", "twig": "*"'
+    php.compile(ctx := new_build(tools, {"composer.json": f'{{"require": {{{requirements}}}}}', "web/index.php": ""}))
+    packages, composer, _, *downloads, install = tools.take_commands()
+    assert packages.split() == ["debian-install", "runtime"] + [
+        f"php-{name}" for name in ("fpm", *php.DEFAULT_EXTENSIONS, "redis")
+    ]
+    assert composer == "debian-install build composer"
+    assert downloads == (["conda-install /app/.hostd/php/conda php 8.5"] if newer_series else [])
+    assert install.startswith(f"{program} -d include_path=.:/usr/share/php /usr/bin/composer install --no-dev ")
+    assert "root @APP@/web;" in (ctx.app / ".hostd/php/nginx.conf").read_text()
+    for script in (php.release(ctx.app)["web"].removeprefix("exec "), "vendor/bin/heroku-php-nginx"):
+        assert os.access(ctx.app / script, os.X_OK)
+    assert runtime_environment(ctx.app)["PATH"] == "/app/.hostd/php/conda/bin:/bin:/app/vendor/bin"
+
+
+@pytest.mark.parametrize(("programs", "processes"), [("bin/a", {"web": "bin/a"}), ("bin/a bin/b", {})])
+def test_only_a_single_go_program_becomes_web(tools: FakeBuildTools, programs: str, processes: dict[str, str]) -> None:
+    tools.add("go", f"touch {programs}")
+    go.compile(ctx := new_build(tools, {"go.mod": ""}, GOFLAGS="-tags=x"))
+    assert tools.take_commands() == ["debian-install build golang-go", "go build -o bin/ ./..."]
+    expected = {"GOFLAGS": "-buildvcs=false -modcacherw -tags=x", "GOTOOLCHAIN": "auto", "GOCACHE": "/cache/build"}
+    assert tools.environment("go").items() >= expected.items()
+    assert (go.release(ctx.app), runtime_environment(ctx.app)["PATH"]) == (processes, "/bin:/app/bin")
+
+
+@pytest.mark.parametrize(
+    ("files", "variables", "commands"),
+    [
+        ({"pom.xml": ""}, {}, ["debian-install build maven", "mvn -B -DskipTests clean package"]),
+        ({"pom.xml": "", "mvnw": 'mvn "$@"'}, {"MAVEN_CUSTOM_GOALS": "verify"}, ["mvn -B -DskipTests verify"]),
+        ({"build.gradle": "task stage", "gradlew": 'gradle "$@"'}, {}, ["gradle --no-daemon stage"]),
+        ({"build.gradle": ""}, {}, ["conda-install /home/gradle gradle 9", "gradle --no-daemon assemble"]),
+    ],
+)
+def test_java_is_built_with_the_apps_tool(
+    tools: FakeBuildTools, files: dict[str, str], variables: dict[str, str], commands: list[str]
+) -> None:
+    tools.add("mvn")
+    script = f'mkdir -p "$1/bin" "$1/conda-meta/$2-$3.0-x.json"; ln -s {tools.add("gradle")} "$1/bin/$2"'
+    tools.add("conda-install", script)
+    java.compile(ctx := new_build(tools, files | {"app/build.gradle": "jvmToolchain(17)"}, **variables))
+    assert tools.take_commands() == ["conda-install /app/.hostd/java openjdk 17 18 19 20 21 22", *commands]
+    build_home = tools.environment(commands[-1].split()[0])["JAVA_HOME"]
+    assert runtime_environment(ctx.app)["JAVA_HOME"] == build_home == "/app/.hostd/java"
+
+
+@pytest.mark.parametrize(
+    ("files", "directives"),
+    [
+        ({"index.html": ""}, {"root @APP@;", "$uri/ =404;"}),
+        ({"public/index.html": "", "public/404.html": ""}, {"root @APP@/public;", "$uri/ =404;", "error_page"}),
+        (
+            {"Staticfile": "# a comment\nroot: /www/\npushstate: enabled\ndirectory: visible", "www/a": ""},
+            {"root @APP@/www;", "$uri/ /index.html;", "autoindex on;"},
+        ),
+    ],
+)
+def test_staticfile_configures_nginx(tools: FakeBuildTools, files: dict[str, str], directives: set[str]) -> None:
+    static.compile(ctx := new_build(tools, files))
+    config = (ctx.app / ".hostd/static/nginx.conf").read_text()
+    assert {text for text in {*directives, "error_page", "autoindex on;"} if text in config} == directives
+    assert os.access(ctx.app / static.START_SCRIPT, os.X_OK)
+
+
+def test_debian_packages_are_cached_for_a_week_by_their_history(tmp_path: Path) -> None:
+    def install(*names: str, is_for_runtime: bool = False) -> list[str]:
+        ctx = new_build(tools, {})
+        for name in names:
+            debian.install([name], ctx, is_for_runtime=is_for_runtime)
+        assert (ctx.app / debian.SYSTEM_DIR / "etc/passwd").exists() == is_for_runtime
+        return [command.split()[-1] for command in tools.take_commands()]
+
+    tools = FakeBuildTools(tmp_path)
+    tools.add("apt-get")
+    tools.add("find", r"printf '/etc/passwd\0'", is_recorded=False)
+    restore = tools.add("restore")
+    tools.add("cp", f'case $3 in {tmp_path}/*) exec /bin/cp "$@" ;; *) {restore} "$3" ;; esac', is_recorded=False)
+    assert install("fake-a", is_for_runtime=True) == ["update", "fake-a"]
+    assert install("fake-a", "fake-b") == ["/", "update", "fake-b"]
+    assert install("fake-b") == ["update", "fake-b"]
+    for cache_entry in (tmp_path / "cache/debian").iterdir():
+        os.utime(cache_entry, (0, cache_entry.stat().st_mtime - 8 * 86400))
+    assert install("fake-a") == ["update", "fake-a"]
+    tools.add("apt-get", "echo Unable to locate package; exit 100")
+    for _ in range(2):
+        with pytest.raises(BuildError, match="Failed to install Debian packages: fake-c") as caught:
+            install("fake-c")
+        assert "no such package" in caught.value.hint

@@ -1,0 +1,266 @@
+"""The Node.js buildpack and front-end assets, with stand-ins for Node and the package managers."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import sys
+from typing import Any
+
+import pytest
+
+from buildpack.builder import context
+from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import assets, nodejs
+from buildpack.builder.packs.node import manager, runtime
+from buildpack.builder.packs.node.manager import MODERN_YARN, PackageManager
+from buildpack.builder.packs.node.packages import NodeDependencies
+from tests.buildpack.builder.conftest import new_build, runtime_environment
+from tests.support.build_tools import FakeBuildTools
+
+SEMVER_SCRIPT = """
+import sys
+query = eval(input())
+sys.exit(3) if not query["range"][0].isdigit() else None
+print(max((version for version in query["versions"] if version.startswith(query["range"].rstrip("x"))), default=""))
+"""
+NODE_SCRIPT = f"""
+case $1 in
+--version) echo v22.1.0 ;;
+-e) exec {sys.executable} -ISc '{SEMVER_SCRIPT}' ;;
+*) exec "$@" ;;
+esac
+"""
+MANAGER_SCRIPT = """
+case "$1 $2" in
+view*) echo '["16.1.0", "16.2.0", "20.1.0", "24.0.0-rc1"]' ;;
+pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js; tar -czf manager.tgz package ;;
+"install --global") home=new/lib/node_modules/$(sed 's/@[^@]*$//' package/bin/yarn.js)
+    mkdir -p "$home"; echo '{"version": "4.9.2"}' >"$home/package.json" ;;
+"install --no-save") home=$4/node_modules/${5%@*}
+    mkdir -p "$home/bin" "$home/include/node"; echo "$5" >"$home/bin/node" ;;
+ci*|install*) mkdir -p node_modules/library ;;
+run*) [ ! -f "$2.sh" ] || . "./$2.sh" ;;
+esac
+"""
+DEPENDENCIES = {"dependencies": {"library": "1"}, "devDependencies": {"tsx": "1"}}
+NPM_CI, NPM_PRUNE = "npm ci --include=dev", "npm prune --omit=dev --ignore-scripts"
+
+
+@pytest.fixture(autouse=True)
+def _node(tools: FakeBuildTools) -> None:
+    tools.add("node", NODE_SCRIPT, is_recorded=False)
+    for name in ("npm", "yarn", "pnpm", "bun"):
+        tools.add(name, MANAGER_SCRIPT)
+    (tools.directory / "package.json").write_text('{"version": "10.0.0"}')
+
+
+def project(scripts: str = "", start: str = "node server.js", **fields: Any) -> dict[str, str]:
+    package = {"scripts": {"start": start, **dict.fromkeys(scripts.split(), "x")}, **DEPENDENCIES, **fields}
+    return {"package.json": json.dumps(package), "package-lock.json": "{}"}
+
+
+def build(tools: FakeBuildTools, files: dict[str, str], **variables: str) -> list[str]:
+    nodejs.compile(new_build(tools, files, **variables))
+    return tools.take_commands()
+
+
+@pytest.mark.parametrize(
+    ("files", "variables", "commands"),
+    [
+        (project(), {}, ["npm ci --omit=dev"]),
+        (project(dependencies={}), {}, []),
+        (project("postinstall"), {}, [NPM_CI, NPM_PRUNE]),
+        (project("build"), {"NPM_CONFIG_PRODUCTION": "false"}, [NPM_CI, "npm run build"]),
+        (project("build", start="tsx server.ts"), {}, [NPM_CI, "npm run build"]),
+        (project("build") | {"Procfile": "worker: tsx worker.ts"}, {}, [NPM_CI, "npm run build"]),
+        (project("build", devDependencies={}), {}, [NPM_CI, "npm run build"]),
+        (
+            project("heroku-cleanup build heroku-postbuild heroku-prebuild"),
+            {},
+            ["npm run heroku-prebuild", NPM_CI, "npm run heroku-postbuild", NPM_PRUNE, "npm run heroku-cleanup"],
+        ),
+    ],
+)
+def test_scripts_run_in_herokus_order_and_unused_dev_dependencies_are_pruned(
+    tools: FakeBuildTools, files: dict[str, str], variables: dict[str, str], commands: list[str]
+) -> None:
+    assert build(tools, files, **variables) == commands
+
+
+def test_scripts_and_processes_get_the_apps_tools_and_settings(tools: FakeBuildTools) -> None:
+    files = project("build", devDependencies={"@sveltejs/adapter-auto": "1"})
+    ctx = new_build(tools, files, TOKEN="secret", NODE_OPTIONS="--trace", HOME="/elsewhere")
+    nodejs.compile(ctx.with_env(BUILD_MEMORY_BYTES=str(2**30)))
+    expected = {
+        "PATH": "/app/.hostd/node/bin:/app/node_modules/.bin:/tools/bin:/usr/bin:/bin:/usr/sbin",
+        "NODE_OPTIONS": "--max-old-space-size=768 --trace",
+        "NODE_ENV": "production",
+        "npm_config_cache": "/cache/npm",
+        "YARN_CACHE_FOLDER": "/cache/yarn",
+        "GCP_BUILDPACKS": "true",
+        "TOKEN": "secret",
+        "HOME": "/home",
+        "CI": "true",
+    }
+    assert tools.environment("npm").items() >= expected.items()
+    assert "npm_config_nodedir" not in tools.environment("npm")
+    assert runtime_environment(ctx.app)["PATH"].startswith("/app/.hostd/node/bin:/app/node_modules/.bin:")
+
+
+@pytest.mark.parametrize(
+    ("changed_files", "variables", "is_restored"),
+    [
+        ({"server.js": "changed"}, {"OTHER": "1"}, True),
+        ({"package-lock.json": "{ }"}, {}, False),
+        ({"patches/a.patch": ""}, {}, False),
+        ({}, {"NPM_TOKEN": "1"}, False),
+        ({"member/package.json": '{"scripts": {"postinstall": "x"}}'}, {}, False),
+    ],
+)
+def test_modules_are_restored_only_for_the_same_inputs(
+    tools: FakeBuildTools, changed_files: dict[str, str], variables: dict[str, str], is_restored: bool
+) -> None:
+    build(tools, project("prepare"))
+    commands = build(tools, project("prepare") | changed_files, **variables)
+    assert commands == ["npm run --ignore-scripts prepare" if is_restored else NPM_CI, NPM_PRUNE]
+    assert (tools.root / "app/node_modules/library").is_dir()
+    assert len(list((tools.root / "cache/modules").iterdir())) == 1
+
+
+def test_cache_directories_persist_between_builds(tools: FakeBuildTools) -> None:
+    script = "for name in .next/cache kept ../home; do mkdir -p $name; echo run >>$name/runs; done"
+    files = project("build", cacheDirectories=["kept", "../home", "node_modules"]) | {"build.sh": script}
+    for variables, count in (({}, 1), ({}, 2), ({"NODE_MODULES_CACHE": "false"}, 1)):
+        build(tools, files, **variables)
+        saved = {str(file.relative_to(tools.root)): file.read_text() for file in tools.root.glob("cache/**/runs")}
+        assert saved == {f"cache/directories/{name}/runs": "run\n" * count for name in (".next/cache", "kept")}
+    assert not (tools.root / "app/.next/cache").exists()
+    assert not (tools.root / "cache/directories/node_modules").exists()
+
+
+@pytest.mark.parametrize(("procfile", "keeps_node"), [("", False), ("worker: node worker.js", True)])
+def test_built_site_is_served_by_nginx(tools: FakeBuildTools, procfile: str, keeps_node: bool) -> None:
+    script = "mkdir -p dist/about; touch dist/index.html dist/about/index.html"
+    commands = build(tools, project("build", "vite") | {"build.sh": script, "index.html": "", "Procfile": procfile})
+    app = tools.root / "app"
+    assert nodejs.release(app) == {"web": "exec .hostd/static/serve"}
+    config = (app / ".hostd/static/nginx.conf").read_text()
+    assert "root @APP@/dist;" in config
+    assert "$uri/ /index.html;" in config
+    assert ((app / "node_modules").exists(), NPM_PRUNE in commands) == (keeps_node, keeps_node)
+
+
+@pytest.mark.parametrize(
+    ("package", "version", "lock_file", "install", "prune"),
+    [
+        ("npm", "7.0.0", "", "install --include=dev --no-package-lock", "prune --omit=dev --ignore-scripts"),
+        ("npm", "6.0.0", "package-lock.json", "ci --production=false", "prune --production=true --ignore-scripts"),
+        ("pnpm", "9", "pnpm-lock.yaml", "install --frozen-lockfile --prod=false", "--ignore-scripts"),
+        ("pnpm", "9", "yarn.lock", "install --no-frozen-lockfile --prod=false", "--prod=true"),
+        ("yarn", "1", "yarn.lock", "install --frozen-lockfile --production=false", "--ignore-scripts --prefer-offline"),
+        ("yarn", "1", "", "install --no-lockfile --production=false", "--production=true"),
+        (MODERN_YARN, "4", "yarn.lock", "install --immutable", ""),
+        (MODERN_YARN, "4", "", "install --no-immutable", ""),
+        ("bun", "1", "bun.lock", "install --frozen-lockfile", ""),
+    ],
+)
+def test_each_manager_installs_from_its_lock_file_and_prunes(
+    tools: FakeBuildTools, package: str, version: str, lock_file: str, install: str, prune: str
+) -> None:
+    manifest = {"scripts": {"postinstall": "x"}, **DEPENDENCIES}
+    ctx = new_build(tools, {"package.json": json.dumps(manifest), lock_file or "README": ""})
+    name = "yarn" if package == MODERN_YARN else package
+    packages = NodeDependencies(ctx, ctx.app, manifest, PackageManager(name, package, version), "22")
+    packages.install(with_dev_dependencies=True)
+    assert (ctx.cache / "modules").exists() == (package != MODERN_YARN)
+    tools.add(name, "cp package.json manifest-during-prune")
+    packages.prune()
+    install_command, prune_command = tools.take_commands()
+    assert install_command.startswith(f"{name} {install}")
+    assert "--ignore-scripts" not in install_command
+    assert "--production" not in install_command.split()
+    if prune:
+        assert prune in prune_command
+    else:
+        assert prune_command == f"{name} install"
+        assert json.loads((ctx.app / "manifest-during-prune").read_text()).keys() == {"dependencies"}
+        assert nodejs.read_package(ctx.app).keys() == {"dependencies", "scripts"}
+
+
+def test_requested_node_is_downloaded_once_and_copied_into_the_app(tools: FakeBuildTools) -> None:
+    def ensure(version_range: str) -> tuple[str, list[str], list[str]]:
+        ctx = new_build(tools, {}, NPM_CONFIG_REGISTRY="mirror", TOKEN="secret")
+        node = runtime.ensure_node_runtime(ctx, version_range)
+        programs = sorted(path.name for path in ctx.app.glob(".hostd/node/bin/*"))
+        assert ("npm_config_nodedir" in runtime.environment(ctx, node, ctx.app)) == bool(programs)
+        return node.version, [command.split()[1] for command in tools.take_commands()], programs
+
+    assert ensure("22.x") == ("22.1.0", [], [])
+    assert ensure("16.x") == ("16.2.0", ["view", "install"], ["node", "npm", "npx"])
+    assert ensure("20.x") == ("20.1.0", ["view", "install"], ["node"])
+    assert ensure("20.x") == ("20.1.0", [], ["node"])
+    assert (tools.root / "app/.hostd/node/bin/node").read_text().endswith("@20.1.0\n")
+    assert tools.environment("npm").keys() & {"NPM_CONFIG_REGISTRY", "TOKEN"} == {"NPM_CONFIG_REGISTRY"}
+    (cache_entry,) = (tools.root / "cache/node").iterdir()
+    os.utime(cache_entry, (0, 0))
+    assert ensure("20.x") == ("20.1.0", ["view"], ["node"])
+    with pytest.raises(BuildError, match=r"No Node\.js version satisfies '18\.x'") as caught:
+        ensure("18.x")
+    assert caught.value.hint == "The default version is 22.1.0. The npm registry has versions up to 16.2.0, 20.1.0."
+    with pytest.raises(BuildError, match="'newest' is not a version range"):
+        ensure("newest")
+
+
+@pytest.mark.parametrize(("version", "download_counts"), [("4.9.2", [1, 0, 0]), ("4.x", [1, 0, 1])])
+def test_package_manager_is_cached_and_only_a_range_expires(
+    tools: FakeBuildTools, version: str, download_counts: list[int]
+) -> None:
+    for attempt, count in enumerate(download_counts):
+        ctx = new_build(tools, {})
+        assert manager.ensure_package_manager(ctx, ctx.app, PackageManager("npm", "npm", version)).version == "4.9.2"
+        assert tools.take_commands().count(f"npm pack npm@{version}") == count
+        if attempt == 1:
+            os.utime(next((ctx.cache / "managers").iterdir()), (0, 0))
+
+
+def test_modern_yarn_must_match_its_checksum_and_runs_without_node_modules(tools: FakeBuildTools) -> None:
+    def files(digest: str) -> dict[str, str]:
+        return project(packageManager=f"yarn@4.9.2+sha256.{digest}") | {"yarn.lock": "", ".pnp.cjs": ""}
+
+    with pytest.raises(BuildError, match="does not match the packageManager checksum"):
+        build(tools, files("00"))
+    commands = build(tools, files(hashlib.sha256(f"{MODERN_YARN}@4.9.2".encode()).hexdigest()))
+    assert commands[2:] == ["yarn install --immutable", "yarn install"]
+    assert tools.environment("yarn")["YARN_ENABLE_GLOBAL_CACHE"] == "false"
+    assert ".pnp.cjs" in runtime_environment(tools.root / "app")["NODE_OPTIONS"]
+    assert nodejs.release(tools.root / "app") == {"web": "yarn start"}
+
+
+def test_workspace_member_installs_at_the_root_and_builds_in_its_directory(tools: FakeBuildTools) -> None:
+    files = project(workspaces=["api"], engines={"node": "20.x"})
+    root = new_build(tools, files | {"api/package.json": '{"scripts": {"build": "x"}}', "api/build.sh": "touch built"})
+    nodejs.compile(context.BuildContext(root.app / "api", root.cache, {}, root.environment))
+    assert all((root.app / name).exists() for name in ("node_modules", "api/built", "api/.hostd/node/bin/node"))
+    assert "/app/../node_modules/.bin" in runtime_environment(root.app / "api")["PATH"]
+
+
+@pytest.mark.parametrize(
+    ("scripts", "variables", "needs_modules", "commands"),
+    [
+        ("", {}, False, ["framework"]),
+        ("build", {"DISABLE_ASSET_BUILD": "1"}, True, ["framework"]),
+        ("production", {"NPM_CONFIG_PRODUCTION": "false"}, False, [NPM_CI, "npm run production", "framework"]),
+        ("heroku-prebuild", {}, True, ["npm run heroku-prebuild", NPM_CI, "framework", NPM_PRUNE]),
+    ],
+)
+def test_assets_are_built_before_the_frameworks_step_and_pruned_after_it(
+    tools: FakeBuildTools, scripts: str, variables: dict[str, str], needs_modules: bool, commands: list[str]
+) -> None:
+    tools.add("framework")
+    with assets.built(new_build(tools, project(scripts), **variables), needs_modules=needs_modules) as ctx:
+        ctx.run(["framework"], "failed")
+    assert tools.take_commands() == commands
+    assert "NODE_ENV" not in tools.environment("framework")
+    assert (ctx.app / ".profile.d/nodejs.sh").exists() == (NPM_CI in commands)

@@ -1,0 +1,130 @@
+"""The Python buildpack, with stand-ins for uv and for conda-forge's interpreters."""
+
+from __future__ import annotations
+
+import pytest
+
+from buildpack.builder.errors import BuildError
+from buildpack.builder.packs import python, pythondeps
+from tests.buildpack.builder.conftest import new_build, runtime_environment
+from tests.support.build_tools import FakeBuildTools
+
+INSTALL = "uv pip install --compile-bytecode"
+NO_WHEEL = "Failed to build `old==1.0`"
+CONDA_SCRIPT = 'mkdir -p "$1/bin"; printf "#!/bin/sh\\necho $3.1\\n" >"$1/bin/python3"; chmod +x "$1/bin/python3"'
+PROJECT = {"pyproject.toml": "[project]\n[build-system]"}
+
+
+def build(tools: FakeBuildTools, files: dict[str, str], uv_script: str = "", **variables: str) -> list[str]:
+    tools.add("uv", uv_script)
+    tools.add("conda-install", CONDA_SCRIPT)
+    python.compile(new_build(tools, files, **variables))
+    return tools.take_commands()
+
+
+def installs(packages: str) -> str:
+    """Return a script for uv that puts these packages, and a `python` that runs `manage.py`, into the environment."""
+    return f"""[ "$1" = pip ] || exit 0
+    mkdir -p "$VIRTUAL_ENV/bin"; cd "$VIRTUAL_ENV"; ln -sf /bin/sh bin/python
+    for name in {packages}; do mkdir -p "lib/python3/site-packages/$name"; : >"bin/$name"; done"""
+
+
+@pytest.mark.parametrize(
+    ("files", "commands"),
+    [
+        ({"requirements.txt": "# nothing"}, []),
+        ({"requirements.txt": "flask", **PROJECT}, [f"{INSTALL} -r requirements.txt"]),
+        ({"pyproject.toml": "[project]"}, [f"{INSTALL} -r pyproject.toml"]),
+        ({"uv.lock": "", **PROJECT}, ["uv sync --locked --no-default-groups", f"{INSTALL} --no-deps ."]),
+        ({"poetry.lock": ""}, ["uvx", f"{INSTALL} --index-strategy=unsafe-best-match -r /home/requirements.txt"]),
+        ({"Pipfile.lock": ""}, ["uvx --python /usr/bin/python3 pipenv", "uvx", INSTALL]),
+    ],
+)
+def test_dependencies_are_installed_from_the_preferred_file(
+    tools: FakeBuildTools, files: dict[str, str], commands: list[str]
+) -> None:
+    for name in ("uv", "uvx"):
+        tools.add(name)
+    pythondeps.install(new_build(tools, files))
+    for command, prefix in zip(tools.take_commands(), commands, strict=True):
+        assert command.startswith(prefix)
+
+
+@pytest.mark.parametrize("files", [{}, {".python-version": "3"}])
+def test_stacks_python_is_used_if_the_app_allows_it(tools: FakeBuildTools, files: dict[str, str]) -> None:
+    commands = build(tools, files | {"requirements.txt": "a"}, PIP_INDEX_URL="mirror")
+    assert commands[0] == "uv venv --quiet --no-project --python /usr/bin/python3 /app/.hostd/python"
+    expected = {"VIRTUAL_ENV": "/app/.hostd/python", "UV_CACHE_DIR": "/cache/uv", "PIP_INDEX_URL": "mirror"}
+    assert tools.environment("uv").items() >= expected.items()
+    assert runtime_environment(tools.root / "app")["PATH"] == "/app/.hostd/python/bin:/bin"
+
+
+@pytest.mark.parametrize(("version", "has_setuptools"), [("3.9", True), ("3.12", False)])
+def test_other_python_comes_from_conda_forge(tools: FakeBuildTools, version: str, has_setuptools: bool) -> None:
+    assert build(tools, {".python-version": version}) == [
+        f"conda-install /app/.hostd/conda-python python {version}",
+        "uv venv --quiet --no-project --python /app/.hostd/conda-python/bin/python3 /app/.hostd/python",
+        *["uv pip install --quiet setuptools<81"] * has_setuptools,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("constraint", "wheel_series", "hint"),
+    [
+        (">=3.8,<3.11", "3.[89]", ""),
+        ("==3.10.*", "3.9", "no wheel for Python 3.10. Upgrade it, or request Python 3.9 in pyproject.toml"),
+        (">=3.8,<3.11", "3.*", "old could not be built from source. See its output above."),
+        (">=3.8,<3.11", "none", "old could not be built from source. See its output above."),
+    ],
+)
+def test_older_python_is_tried_if_only_it_has_a_wheel(
+    tools: FakeBuildTools, constraint: str, wheel_series: str, hint: str
+) -> None:
+    files = {"pyproject.toml": f'[project]\nrequires-python = "{constraint}"'}
+    script = f"""case $* in
+    *--python-version={wheel_series}\\ -) exit 0 ;;
+    "pip compile"*) exit 1 ;;
+    *pyproject.toml) [ "$(.hostd/conda-python/bin/python3)" = 3.9.1 ] || {{ echo '{NO_WHEEL}'; exit 1; }} ;;
+    esac"""
+    if hint:
+        with pytest.raises(BuildError, match=r"Failed to install requirements from pyproject\.toml") as caught:
+            build(tools, files, script)
+        assert hint in caught.value.hint
+    else:
+        versions = [command.split()[3] for command in build(tools, files, script) if command.startswith("conda")]
+        assert versions == ["3.10", "3.9"]
+
+
+@pytest.mark.parametrize(
+    ("packages", "files", "installed"),
+    [
+        ("flask", {}, ["gunicorn"]),
+        ("flask starlette", {}, ["uvicorn"]),
+        ("flask gunicorn", {}, []),
+        ("requests", {}, []),
+        ("flask", {"Procfile": "web: poetry run flask"}, ["poetry"]),
+        ("poetry", {"Procfile": "web: poetry run flask"}, []),
+    ],
+)
+def test_missing_server_or_procfile_tool_is_installed(
+    tools: FakeBuildTools, packages: str, files: dict[str, str], installed: list[str]
+) -> None:
+    commands = build(tools, {"requirements.txt": "a", "app.py": "app = 1", **files}, installs(packages))
+    later_commands = commands[commands.index(f"{INSTALL} -r requirements.txt") + 1 :]
+    assert [command.split()[-1].partition("==")[0] for command in later_commands] == installed
+
+
+@pytest.mark.parametrize(
+    ("package", "disabled", "is_collected"), [("django", "0", True), ("django", "1", False), ("flask", "", False)]
+)
+def test_static_files_of_django_are_collected(
+    tools: FakeBuildTools, package: str, disabled: str, is_collected: bool
+) -> None:
+    files = {"requirements.txt": "a", "manage.py": ': >"$1"; echo without having set the STATIC_ROOT; exit 1'}
+    build(tools, files, installs(package), DISABLE_COLLECTSTATIC=disabled)
+    assert (tools.root / "app/collectstatic").exists() == is_collected
+
+
+def test_failure_of_collectstatic_fails_the_build(tools: FakeBuildTools) -> None:
+    with pytest.raises(BuildError, match="collectstatic failed"):
+        build(tools, {"requirements.txt": "a", "manage.py": "exit 1"}, installs("django"))
