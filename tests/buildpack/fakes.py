@@ -17,7 +17,10 @@ from starlette.responses import Response
 from controller.errors import AppNotFound, NoRelease, SshKeyNotFound
 from controller.state import validation
 from controller.types import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_PARENT_META_KEY,
     App,
+    AppDeleted,
     AppJob,
     AppProbe,
     Artifact,
@@ -31,7 +34,9 @@ from controller.types import (
     NewDeployment,
     NewJob,
     NewRelease,
+    NewReviewApp,
     Release,
+    ReviewResource,
     RouteUrl,
     SshKey,
 )
@@ -85,6 +90,10 @@ class FakeController:
             ("GET", "/keys/{fingerprint}", self._key, None),
             ("GET", "/keys/{fingerprint}/access/{app}", self._access, None),
             ("GET", "/apps/{app}", self._app, None),
+            ("DELETE", "/apps/{app}", self._delete_app, None),
+            ("GET", "/apps/{app}/review-apps", self._review_apps, None),
+            ("PUT", "/apps/{app}/review-apps", self._ensure_review_app, NewReviewApp),
+            ("GET", "/apps/{app}/review-resources", self._review_resources, None),
             ("GET", "/apps/{app}/probe", self._probe, None),
             ("GET", "/apps/{app}/release", self._current_release, None),
             ("POST", "/apps/{app}/releases", self._new_release, NewRelease),
@@ -142,6 +151,22 @@ class FakeController:
         if app is None:
             raise AppNotFound(f"no app {call.path['app']}", is_restorable=call.path["app"] in self.trashed_ids)
         return app
+
+    async def _delete_app(self, call: RequestContext) -> AppDeleted:
+        app = self.apps.pop(call.path["app"])
+        del self.apps[app.name]
+        return AppDeleted(app_id=app.id, route_count=0, release_count=0)
+
+    async def _review_apps(self, call: RequestContext) -> list[App]:
+        apps = {app.id: app for app in self.apps.values()}
+        return [app for app in apps.values() if app.meta.get(REVIEW_PARENT_META_KEY) == call.path["app"]]
+
+    async def _ensure_review_app(self, call: RequestContext) -> App:
+        meta = {REVIEW_PARENT_META_KEY: call.path["app"], REVIEW_BRANCH_META_KEY: call.body.branch}
+        return self.add_app(f"review-{call.body.branch}", **meta)
+
+    async def _review_resources(self, _: RequestContext) -> list[ReviewResource]:
+        return [ReviewResource(name="db", variable="DATABASE_URL", state="ready")]
 
     async def _current_release(self, call: RequestContext) -> Release:
         release = self.current_releases.get(call.path["app"])

@@ -20,7 +20,15 @@ from buildpack.errors import PushRefused
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from controller.errors import InvalidName
-from controller.types import GitPermissions, NewJob, ProcessType, Release
+from controller.types import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    GitPermissions,
+    NewJob,
+    ProcessType,
+    Release,
+)
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestServer
@@ -321,6 +329,23 @@ async def test_another_branch_is_refused_with_a_hint_and_may_be_pushed_as_main(s
     assert server.controller.jobs == {}
     result = await git("push", server.url("example"), "feature:main")
     assert result.status == 0, result.text
+
+
+async def test_branch_is_deployed_to_its_review_app_and_deleted_with_it(server: GitTestServer) -> None:
+    controller, git, url = server.controller, server.git(), server.url("example")
+    parent = controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""})
+    controller.add_app("review-other", **{REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: "other"})
+    await git.commit(STATIC_SITE_FILES, "fix")
+    result = await git("push", url, "fix")
+    assert result.status == 0, result.text
+    assert result.text.index("DATABASE_URL: db is ready") < result.text.index("Building review-fix")
+    assert "was not updated" not in result.text
+    assert list(controller.current_releases) == ["id-review-fix"]
+    assert "refs/heads/fix" not in (server.data_dir / "id-example.git/HEAD").read_text()
+    result = await git("push", url, ":fix")
+    assert result.status == 0, result.text
+    assert {app.name for app in controller.apps.values()} == {"example", "review-other"}
+    assert len(controller.jobs) == 1
 
 
 async def test_killed_build_fails_push(server: GitTestServer) -> None:

@@ -1,0 +1,161 @@
+"""Builds and pulls with a real controller and blob store. Each test acts as the job."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from buildpack.errors import AppBuildFailed
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.pipeline.jobs import JobRunner
+from buildpack.receive.pipeline.types import BuildSettings
+from controller.blobstore import daemon
+from controller.blobstore.client import BlobClient
+from controller.client import ControllerClient
+from controller.types import BUILD_COMMAND, PULL_COMMAND, App, AppSetup, NewDeployment, NewJob, NewRelease, ProcessType
+from discovery.wire import clock
+from hostd.types import JobSpec
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
+from tests.controller.blobstore.test_transfer_limits import upload
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import new_release
+from tests.controller.fake_host import FakeHost
+from tests.rootfs.ociimages import sha256_digest
+
+CONTENT, DIGEST = b"layer", sha256_digest(b"layer")
+SLUG_FIELDS = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}
+IMAGE_FIELDS = {"layers": [{**SLUG_FIELDS, "size_bytes": 1, "unpacked_max_bytes": 7}], "image": {"cmd": ["serve"]}}
+
+
+@pytest.fixture
+async def builder(tmp_path: Path, push_client: ControllerClient, settings: BuildSettings) -> AsyncIterator[Builder]:
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path), "BLOBSTORE_RESERVE_MIB": "0"}
+    async with daemon.running(environment, "127.0.0.1") as port:
+        blobstore = BlobClient(f"http://127.0.0.1:{port}", "key")
+        blobstore.layer_url = "http://blobstore.discoverd/{}".format  # type: ignore[method-assign]  # as in a cluster
+        yield Builder(push_client, blobstore, settings)
+        assert not list(tmp_path.glob("temp/*"))
+
+
+async def finish_job(host: FakeHost, exit_status: int = 0, **result: Any) -> JobSpec:
+    """End the next job after it has uploaded the slug or layer that `result` describes, and then `result` itself."""
+    spec = await next_job(host)
+    if "digest" in result:
+        await upload(spec.env["SLUG_URL"], CONTENT)
+    if "layers" in result and DIGEST not in spec.env["KNOWN_LAYERS"]:
+        await upload(spec.env["LAYERS_URL"].replace("?", "--0?"), CONTENT)
+    if result:
+        await upload(spec.env["RESULT_URL"], json.dumps({"buildpack": "Test", "processes": {}, **result}).encode())
+    host.end(spec.id, status="crashed" if exit_status else "done", exit_status=exit_status)
+    return spec
+
+
+async def test_app_json_is_applied_before_the_first_build(
+    builder: Builder, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    app_json = json.dumps({"env": {"MODE": "live"}, "addons": ["other"], "scripts": {"postdeploy": "seed"}})
+    output, spec = await asyncio.gather(
+        builder.build(new_source(app, app_json), report), finish_job(host, **SLUG_FIELDS, lfs_digests=[DIGEST])
+    )
+    assert output.env == json.loads(spec.env["APP_ENV"]) == {"MODE": "live"}
+    assert (output.postdeploy, output.result.lfs_digests) == ("seed", ())
+    assert [line.split()[1] for line in report[:4]] == ["Building", "Setting", "the", "values:"]
+    assert (spec.env["SOURCE_VERSION"], "LAYERS_URL" in spec.env) == ("a" * 40, False)
+    assert [volume.size_bytes for volume in spec.volumes] == [4 * 2**30]
+    (layer,) = output.slug.layers
+    assert (layer.digest, layer.size_bytes, layer.unpacked_max_bytes) == (DIGEST, len(CONTENT), 4 * 2**30)
+    assert (output.slug.config.working_dir, output.slug.meta) == ("/app", {"git.commit": "a" * 40, "buildpack": "Test"})
+
+    await client.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
+    output, _ = await asyncio.gather(builder.build(new_source(app, app_json), report), finish_job(host, **SLUG_FIELDS))
+    assert output.postdeploy == ""
+
+
+async def test_unusable_outcome_of_a_job_fails_the_build(
+    builder: Builder, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    outcomes: dict[str, dict[str, Any]] = {
+        "does not match the digest": {"digest": sha256_digest(b"the slug of another app")},
+        "ended without a slug": {},
+        "the build failed": {"exit_status": 1, **SLUG_FIELDS},
+    }
+    for message, outcome in outcomes.items():
+        with pytest.raises(AppBuildFailed, match=message):
+            await asyncio.gather(builder.build(new_source(app), report), finish_job(host, **outcome))
+    with pytest.raises(AppBuildFailed, match="failed to pull the image"):
+        await asyncio.gather(builder.build(new_source(app, image_reference="a"), report), finish_job(host, 1))
+
+
+async def test_pull_gets_no_app_data_and_reuses_the_layers_of_the_current_release(
+    builder: Builder, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    for known_layers in ("", DIGEST):
+        source = new_source(app, image_reference="example.test/app")
+        output, spec = await asyncio.gather(builder.build(source, report), finish_job(host, **IMAGE_FIELDS))
+        assert (spec.args, spec.volumes) == (PULL_COMMAND, ())
+        assert (spec.env["PULL_IMAGE"], spec.env["KNOWN_LAYERS"]) == ("example.test/app", known_layers)
+        assert not spec.env.keys() & {"APP_ENV", "SOURCE_URL"}
+        assert [(layer.digest, layer.size_bytes) for layer in output.slug.layers] == [(DIGEST, len(CONTENT))]
+        assert output.slug.config.cmd == ("serve",)
+        new = NewRelease(artifact_ids=(output.slug.id,), processes={"worker": ProcessType()})
+        await client.create_deployment(app.id, NewDeployment(release_id=(await client.create_release(app.id, new)).id))
+        await asyncio.sleep(1)
+
+
+async def test_dockerfile_build_restarts_after_its_private_images_are_pulled(
+    builder: Builder, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    async def run_jobs() -> list[JobSpec]:
+        first = await finish_job(host, required_images=["private.test/base"])
+        return [first, await finish_job(host), await finish_job(host, **IMAGE_FIELDS)]
+
+    release = await new_release(client, app, env={"DOCKERFILE_PATH": "web.docker"})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await asyncio.sleep(1)
+    source = new_source(app, "an app.json is not read after the first deploy")
+    output, (first, pull, second) = await asyncio.gather(builder.build(source, report), run_jobs())
+    assert [first.args, pull.args, second.args] == [BUILD_COMMAND, PULL_COMMAND, BUILD_COMMAND]
+    assert (pull.env["PULL_BASES"], pull.volumes) == ('["private.test/base"]', first.volumes)
+    assert ["HAS_PULLED_IMAGES" in spec.env for spec in (first, second)] == [False, True]
+    assert [volume.size_bytes for volume in first.volumes] == [30 * 2**30]
+    assert output.result.image
+
+
+async def test_job_is_stopped_at_its_timeout_and_its_output_is_relayed_once(
+    client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    async def print_lines() -> None:
+        spec = await next_job(host)
+        for text in ("one", "two"):
+            host.write_log(spec.id, text)
+        await asyncio.sleep(3)
+        await finish_job(host)
+
+    request = NewJob(args=("serve",), release_id=(await new_release(client, app)).id, is_detached=True)
+    runner = JobRunner(client, timeout_s=5)
+    await asyncio.gather(runner.run(app, request, report), print_lines())
+    assert (report, host.stops) == (["one", "two"], [])
+    started_s = clock.monotonic_s()
+    with pytest.raises(AppBuildFailed, match="timed out after 5 s"):
+        await runner.run(app, request, report)
+    assert (round(clock.monotonic_s() - started_s), host.stops) == (5, [host.starts[1].id])
+
+
+async def test_only_jobs_of_an_undeployed_release_are_stopped_as_orphans(
+    client: FullControllerClient, host: FakeHost, app: App
+) -> None:
+    current, undeployed = await new_release(client, app), await new_release(client, app)
+    await client.create_deployment(app.id, NewDeployment(release_id=current.id, processes={"web": 1}))
+    await asyncio.sleep(5)
+    _, orphan = [
+        await client.run_job(app.id, NewJob(args=("serve",), release_id=release.id, is_detached=True))
+        for release in (current, undeployed)
+    ]
+    await asyncio.sleep(1)
+    await JobRunner(client, timeout_s=5).stop_orphans(await client.app(app.id))
+    assert host.stops == [orphan.id]

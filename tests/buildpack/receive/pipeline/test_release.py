@@ -1,0 +1,207 @@
+"""Releases of a build with a real controller, and the waits before and after a deploy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+from msgspec.structs import replace
+
+from buildpack.errors import AppBuildFailed, AppNotServing, DeploymentFailed, PushRefused
+from buildpack.receive.pipeline.jobs import JobRunner, reconnecting
+from buildpack.receive.pipeline.release import Releaser
+from buildpack.receive.pipeline.types import BuildOutput, BuildSettings
+from buildpack.receive.pipeline.verification import verify
+from buildpack.receive.review_resources import wait_for_resources
+from buildpack.types import BuildResult
+from controller.client import ControllerClient
+from controller.types import (
+    DETECTED_PORT_META_KEY,
+    IMAGE_DIGEST_META_KEY,
+    IMAGE_REFERENCE_META_KEY,
+    STAGED_ON_META_KEY,
+    App,
+    AppProbe,
+    NewArtifact,
+    NewDeployment,
+    NewRelease,
+    ProcessType,
+    ReviewResource,
+    RouteUrl,
+)
+from discovery.wire import clock
+from discovery.wire.errors import ServiceError, Unavailable
+from hostd.types import ImageDefaults
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source, next_job
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import new_release
+from tests.controller.fake_host import DIGEST, LAYERS, FakeHost
+from tests.support.waiting import async_wait_until
+
+SHOP = App(id="1", name="shop")
+URL = RouteUrl(route_id="1", url="http://a.test", local_url="http://a.localhost")
+
+
+@pytest.fixture
+def releaser(push_client: ControllerClient, settings: BuildSettings) -> Releaser:
+    return Releaser(push_client, JobRunner(push_client, timeout_s=60), settings)
+
+
+async def built_image(client: ControllerClient, processes: dict[str, str], postdeploy: str = "") -> BuildOutput:
+    image = ImageDefaults(entrypoint=("up-after", "1"), cmd=("default",), volumes=("/data",))
+    result = BuildResult(buildpack="", processes=processes, image=image, image_digest=DIGEST)
+    artifact = await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS, config=image))
+    return BuildOutput(result, artifact, {}, postdeploy)
+
+
+async def test_image_runs_its_scripts_and_then_starts_without_the_stack(
+    releaser: Releaser, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    async def finish_scripts() -> None:
+        for command in ("migrate", "seed"):
+            spec = await next_job(host)
+            assert spec.args[-3:] == ("/bin/sh", "-c", command)
+            host.end(spec.id, status="done", exit_status=0)
+
+    output = await built_image(client, {"web": "", "worker": "work", "release": "migrate"}, postdeploy="seed")
+    release, _ = await asyncio.gather(
+        releaser.deploy(new_source(app, image_reference="a.test/b"), output, report), finish_scripts()
+    )
+    web, worker = release.processes["web"], release.processes["worker"]
+    assert (release.artifact_ids, web.args, worker.ports) == ((output.slug.id,), (), ())
+    assert worker.args == ("up-after", "1", "/bin/sh", "-c", "work")
+    expected = {IMAGE_REFERENCE_META_KEY: "a.test/b", IMAGE_DIGEST_META_KEY: DIGEST, "git.branch": "main"}
+    assert release.meta.items() >= expected.items()
+    assert [job.spec.labels["type"] for job in host.up_jobs()] == ["web"]
+    assert sum("VOLUME /data has no volume" in line for line in report) == 1
+    assert "done" in (await client.app(app.id)).meta.values()
+
+
+async def test_staged_settings_are_deployed_and_their_own_command_replaces_the_default_web(
+    releaser: Releaser, client: FullControllerClient, app: App, report: ProgressLines
+) -> None:
+    with pytest.raises(AppBuildFailed, match="shop has nothing to run"):
+        await releaser.deploy(new_source(app), await built_image(client, {"release": "migrate"}), report)
+    processes = {"queue": ProcessType(command=("consume",)), "removed": ProcessType()}
+    new = NewRelease(artifact_ids=(), env={"A": "1"}, processes=processes, meta={STAGED_ON_META_KEY: ""})
+    source = new_source(app, staged_release_id=(await client.create_release(app.id, new)).id)
+    release = await releaser.deploy(source, await built_image(client, {"web": ""}), report)
+    assert (release.env, release.processes) == ({"A": "1"}, {"queue": processes["queue"]})
+
+
+async def test_release_is_rebased_on_a_deployment_that_overtakes_it(
+    releaser: Releaser, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    output = await built_image(client, {"worker": "work", "release": "migrate"})
+    async with asyncio.TaskGroup() as tasks:
+        deploy = tasks.create_task(releaser.deploy(new_source(app), output, report))
+        script = await next_job(host)
+        other = await new_release(client, app, "up-after", "2", env={"A": "set meanwhile"})
+        await client.create_deployment(app.id, NewDeployment(release_id=other.id, processes={"web": 1}))
+        host.end(script.id, status="done", exit_status=0)
+    release = deploy.result()
+    assert (release.env, release.artifact_ids) == (other.env, (output.slug.id,))
+    assert (await client.current_release(app.id)).id == release.id
+
+
+@pytest.mark.parametrize(("port", "failure_count", "release_count"), [(3000, 1, 2), (3000, 2, 2), (0, 1, 1)])
+async def test_first_web_job_that_ignores_port_is_retried_once_with_its_own_port(
+    releaser: Releaser,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
+    port: int,
+    failure_count: int,
+    release_count: int,
+) -> None:
+    async def fail_first_releases() -> None:
+        while True:
+            (job,) = await async_wait_until("a web job is running", host.running_jobs, 600)
+            if len({spec.labels["release"] for spec in host.starts}) > failure_count:
+                return
+            host.jobs[job.spec.id] = replace(job, detected_port=port)
+            host.end(job.spec.id, exit_status=1)
+
+    output = await built_image(client, {"web": "serve"})
+    async with asyncio.TaskGroup() as tasks:
+        failures = tasks.create_task(fail_first_releases())
+        if failure_count == release_count:
+            with pytest.raises(DeploymentFailed):
+                await releaser.deploy(new_source(app), output, report)
+        else:
+            releases = [await releaser.deploy(new_source(app), output, report) for _ in range(2)]
+            assert [release.meta[DETECTED_PORT_META_KEY] for release in releases] == ["3000", "3000"]
+        failures.cancel()
+    assert sum("ignores $PORT" in line for line in report) == release_count - 1
+
+
+@pytest.mark.parametrize(
+    ("probes", "lines"),
+    [
+        (
+            [*[AppProbe(status=502)] * 10, *[Unavailable("down")] * 40, AppProbe(url=URL, path="/", status=404)],
+            ["=====> Done", "http://a.test (on a node: http://a.localhost)", "GET / answered 404 Not Found"],
+        ),
+        (
+            [AppProbe(is_asleep=True)],
+            ["=====> Done", "The app passed its health check, and sleeps until the next request."],
+        ),
+        (
+            [AppProbe(stopped_type="queue")],
+            ["=====> The release is current, but no processes are running", "To start one: flynn scale queue=1"],
+        ),
+    ],
+)
+async def test_deploy_ends_with_the_apps_status(
+    probes: list[AppProbe | ServiceError], lines: list[str], report: ProgressLines
+) -> None:
+    await verify(ScriptedProbeClient("", *probes), SHOP, report, "Done")
+    assert [line.strip() for line in report] == lines
+
+
+@pytest.mark.parametrize(
+    ("probe", "error", "duration_s"),
+    [(AppProbe(status=500), AppNotServing, 15), (Unavailable("down"), Unavailable, 60)],
+)
+async def test_app_that_does_not_answer_in_time_fails_the_deploy(
+    probe: AppProbe | ServiceError, error: type[Exception], duration_s: float, report: ProgressLines
+) -> None:
+    started_s = clock.monotonic_s()
+    with pytest.raises(error):
+        await asyncio.wait_for(verify(ScriptedProbeClient("", probe), SHOP, report, "Done"), 100)
+    assert (clock.monotonic_s() - started_s, report) == (pytest.approx(duration_s, abs=1.1), [])
+
+
+async def test_stream_is_resumed_until_the_controller_has_been_silent_for_a_minute() -> None:
+    async def follow() -> AsyncIterator[int]:
+        if items and clock.monotonic_s() - started_s > items[0]:
+            yield items.pop(0)
+        raise Unavailable("down")
+
+    items, started_s = [50, 100], clock.monotonic_s()
+    stream = reconnecting(follow)
+    assert [await anext(stream), await anext(stream)] == [50, 100]
+    with pytest.raises(Unavailable):
+        await asyncio.wait_for(anext(stream), 100)
+    assert clock.monotonic_s() - started_s == pytest.approx(160, abs=1.1)
+
+
+@pytest.mark.parametrize("is_ready", [True, False])
+async def test_push_waits_for_resources_and_reports_each_change_once(report: ProgressLines, is_ready: bool) -> None:
+    class SlowResourceClient(ControllerClient):
+        async def review_resources(self, review_app: str) -> list[ReviewResource]:
+            await asyncio.sleep(100)
+            state = "ready" if is_ready and clock.monotonic_s() - started_s > 1000 else "copying"
+            return [replace(cache, name="db", variable="DB", state=state, message="note"), cache]
+
+    started_s, cache = clock.monotonic_s(), ReviewResource(name="cache", variable="CACHE", state="ready")
+    waiting = asyncio.wait_for(wait_for_resources(SlowResourceClient("", ""), SHOP, report), 2000)
+    if is_ready:
+        await waiting
+    else:
+        with pytest.raises(PushRefused, match=r"timed out after 1800 s waiting for db$"):
+            await waiting
+    expected = ["DB: db is copying: note", "CACHE: cache is ready", *["DB: db is ready: note"] * is_ready]
+    assert [line.strip() for line in report] == expected
