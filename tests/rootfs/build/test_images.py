@@ -1,4 +1,4 @@
-"""Tests for building the platform's images. The first run fills the shared cache, which takes about two minutes."""
+"""Tests for building the platform's images. The slow ones fill the shared cache, which takes about two minutes."""
 
 import os
 import shutil
@@ -16,7 +16,7 @@ from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImageConfig, StoredLayer
 
-pytestmark = [pytest.mark.slow, pytest.mark.needs_root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.needs_root, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
@@ -33,6 +33,7 @@ def cache_mounts() -> list[str]:
     return [line for line in Path("/proc/mounts").read_text().splitlines() if str(CACHE_DIR) in line]
 
 
+@pytest.mark.slow
 def test_all_images_build_with_reproducible_digests(tmp_path: Path, source_dir: Path) -> None:
     mounts_before = cache_mounts()
     output: list[str] = []
@@ -82,6 +83,7 @@ def unpack_layers(store: ImageStore, layers: tuple[StoredLayer, ...], target_dir
     return paths
 
 
+@pytest.mark.slow
 def test_programs_in_the_stack_image_run(tmp_path: Path, source_dir: Path) -> None:
     image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["stack"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
@@ -95,6 +97,7 @@ def test_programs_in_the_stack_image_run(tmp_path: Path, source_dir: Path) -> No
     assert not [path for path in (layers[0] / "usr/share/man").rglob("*") if not path.is_dir()]
 
 
+@pytest.mark.slow
 def test_previous_stack_layers_survive_a_rebuild(tmp_path: Path, source_dir: Path) -> None:
     store = ImageStore(tmp_path / "images")
     store.create()
@@ -122,6 +125,7 @@ ON_DEMAND_CHECKS = {
 
 
 @pytest.mark.parametrize("name", ON_DEMAND_CHECKS)
+@pytest.mark.slow
 def test_on_demand_image_runs_as_nobody_and_has_no_generated_state(tmp_path: Path, name: str) -> None:
     image = build_images(tmp_path / "images", names=[name], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
@@ -134,6 +138,7 @@ def test_on_demand_image_runs_as_nobody_and_has_no_generated_state(tmp_path: Pat
         assert list(layers[1].glob(pattern)) == []
 
 
+@pytest.mark.slow
 def test_replaced_on_demand_image_keeps_its_layers(tmp_path: Path) -> None:
     store = ImageStore(tmp_path / "images")
     store.create()
@@ -145,6 +150,7 @@ def test_replaced_on_demand_image_keeps_its_layers(tmp_path: Path) -> None:
     assert store.has_blob(old_layer.digest)
 
 
+@pytest.mark.slow
 def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir: Path) -> None:
     image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
@@ -158,6 +164,7 @@ def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir:
     assert list((tmp_path / "job/upper").rglob("*.pyc")) == []
 
 
+@pytest.mark.slow
 def test_changed_file_changes_only_the_code_layer(tmp_path: Path, source_dir: Path) -> None:
     first = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     (source_dir / "hostd/new.py").write_text("x = 1\n")  # no job imports it
@@ -173,6 +180,7 @@ def test_unknown_image_is_refused(tmp_path: Path) -> None:
         build_images(tmp_path / "images", tmp_path / "cache", names=["nosuch"])
 
 
+@pytest.mark.slow
 def test_failed_bootstrap_reports_its_output_and_caches_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,7 @@ import pytest
 from rootfs.build import python_layers
 from rootfs.build.recipes import Wheel
 from rootfs.errors import ImageBuildFailed
+from tests.support.build_tools import FakeBuildTools
 
 REPOSITORY = Path(python_layers.__file__).resolve().parents[2]
 
@@ -102,3 +103,22 @@ def test_wheel_with_wrong_hash_is_rejected(tmp_path: Path) -> None:
     assert python_layers.wheel_files(valid_wheel, tmp_path) == [("usr/local/bin/tool", b"#!/bin/sh\n", 0o755)]
     with pytest.raises(ImageBuildFailed, match=rf"Expected sha256 {wrong_hash}\n.*Got +{correct_hash}"):
         python_layers.wheel_files(Wheel(requirement=str(path), sha256=(wrong_hash,), files=files), tmp_path)
+
+
+def test_recipe_selects_files_of_a_wheel_that_pip_verifies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with zipfile.ZipFile(tmp_path / "tool.whl", "w") as archive:
+        for name, text in {"tool": "#!", "tool.txt": "", "lib/": "", "lib/a/b": "b"}.items():
+            archive.writestr(name, text)
+    tools = FakeBuildTools(tmp_path)
+    script = f'cp {tmp_path}/tool.whl "${{4#--dest=}}"; cp "${{10}}" {tmp_path}/requirements'
+    monkeypatch.setattr(sys, "executable", str(tools.add("python", script)))
+    wheel = Wheel(requirement="a==1", sha256=("1", "2"), files={"tool": "bin/t", "lib/": "usr/"}, links={"bin/u": "t"})
+    expected = [("bin/t", b"#!", 0o755), ("usr/a/b", b"b", 0o644), ("bin/u", "t", 0o777)]
+    assert python_layers.wheel_files(wheel, tmp_path) == expected
+    assert " --no-deps --only-binary=:all: --require-hashes " in tools.take_commands()[0]
+    assert (tmp_path / "requirements").read_text() == "a==1 --hash=sha256:1 --hash=sha256:2"
+    with pytest.raises(ImageBuildFailed, match="has no missing"):
+        python_layers.wheel_files(Wheel(requirement="a", sha256=(), files={"missing": "a"}), tmp_path)
+    tools.add("python", "echo offline >&2; exit 1")
+    with pytest.raises(ImageBuildFailed, match="pip cannot download a==1:\n  offline"):
+        python_layers.wheel_files(wheel, tmp_path)

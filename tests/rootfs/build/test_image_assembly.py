@@ -1,0 +1,144 @@
+"""Image builds from small recipes on real overlays, with stand-ins for mmdebstrap and apt."""
+
+from __future__ import annotations
+
+import shutil
+import tarfile
+from collections.abc import Callable
+from functools import partial
+from io import BytesIO
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import zstandard
+
+from rootfs.build import recipes
+from rootfs.build.images import build_images
+from rootfs.errors import ImageBuildFailed, OutOfSpace
+from rootfs.oci.store import ImageStore
+from rootfs.types import DEBIAN_SUITE, StoredImage
+from tests.support.build_tools import FakeBuildTools
+
+pytestmark = pytest.mark.needs_root
+
+BuildImages = Callable[..., dict[str, StoredImage]]
+RECIPES = {
+    "base": 'packages = ["git", "zstd"]\nenv = {A = "1"}',
+    "stack": 'extends = "base"\npackages = ["gcc"]\npost_install = "clean up"',
+    "build": 'extends = "stack"\npackages = ["skopeo"]',
+    "database": 'extends = "base"\npackages = ["server"]\nis_on_demand = true',
+}
+BOOTSTRAP_SCRIPT = f"""
+for root; do [ -d "$root" ] && break; done; cd "$root" || exit
+mkdir -p etc/apt/apt.conf.d usr/sbin usr/lib
+printf 'ID=debian\\nVERSION_CODENAME={DEBIAN_SUITE}\\n' >usr/lib/os-release
+"""
+CHROOT_SCRIPT = """
+[ "$3" = install ] && [ -x "$1/usr/sbin/policy-rc.d" ] || exit 0
+echo "on $(cat "$1/top" 2>/dev/null)" >"$1/$5"; echo "$5" >"$1/top"
+"""
+
+
+@pytest.fixture
+def tools(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBuildTools:
+    tools = FakeBuildTools(tmp_path)
+    tools.add("mmdebstrap", f"{BOOTSTRAP_SCRIPT}echo base >top")
+    tools.add("chroot", CHROOT_SCRIPT)
+    tools.add("mount", '[ "$2" != overlay ] || exec /bin/mount "$@"', is_recorded=False)  # Never expose /dev.
+    tools.add("apt-config", "echo 'Acquire::Retries \"3\";'", is_recorded=False)
+    monkeypatch.setenv("PATH", tools.path)
+    return tools
+
+
+@pytest.fixture
+def build(tmp_path: Path, tools: FakeBuildTools, monkeypatch: pytest.MonkeyPatch) -> BuildImages:
+    (tmp_path / "recipes").mkdir()
+    for name, text in RECIPES.items():
+        (tmp_path / "recipes" / f"{name}.toml").write_text(f'description = ""\n{text}')
+    monkeypatch.setattr(recipes, "load", partial(recipes.load, tmp_path / "recipes"))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4 * 2**30))
+
+    def build(*names: str, cache: str = "cache", **options: Any) -> dict[str, StoredImage]:
+        tools.take_commands()
+        images = build_images(tmp_path / "store", tmp_path / cache, tmp_path, names, lambda _: None, **options)
+        return {image.name: image for image in images}
+
+    return build
+
+
+def layer_files(root: Path, image: StoredImage) -> list[dict[str, str]]:
+    """Return the text of the regular files in each layer's top directory, lowest layer first."""
+    layers = []
+    for layer in image.layers:
+        blob = ImageStore(root / "store").read_blob(layer.digest)
+        with tarfile.open(fileobj=BytesIO(zstandard.ZstdDecompressor().decompressobj().decompress(blob))) as tar:
+            assert not any(name.endswith("policy-rc.d") for name in tar.getnames())
+            files = {member.name: tar.extractfile(member) for member in tar if "/" not in member.name}
+            layers.append({name: file.read().decode().strip() for name, file in files.items() if file})
+    return layers
+
+
+def test_each_package_layer_is_installed_on_its_ancestors_and_cached(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+) -> None:
+    images = build("build")
+    bootstrap, *steps = tools.take_commands()
+    assert "--include=git,zstd " in bootstrap
+    assert f'--aptopt=Acquire::Retries "3" {DEBIAN_SUITE} ' in bootstrap
+    expected_steps = ["apt-get update -qq", "apt-get install -qq gcc", "sh -euc clean up"]
+    assert [step.split(maxsplit=2)[2] for step in steps[:3]] == expected_steps
+    assert layer_files(tmp_path, images["build"]) == [
+        {"top": "base"},
+        {"top": "gcc", "gcc": "on base"},
+        {"top": "skopeo", "skopeo": "on gcc"},
+    ]
+    assert (images["stack"].layers, images["build"].config.env) == (images["build"].layers[:2], {"A": "1"})
+    assert (build("build"), tools.take_commands()) == (images, [])
+    assert not (tmp_path / "cache/tmp").exists()
+
+
+def test_new_base_rebuilds_the_layers_above_it_and_the_previous_stack_is_preserved(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+) -> None:
+    old_stack = build("stack")["stack"]
+    tools.add("mmdebstrap", f"{BOOTSTRAP_SCRIPT}echo newer >top")
+    build("base", ignore_cache=True)
+    for _ in range(2):
+        assert layer_files(tmp_path, build("stack")["stack"])[1]["gcc"] == "on newer"
+    preserved = [image.layers for image in ImageStore(tmp_path / "store").images() if "-" in image.name]
+    assert preserved == [old_stack.layers]
+    assert len(list(tmp_path.glob("cache/trees/*/*"))) == 1
+
+
+def test_on_demand_image_is_built_on_the_stored_base_of_the_same_suite(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+) -> None:
+    base = build("base")["base"]
+    tools.add("mmdebstrap", "exit 1")
+    (image,) = build("database", cache="empty").values()
+    assert (image.layers[0], layer_files(tmp_path, image)[1]["server"]) == (base.layers[0], "on base")
+    with pytest.raises(ImageBuildFailed, match=f"the base image is Debian {DEBIAN_SUITE}, but .* is other"):
+        build("database", suite="other")
+
+
+def test_corrupt_cached_layer_is_evicted(build: BuildImages, tmp_path: Path) -> None:
+    build("base")
+    shutil.rmtree(tmp_path / "store")
+    (file,) = tmp_path.glob("cache/base-*.tar.zst")
+    file.write_bytes(bytes(file.stat().st_size))
+    with pytest.raises(ImageBuildFailed, match="corrupt and was evicted"):
+        build("base")
+    shutil.rmtree(tmp_path / "cache/trees")
+    assert layer_files(tmp_path, build("base")["base"]) == [{"top": "base"}]
+
+
+@pytest.mark.parametrize(("script", "error"), [("", ImageBuildFailed), ("echo No space left", OutOfSpace)])
+def test_failed_installation_stores_nothing(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, script: str, error: type[Exception]
+) -> None:
+    tools.add("mmdebstrap", f"{script}\nexit 1")
+    with pytest.raises(error, match="failed to install Debian packages"):
+        build("base")
+    assert (ImageStore(tmp_path / "store").images(), list(tmp_path.glob("cache/base-*"))) == ((), [])
