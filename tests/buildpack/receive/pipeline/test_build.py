@@ -28,8 +28,9 @@ from tests.controller.fake_host import FakeHost
 from tests.rootfs.ociimages import sha256_digest
 
 CONTENT, DIGEST = b"layer", sha256_digest(b"layer")
-SLUG_FIELDS = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}
-IMAGE_FIELDS = {"layers": [{**SLUG_FIELDS, "size_bytes": 1, "unpacked_max_bytes": 7}], "image": {"cmd": ["serve"]}}
+SLUG_FIELDS: dict[str, Any] = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}
+LAYER_FIELDS = {**SLUG_FIELDS, "size_bytes": 1, "unpacked_max_bytes": 7}
+IMAGE_FIELDS: dict[str, Any] = {"layers": [LAYER_FIELDS], "image": {"cmd": ["serve"]}}
 
 
 @pytest.fixture

@@ -171,7 +171,8 @@ async def test_app_that_does_not_answer_in_time_fails_the_deploy(
     started_s = clock.monotonic_s()
     with pytest.raises(error):
         await asyncio.wait_for(verify(ScriptedProbeClient("", probe), SHOP, report, "Done"), 100)
-    assert (clock.monotonic_s() - started_s, report) == (pytest.approx(duration_s, abs=1.1), [])
+    assert clock.monotonic_s() - started_s == pytest.approx(duration_s, abs=1.1)
+    assert not report
 
 
 async def test_stream_is_resumed_until_the_controller_has_been_silent_for_a_minute() -> None:
