@@ -18,7 +18,9 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 from urllib.parse import urlsplit
 
-from controller.blobstore.errors import BlobNotFound, InsufficientStorage
+import msgspec
+
+from controller.blobstore.errors import BlobMalformed, BlobNotFound, InsufficientStorage
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.client import service_of
 from controller.types import BucketAccess
@@ -155,9 +157,12 @@ class BlobClient:
         await self._request(url, "PUT", f"/temp/{name}", data=content, timeout_s=UPLOAD_TIMEOUT_S)
 
     async def read_temp(self, url: str, name: str, into: type[T]) -> T:
-        """Read a temporary blob and decode it as JSON. Raises `BlobNotFound`."""
-        document: T = await self._request(url, "GET", f"/temp/{name}", into=into)
-        return document
+        """Read a temporary blob and decode it as JSON. Raises `BlobNotFound`, `BlobMalformed`."""
+        raw = await self._request(url, "GET", f"/temp/{name}")
+        try:
+            return msgspec.json.decode(raw, type=into)
+        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+            raise BlobMalformed(str(error)) from error
 
     async def stream_temp(self, url: str, name: str) -> AsyncIterator[bytes]:
         """Yield the content of a temporary blob. Raises `BlobNotFound`."""

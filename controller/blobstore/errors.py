@@ -26,6 +26,12 @@ class DigestMismatch(Invalid):
     code = "digest_mismatch"
 
 
+class BlobMalformed(Invalid):
+    """A temporary blob is not the JSON document that its reader expects."""
+
+    code = "blob_malformed"
+
+
 class BlobCorrupt(Unavailable):
     """A stored blob no longer matches its digest. Another instance may have an intact replica."""
 

@@ -24,7 +24,7 @@ from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSo
 from buildpack.receive.setup.first_deploy import app_json_path, set_up_app, upload_and_read
 from buildpack.types import LAYERS_MAX, BuildResult
 from controller.blobstore.client import BlobClient
-from controller.blobstore.errors import BlobNotFound
+from controller.blobstore.errors import BlobMalformed, BlobNotFound
 from controller.blobstore.types import part_name
 from controller.client import ControllerClient
 from controller.types import (
@@ -141,7 +141,7 @@ class Builder:
         _check_build_job(await self.jobs.run(source.app, request, report))
         references: tuple[str, ...] = ()
         if source.has_dockerfile:
-            with contextlib.suppress(BlobNotFound, msgspec.MsgspecError):  # `_collect_result` reports these
+            with contextlib.suppress(BlobNotFound, BlobMalformed):  # `_collect_result` reports these
                 result = await self._blobstore.read_temp(blobs.instance, blobs.result, BuildResult)
                 references = result.required_images
         if references:
@@ -223,7 +223,7 @@ class Builder:
             layers = await self._store_layers(result, blobs, source.repository_id or source.app.id)
         except BlobNotFound as error:
             raise AppBuildFailed("the build ended without a slug", hint="deploy again") from error
-        except msgspec.MsgspecError as error:  # the job ran the app's code, so its result is untrusted
+        except BlobMalformed as error:  # the job ran the app's code, so its result is untrusted
             raise AppBuildFailed(f"failed to parse the build result: {error}") from error
         artifact = await self._controller.create_artifact(
             NewArtifact(

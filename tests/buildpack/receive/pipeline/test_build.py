@@ -83,6 +83,7 @@ async def test_unusable_outcome_of_a_job_fails_the_build(
     outcomes: dict[str, dict[str, Any]] = {
         "does not match the digest": {"digest": sha256_digest(b"the slug of another app")},
         "ended without a slug": {},
+        "failed to parse the build result": {"processes": 1},
         "the build failed": {"exit_status": 1, **SLUG_FIELDS},
     }
     for message, outcome in outcomes.items():
