@@ -1,0 +1,284 @@
+"""Replacing the platform's keys, with `hostd rotate` and with those of a backup."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import socket
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from controller.admin import rootcommand, rotate
+from controller.admin.backup import restore
+from controller.admin.backup.save import BackupRecord
+from controller.admin.bootstrap import command
+from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
+from controller.client import ControllerClient
+from controller.resources import store_keys
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import MemberReport
+from controller.state import keyspace
+from controller.state.store import encode
+from controller.types import Deployment
+from discovery.client import Store
+from discovery.wire.errors import Conflict, Unauthorized, Unavailable
+from discovery.wire.http import server
+from hostd.types import Job, JobSpec, NewCa, NodeStatus
+from router.client import Routes, read_settings
+from tests.controller.admin import test_bootstrap
+from tests.controller.admin.stand_ins import as_endpoints
+from tests.controller.admin.test_backup_resources import add_resource
+from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
+from tests.controller.fake_host import LAYERS
+from tests.support.memory_store import MemoryDiscovery
+
+manifest = test_bootstrap.manifest
+READ_DEPLOYMENT = ControllerClient.deployment
+NODE = NodeStatus(id="one", uuid="1", address="127.0.0.1")
+
+
+class RotatingHost(InProcessControllerHost):
+    """A host that records the steps of a rotation, and its router, which accepts the `accepted_keys`."""
+
+    def __init__(self, discovery: MemoryDiscovery, store: Store) -> None:
+        super().__init__("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+        self.store = store
+        self.nodes = [NODE]
+        self.steps: list[tuple[str, NewCa | None]] = []
+        self.on_step: dict[str, Callable[[], Awaitable[object]]] = {}
+        self.accepted_keys: list[str] = []
+        self.router_requests: list[str] = []
+        self.router_context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+    def endpoints(self) -> list[server.Endpoint]:
+        rows = [
+            ("GET", "/nodes", self.list_nodes, None),
+            ("POST", "/authority", self.generate_ca, None),
+            ("POST", "/authority/{step}", self.change_ca, NewCa),
+            ("POST", "/cli-config", self.configure_cli, None),
+        ]
+        return [*as_endpoints(rows), *super().endpoints()]
+
+    async def list_nodes(self, _: server.RequestContext) -> list[NodeStatus]:
+        return self.nodes
+
+    async def generate_ca(self, _: server.RequestContext) -> NewCa:
+        return NewCa(certificate="ca", key="key", probe_certificate="probe")
+
+    async def change_ca(self, request: server.RequestContext) -> None:
+        self.steps.append((request.path["step"], request.body))
+        if action := self.on_step.get(request.path["step"]):
+            await action()
+
+    async def configure_cli(self, _: server.RequestContext) -> None:
+        self.steps.append(("configure", None))
+        certificate, path = await self.output("controller-cert"), self.run_dir / "router.pem"
+        path.write_text(certificate["certificate"] + certificate["private_key"])
+        self.router_context.load_cert_chain(path)
+
+    async def route_request(self, request: server.RequestContext) -> None:
+        """Accept the stored key, and each of `accepted_keys` once."""
+        key = server.password_of(request.raw.headers["Authorization"]) or ""
+        self.router_requests.append(key)
+        if key in self.accepted_keys:
+            self.accepted_keys.remove(key)
+        elif key != (await self.output("controller-key"))["value"]:
+            raise Unauthorized("wrong key")
+
+    async def output(self, step: str) -> dict[str, str]:
+        item = await self.store.get(f"/bootstrap/{step}")
+        assert item is not None
+        return msgspec.json.decode(item.value, type=dict[str, str])
+
+    def values_started_with(self, app: str, variable: str) -> list[str]:
+        values = (spec.env.get(variable, "") for spec in self.starts if spec.labels["app_name"] == app)
+        return [value for value, _ in itertools.groupby(values)]
+
+
+def without_steps(manifest: BootstrapManifest, *ids: str) -> BootstrapManifest:
+    return BootstrapManifest(steps=tuple(step for step in manifest.steps if step.id not in ids))
+
+
+async def finished_deployment(client: ControllerClient, id: str) -> Deployment:
+    """Answer a poll only at the end of the deployment, because each poll costs a TLS handshake."""
+    async for _ in client.deployment_events(id):
+        pass
+    return await READ_DEPLOYMENT(client, id)
+
+
+@pytest.fixture
+async def host(
+    discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[RotatingHost]:
+    host, connect = RotatingHost(discovery, raw_store), socket.create_connection
+    router = server.application("router", "1", as_endpoints([("GET", "/cluster", host.route_request, None)]))
+    async with (
+        host.serve(),
+        host.register(),
+        server.listen_tcp(router, "127.0.0.1", 0, lambda: host.router_context) as port,
+    ):
+
+        def connect_to_router(address: tuple[str, int], *args: Any) -> socket.socket:
+            assert address == (NODE.address, 443)
+            return connect((NODE.address, port), *args)
+
+        monkeypatch.setattr(socket, "create_connection", connect_to_router)
+        monkeypatch.setattr(ControllerClient, "deployment", finished_deployment)
+        yield host
+
+
+@pytest.fixture
+async def without_apps(
+    discovery: MemoryDiscovery, host: RotatingHost, manifest: BootstrapManifest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bootstrap a platform that consists only of its secrets."""
+    secrets = BootstrapManifest(steps=tuple(step for step in manifest.steps if isinstance(step, SecretStep | LogStep)))
+    monkeypatch.setattr(rotate, "load_manifest", lambda _: secrets)
+    await run_bootstrap(discovery, secrets)
+
+
+async def test_rotation_replaces_every_key_in_three_deployments(
+    discovery: MemoryDiscovery, host: RotatingHost, manifest: BootstrapManifest, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await run_bootstrap(discovery, without_steps(manifest, "router", "dashboard"))
+    secret_ids = [step.id for step in manifest.steps if isinstance(step, SecretStep)]
+    old = {id: await host.output(id) for id in secret_ids}
+    await host.store.put(rotate.PREVIOUS_SECRETS_KEY, encode({"blobstore-key": ["interrupted"]}))
+    await rotate.rotate(discovery.directory)
+
+    new = {id: await host.output(id) for id in secret_ids}
+    assert not [id for id in secret_ids if old[id] == new[id]]
+    for app, variable, id, earlier in (
+        ("controller", "CONTROLLER_KEY", "controller-key", ""),
+        ("gitreceive", "CONTROLLER_KEY", "push-key", ""),
+        ("controller", "DASHBOARD_KEY", "dashboard-key", ""),
+        ("blobstore", "BLOBSTORE_KEY", "blobstore-key", ",interrupted"),
+    ):
+        a, b = old[id]["value"], new[id]["value"]
+        assert host.values_started_with(app, variable) == [a, f"{a}{earlier},{b}", f"{b},{a}{earlier}", b]
+    assert [bool(value) for value in host.values_started_with("gitreceive", "CA_ROTATION")] == [
+        False,
+        True,
+        True,
+        False,
+    ]
+    assert host.values_started_with("gitreceive", "SSH_PRIVATE_KEYS")[-1] == new["gitreceive-key"]["private_key"]
+    routes = {route.service: route for route in await Routes(host.store).list()}
+    assert routes["gitreceive"].proxy_token == new["gitreceive-token"]["value"]
+    assert routes["controller"].certificate == new["controller-cert"]["certificate"]
+    out = capsys.readouterr().out
+    assert "Warning" not in out
+    assert out.splitlines()[-1].startswith(
+        f"flynn cluster add --force -g 127.0.0.1:2222 -p {new['controller-cert']['pin']}"
+    )
+    assert out.endswith(f" lab.test {new['controller-key']['value']}\n")
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_key_is_refused(
+    host: RotatingHost,
+) -> None:
+    old_key = (await host.output("controller-key"))["value"]
+    host.accepted_keys = [old_key]
+    host.on_step["trust"] = lambda: asyncio.sleep(2 * rotate.LOCK_TTL_S)
+    await host.store.put(keyspace.CLUSTER_CA_KEY, b"old")
+    await rotate.rotate(host.run_dir)
+    assert host.steps == [
+        ("trust", NewCa(certificate="ca")),
+        ("switch", NewCa(certificate="ca", key="key")),
+        ("drop", NewCa(certificate="ca")),
+        ("verify", NewCa(certificate="ca", probe_certificate="probe")),
+        ("configure", None),
+    ]
+    assert host.router_requests == [(await host.output("controller-key"))["value"], old_key] * 2
+    for key in (rotate.LOCK_KEY, rotate.PREVIOUS_SECRETS_KEY, rotate.ROTATION_UNFINISHED_KEY, keyspace.CLUSTER_CA_KEY):
+        assert await host.store.get(key) is None
+
+
+@pytest.mark.usefixtures("without_apps")
+@pytest.mark.parametrize("message", ["lost its lock", "node one joined or was removed", "node one: old CA accepted"])
+async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: RotatingHost, message: str) -> None:
+    async def interfere() -> None:
+        if "lock" in message:
+            await host.store.put(rotate.LOCK_KEY, b"other")
+        elif "joined" in message:
+            host.nodes = [replace(NODE, uuid="2")]
+        else:
+            raise Conflict("old CA accepted")
+
+    host.on_step["verify"], old_key = interfere, await host.output("controller-key")
+    with pytest.raises(Conflict, match=message) as failure:
+        await rotate.rotate(host.run_dir)
+    assert "run `hostd rotate` again" in failure.value.hint
+    assert await host.output("controller-key") == old_key
+    assert await host.store.get(rotate.ROTATION_UNFINISHED_KEY) is not None
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_does_not_begin_while_another_runs_or_a_node_is_down(host: RotatingHost) -> None:
+    await host.store.put(rotate.LOCK_KEY, b"other")
+    with pytest.raises(Conflict, match="another `hostd rotate` is running"):
+        await rotate.rotate(host.run_dir)
+    await host.store.put(rotate.LOCK_KEY, b"interrupted", lease=await host.store.lease_grant(5))
+    host.nodes.append(replace(NODE, id="two"))
+    with pytest.raises(Unavailable, match="node two: "):
+        await rotate.rotate(host.run_dir)
+    assert (host.steps, await host.store.get(rotate.ROTATION_UNFINISHED_KEY)) == ([], None)
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_waits_until_a_database_has_restarted_and_has_a_primary(host: RotatingHost) -> None:
+    inventory = InventoryStore(host.store)
+    name = (await inventory.update(lambda records: add_resource(records, "orders", {}))).appliance
+
+    async def restart_member(job_id: str) -> None:
+        appliance = (await inventory.read()).appliances[name]
+        env, labels = {"RESTART_REQUEST": appliance.restart_request}, {"app": appliance.id}
+        spec = JobSpec(id=job_id, layers=LAYERS, args=("serve",), env=env, labels=labels, store_prefixes=("/db/",))
+        host.jobs = {job_id: Job(spec=spec, host_id="one", status="running", host_ip="", created_at=0)}
+
+    async def report_primary(job_id: str) -> None:
+        key = store_keys.heartbeat_key((await inventory.read()).appliances[name].id, 1)
+        await host.store.put(key, encode(MemberReport(job_id=job_id, role="primary")))
+
+    await restart_member("first")
+    await report_primary("first")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(rotate.rotate(host.run_dir))
+        for step, action in itertools.product(("trust", "switch"), (restart_member, report_primary)):
+            await asyncio.sleep(2 * rotate.RELOAD_DELAY_S)  # on virtual time
+            assert host.steps[-1][0] == step
+            await action(step)
+
+
+@pytest.mark.parametrize("with_new_keys", [False, True])
+async def test_restore_restarts_the_platform_with_the_domain_and_keys_of_the_backup(
+    discovery: MemoryDiscovery,
+    host: RotatingHost,
+    manifest: BootstrapManifest,
+    monkeypatch: pytest.MonkeyPatch,
+    with_new_keys: bool,
+) -> None:
+    manifest = without_steps(manifest, "blobstore", "router", "gitreceive", "gitreceive-route", "dashboard")
+    monkeypatch.setattr(restore, "load_manifest", lambda _: manifest)
+    monkeypatch.setattr(command, "configure_cli", lambda *_: host.steps.append(("configure", None)))
+    await run_bootstrap(discovery, manifest)
+    own_key, saved_key = (await host.output("controller-key"))["value"], "5" * 32
+    records = [
+        BackupRecord("/bootstrap/controller-key", encode({"value": saved_key})),
+        BackupRecord("/bootstrap/cluster", encode({"domain": "saved.test"})),
+        BackupRecord("/bootstrap/artifact-old", encode({"id": "old"})),
+    ]
+    async with rootcommand.connect(discovery.directory) as clients:
+        await restore.ClusterRestore(clients).restart_platform(records, with_new_keys=with_new_keys)
+    (job,) = host.up_jobs()
+    assert job.spec.env["CONTROLLER_KEY"] != own_key
+    assert (job.spec.env["CONTROLLER_KEY"] != saved_key) == with_new_keys
+    assert [route.domain for route in await Routes(host.store).list()] == ["controller.saved.test"]
+    assert (await read_settings(host.store)).domain == "saved.test"
+    assert (await host.store.get("/bootstrap/artifact-old"), host.steps) == (None, [("configure", None)])

@@ -1,0 +1,223 @@
+"""Databases, volumes and blobs on their way into a backup file and back."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from controller.admin.backup import archive, restore, save
+from controller.admin.backup.dumps import RootResourceClient
+from controller.admin.backup.restore_app import restore_app
+from controller.errors import EngineFailed
+from controller.resources.inventory import InventoryStore
+from controller.resources.types import CopySource, Inventory
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
+from controller.types import PUSH_KEY_PREFIX, App, Formation, Release
+from discovery.types import Delete
+from discovery.wire.attach.frames import FRAME_MAX_BYTES
+from discovery.wire.errors import Conflict, Unavailable
+from hostd.client import NodeRecords
+from hostd.types import NODES_PREFIX, Node, VolumeRecord
+from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
+from tests.controller.admin.test_backup_resources import add_resource
+
+SHOP = App(id="a" * 32, name="shop", release_id="b" * 32)
+RELEASE = Release(id=SHOP.release_id, app_id=SHOP.id, number=1, artifact_ids=(), created_at=0)
+ROWS = b"r" * FRAME_MAX_BYTES  # more than one frame can carry
+
+
+@dataclass
+class ShopCluster:
+    """A cluster with the app `shop`, which has the database `orders`, the volume `data` and a git repository."""
+
+    stand_ins: StandInCluster
+    host: DataHost
+    blob_store: MemoryBlobStore
+    api: ResourceApi
+    path: Path
+
+    async def add_volume(self, name: str, host_id: str, content: bytes = b"") -> None:
+        volume = VolumeRecord(app_id=SHOP.id, app_name="shop", name=name, id="0" * 16, host_id=host_id, state="ready")
+        await self.stand_ins.store.put(keyspace.volume(SHOP.id, name), encode(volume))
+        if content:
+            self.host.volumes.add(volume.name_on_host)
+            self.host.contents[volume.name_on_host] = content
+
+    async def back_up(self) -> int:
+        return await asyncio.to_thread(save.main, ["--run-dir", str(self.stand_ins.run_dir), str(self.path)])
+
+    async def volumes(self) -> dict[str, VolumeRecord]:
+        volumes = await ControllerStore(self.stand_ins.store).volumes(SHOP.id)
+        return {volume.name: volume for volume in volumes.values()}
+
+    async def is_started(self) -> bool:
+        return await self.stand_ins.store.get(keyspace.formation(SHOP.id, RELEASE.id)) is not None
+
+    async def variables(self) -> dict[str, str]:
+        resources = (await InventoryStore(self.stand_ins.store).read()).resources
+        return {name: resource.attachments[SHOP.id] for name, resource in resources.items()}
+
+    async def restore_on_empty_cluster(self) -> None:
+        await self.stand_ins.store.txn([], [Delete("/controller/", is_prefix=True)])
+        self.blob_store.blobs.clear()
+        self.stand_ins.databases.clear()
+        await restore.restore(self.stand_ins.run_dir, self.path, may_remove_apps=False)
+
+
+@pytest.fixture
+async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ShopCluster:
+    async def skip_step(*args: object, **options: object) -> None:
+        pass
+
+    for step in ("restart_platform", "install_dashboard"):  # See test_rotate.py.
+        monkeypatch.setattr(restore.ClusterRestore, step, skip_step)
+    store, inventory = stand_ins.store, InventoryStore(stand_ins.store)
+    host, blob_store = await stand_ins.add_host("one"), await stand_ins.add_blob_store("one", b"bundle")
+    shop = ShopCluster(stand_ins, host, blob_store, ResourceApi(inventory), tmp_path / "backup")
+    await stand_ins.add_service("controller", "down")
+    await stand_ins.add_service("controller", "one", shop.api.rows())
+    await store.put("/bootstrap/cluster", encode({"domain": "lab.test"}))
+    await store.put(keyspace.app(SHOP.id), encode(SHOP))
+    await store.put(keyspace.release(SHOP.id, RELEASE.id), encode(RELEASE))
+    formation = Formation(app_id=SHOP.id, release_id=RELEASE.id, processes={}, updated_at=0)
+    await store.put(keyspace.formation(SHOP.id, RELEASE.id), encode(formation))
+    await stand_ins.add_repository(SHOP.id, b"bundle")
+    await shop.add_volume("data", "one", b"files")
+    await inventory.update(lambda records: add_resource(records, "orders", {SHOP.id: "REDIS_URL"}))
+    stand_ins.databases["orders"] = b"rows"
+    return shop
+
+
+async def test_cluster_is_restored_with_its_database_volumes_and_blobs(shop: ShopCluster) -> None:
+    await shop.add_volume("logs", "one", b"lines")
+    assert await shop.back_up() == 0
+    assert (shop.path.stat().st_mode & 0o777, archive.verify(shop.path).format) == (0o600, 3)
+    assert [*shop.path.parent.iterdir()] == [shop.path]
+    assert await shop.back_up() == 75
+    await shop.stand_ins.add_host("two")
+    await shop.restore_on_empty_cluster()
+    assert (shop.stand_ins.databases, shop.api.changes) == ({"orders": b"rows"}, ["POST /resources/orders/backups"])
+    assert shop.blob_store.blobs == {digest_of(b"bundle"): b"bundle"}
+    volumes = (await shop.volumes()).values()
+    assert [shop.host.contents[volume.name_on_host] for volume in volumes] == [b"files", b"lines"]
+    assert {(volume.host_id, volume.state, volume.id == "0" * 16) for volume in volumes} == {("one", "ready", False)}
+    assert await shop.is_started()
+
+
+async def test_incomplete_backup_names_everything_that_it_lacks(shop: ShopCluster) -> None:
+    def add_copy(inventory: Inventory) -> None:
+        resource = add_resource(inventory, "copy", {SHOP.id: "REDIS_URL"})
+        inventory.resources["copy"] = replace(resource, source=CopySource(resource="orders"))
+
+    await InventoryStore(shop.stand_ins.store).update(add_copy)
+    await NodeRecords(shop.stand_ins.store).add(Node(id="down", address="127.0.0.2"))
+    for name, host_id in (("a", "gone"), ("b", "one"), ("c", "down")):
+        await shop.add_volume(name, host_id)
+    shop.stand_ins.databases["orders"], shop.blob_store.blobs = b"corrupt", {}
+    assert await shop.back_up() == 69
+    index = archive.verify(shop.path)
+    assert index.entry_names - {"databases/orders/dump"} == {"store", "volumes/shop/data"}
+    beginnings = (
+        "database copy is an unfinished copy",
+        "database orders cannot be dumped (bad page)",
+        "volume a of app shop was on node gone, which was removed",
+        "volume b of app shop is missing from node one",
+        "volume c of app shop cannot be read from node down",
+        "no reachable blob store has the git repository of app shop",
+    )
+    assert [text[: len(start)] for text, start in zip(index.missing, beginnings, strict=True)] == [*beginnings]
+    with pytest.raises(Unavailable, match="shop: database"):
+        await shop.restore_on_empty_cluster()
+    states = {name: volume.state for name, volume in (await shop.volumes()).items()}
+    assert states == {"a": "missing", "b": "missing", "c": "missing", "data": "ready"}
+
+
+async def test_database_that_fails_to_start_is_deleted_and_its_app_stays_stopped(shop: ShopCluster) -> None:
+    await shop.back_up()
+    shop.api.final_states["orders"] = "removed"
+    with pytest.raises(Unavailable, match=r"shop: database orders was not restored \(removed\)"):
+        await shop.restore_on_empty_cluster()
+    assert shop.api.changes == [f"DELETE /apps/{SHOP.id}/resources/orders", "DELETE /resources/orders"]
+    assert not await shop.is_started()
+
+
+async def test_load_splits_large_chunks_and_reports_the_error_of_the_job(shop: ShopCluster) -> None:
+    client = RootResourceClient(shop.stand_ins.clients)
+    assert await client.wait_until_ready(["orders"]) == {}
+    await client.load(SHOP.id, "orders", iter([ROWS, b"end"]))
+    assert shop.stand_ins.databases["orders"] == ROWS + b"end"
+    with pytest.raises(EngineFailed, match=r"^bad page$"):
+        await client.load(SHOP.id, "orders", iter([b"corrupt"]))
+
+
+async def test_app_is_restored_into_a_new_database_and_keeps_the_live_one(shop: ShopCluster) -> None:
+    await shop.back_up()
+    shop.stand_ins.databases["orders"], shop.blob_store.blobs = b"newer rows", {}
+    await shop.stand_ins.add_repository(SHOP.id, b"newer bundle")
+    arguments = ["--run-dir", str(shop.stand_ins.run_dir), str(shop.path), "--app", "shop"]
+    for options, status in (([], 75), (["--remove-apps"], 64), (["--new-keys"], 64), (["--overwrite"], 0)):
+        assert await asyncio.to_thread(restore.main, [*arguments, *options]) == status
+    assert shop.stand_ins.databases == {"orders": b"newer rows", "new": b"rows"}
+    assert await shop.variables() == {"orders": "ORDERS_URL", "new": "REDIS_URL"}
+    assert (shop.api.changes, [*shop.blob_store.blobs.values()]) == (["POST /resources/new/backups"], [b"bundle"])
+    repository = await shop.stand_ins.store.get(f"/buildpack/repositories/{SHOP.id}")
+    assert repository is not None
+    assert digest_of(b"bundle").encode() in repository.value
+    assert await shop.is_started()
+
+
+@pytest.mark.parametrize(
+    ("fault", "message", "is_started"),
+    [
+        ("dump", "no complete dump of database orders, so the app keeps its current one", True),
+        ("dump-and-database", "no complete dump of database orders, so the app was not started", False),
+        ("copied-url", "CACHE still refers to an original database", False),
+        ("new-database", "shop is not restored yet: database new did not start", False),
+    ],
+)
+async def test_app_is_started_only_with_a_usable_database(
+    shop: ShopCluster, fault: str, message: str, is_started: bool
+) -> None:
+    inventory = InventoryStore(shop.stand_ins.store)
+    if fault == "copied-url":
+        password = (await inventory.read()).resources["orders"].database.logins[0].password
+        release = replace(RELEASE, env={"CACHE": f"redis://:{password}@db", "OTHER": "1"})
+        await shop.stand_ins.store.put(keyspace.release(SHOP.id, RELEASE.id), encode(release))
+    elif fault == "new-database":
+        shop.api.final_states["new"] = "removed"
+    else:
+        shop.stand_ins.databases["orders"] = b"corrupt"
+    await shop.back_up()
+    if fault == "dump-and-database":
+        await inventory.update(lambda records: records.resources.clear())
+    with pytest.raises(Unavailable, match=message):
+        await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert await shop.is_started() == is_started
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "message"),
+    [
+        (keyspace.trashed_app(SHOP.id), {}, "was deleted, but still has its data"),
+        (keyspace.app(SHOP.id), replace(SHOP, name="store"), "was renamed to store"),
+        (keyspace.app("c" * 32), App(id="c" * 32, name="shop"), "now belongs to another app"),
+        (keyspace.deployment_lock(SHOP.id), {}, "a deployment to shop is in progress"),
+        (PUSH_KEY_PREFIX + SHOP.id, {}, "a push to shop is in progress"),
+        (NODES_PREFIX + "one", Node(id="one", address="", is_draining=True), "a node that is up and not drained"),
+    ],
+)
+async def test_app_that_cannot_be_replaced_now_is_left_unchanged(
+    shop: ShopCluster, key: str, value: object, message: str
+) -> None:
+    await InventoryStore(shop.stand_ins.store).update(lambda records: records.resources.clear())
+    await shop.back_up()
+    await shop.stand_ins.store.put(key, encode(value))
+    items = (await shop.stand_ins.store.range("/")).items
+    with pytest.raises(Conflict, match=message):
+        await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert (await shop.stand_ins.store.range("/")).items == items
