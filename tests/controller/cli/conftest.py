@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from controller.cli.main import main
+from discovery.wire import clock
 from tests.controller.cli.fake_controller import KEY, FakeControllerApi, serving
 
 
@@ -87,3 +89,12 @@ def repository(home: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     subprocess.run(["git", "init", "-q", str(directory)], check=True)
     monkeypatch.chdir(directory)
     return directory
+
+
+@pytest.fixture
+def instant_sleep(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make `time.sleep` advance the monotonic clock instead of waiting. For tests without an event loop."""
+    delays_s: list[float] = []
+    monkeypatch.setattr(time, "sleep", delays_s.append)
+    with clock.replaced(time.time, lambda: sum(delays_s)):  # noqa: TID251
+        yield
