@@ -1,14 +1,21 @@
-"""Build resource records and observed members for the tests of pure functions."""
+"""Build resource records and observed members for tests that need no controller."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
 
 from controller.resources import records
+from controller.resources.configs import appliance_config
 from controller.resources.observed import ObservedMember
+from controller.resources.providers.base import LocalMember
 from controller.resources.types import Appliance, ApplianceStatus, DatabaseStatus, Inventory, Resource, database_digest
+from controller.types import BucketAccess
+from hostd.types import MIB
+
+BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="id", secret_access_key="key")
 
 
 def member(number: int, role: str = "standby", **fields: Any) -> ObservedMember:
@@ -37,4 +44,22 @@ def applied_status(resource: Resource) -> ApplianceStatus:
     """Return the report of a server that has applied the resource's current state."""
     return ApplianceStatus(
         databases={resource.database.name: DatabaseStatus(digest=database_digest(resource.database))}
+    )
+
+
+def local_member(directory: Path, store: Any = None, **config_fields: Any) -> LocalMember:
+    """Return member 1 of an appliance with one database and a repository in `BUCKET`, as its job sees it."""
+    inventory = Inventory()
+    appliance = replace(add_appliance(inventory), repository=records.add_repository(inventory, ""))
+    add_resource(inventory, appliance)
+    (directory / "run").mkdir()
+    return LocalMember(
+        number=1,
+        config=replace(appliance_config(inventory, appliance, BUCKET, {1: "192.0.2.1"}), **config_fields),
+        store=store,
+        data_dir=directory,
+        run_dir=directory / "run",
+        host_ip="192.0.2.1",
+        ports=(5000, 5001),
+        memory_bytes=1024 * MIB,
     )

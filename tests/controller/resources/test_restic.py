@@ -1,14 +1,49 @@
-"""Retention of restic snapshots, and the cleanup after an interrupted `restic init`."""
+"""restic repositories and the volume job. The program is a stand-in."""
 
 from __future__ import annotations
 
+import json
+import os
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
-from controller.resources.providers.restic import ResticSnapshot, _delete_unused_s3_keys, expired_snapshots
+from controller.errors import EngineFailed
+from controller.resources.providers.restic import (
+    ResticRepository,
+    ResticSnapshot,
+    _delete_unused_s3_keys,
+    expired_snapshots,
+)
+from controller.resources.types import RepositoryAccess, SftpAccess, StoredBackup
+from controller.resources.volume_backups import job
+from controller.resources.volume_backups.types import VolumeJobItem, VolumeJobRequest, VolumeJobResult
+from tests.controller.resources.inventories import BUCKET
+from tests.controller.resources.programs import ProgramExit, ScriptedPrograms
+from tests.controller.resources.programs import programs as programs
 from tests.support.s3 import s3_server
+
+SFTP = SftpAccess(host="store.test", port=22, username="user", private_key="PRIVATE", host_key="ssh-ed25519 AAAA")
+ACCESS = RepositoryAccess(name="repo", passphrase="phrase", sftp=SFTP)
+WRITES = r"(?<= )(init|unlock|backup|forget --prune.*|prune.*|repair .*|--force|--tag=sequence=\d+)(?=\s)|rm keys/\*"
+LIST, NO_REPOSITORY = " snapshots --", ProgramExit(status=10)
+
+
+def snapshot_listing(*days: int, marker: str = "") -> str:
+    """Return restic's listing, in reverse order, of snapshots that were taken on these days in this order."""
+    snapshots = [
+        {
+            "id": f"{day:08}full",
+            "time": datetime.fromtimestamp(day * 86400, UTC).isoformat(),
+            "tags": [f"sequence={sequence}", f"marker={marker}"],
+            "summary": {"total_bytes_processed": day},
+        }
+        for sequence, day in enumerate(days, 1)
+    ]
+    return json.dumps(snapshots[::-1])
 
 
 @pytest.mark.parametrize(
@@ -36,3 +71,107 @@ async def test_keys_in_s3_are_deleted_only_if_their_repository_has_no_content(tm
         for prefix in ("used", "unused"):
             await _delete_unused_s3_keys(server.access(prefix=prefix))
         assert server.objects().keys() == kept
+
+
+@pytest.mark.parametrize(
+    ("replies", "writes"),
+    [
+        ({LIST: [NO_REPOSITORY]}, "init, backup, --tag=sequence=1"),
+        ({LIST: [snapshot_listing(9, 1)]}, "unlock, backup, --tag=sequence=3"),
+        ({LIST: [ProgramExit("refused")]}, "failed"),
+        ({LIST: [NO_REPOSITORY], " init": [ProgramExit("refused")]}, "init, failed"),
+        (
+            {LIST: [NO_REPOSITORY], " init": [ProgramExit("repository already contains keys"), ""]},
+            "init, rm keys/*, init, backup, --tag=sequence=1",
+        ),
+        (
+            {LIST: [NO_REPOSITORY], " init": [ProgramExit("repository already contains keys")], "@ls": ["a"]},
+            "init, init, failed",
+        ),
+        ({" backup": [ProgramExit("denied\nincomplete\n", 3)]}, "unlock, backup, --tag=sequence=1, failed"),
+        (
+            {" backup": [ProgramExit('a: no such file or directory"},"during":\nincomplete\n', 3)]},
+            "unlock, backup, --tag=sequence=1",
+        ),
+        (
+            {" backup": [ProgramExit('{"message": "no space left on device"}')]},
+            "unlock, backup, --tag=sequence=1, prune --max-repack-size=0, failed",
+        ),
+    ],
+)
+async def test_backup_prepares_the_repository_and_deletes_only_unused_data(
+    programs: ScriptedPrograms, tmp_path: Path, replies: dict[str, list[str | ProgramExit]], writes: str
+) -> None:
+    for pattern, items in ({LIST: ["[]"]} | replies).items():
+        programs.reply(pattern, *items)
+    outcome = []
+    try:
+        await ResticRepository(ACCESS, tmp_path).back_up_directory(tmp_path)
+    except EngineFailed:
+        outcome = ["failed"]
+    assert ", ".join(programs.take(WRITES) + outcome) == writes
+
+
+@pytest.mark.parametrize(
+    ("url", "repository", "lookup"),
+    [("https://s3.test/b", "s3:https://s3.test/b/p", "path"), ("http://b.s3.test", "s3:http://s3.test/b/p", "dns")],
+)
+async def test_restic_gets_the_location_and_credentials(
+    programs: ScriptedPrograms, tmp_path: Path, url: str, repository: str, lookup: str
+) -> None:
+    await ResticRepository(replace(ACCESS, sftp=None, bucket=replace(BUCKET, url=url, ca_pem="CA")), tmp_path).check()
+    await ResticRepository(ACCESS, tmp_path).check()
+    s3, sftp = programs.processes
+    names = ("RESTIC_REPOSITORY", "RESTIC_PASSWORD", "AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_DEFAULT_REGION")
+    assert [s3.env[name] for name in names] == [repository, "phrase", "id", "key", "r"]
+    assert {f"--option=s3.bucket-lookup={lookup}", f"--cacert={tmp_path}/ca.pem"} <= set(s3.args)
+    assert f"--option=sftp.args=-F {tmp_path}/ssh_config" in sftp.args
+    config = dict(line.split() for line in (tmp_path / "ssh_config").read_text().splitlines())
+    assert [config[key] for key in ("HostName", "User", "StrictHostKeyChecking")] == ["store.test", "user", "yes"]
+    assert Path(config["UserKnownHostsFile"]).read_text() == "store ssh-ed25519 AAAA\n"
+    identity = Path(config["IdentityFile"])
+    assert (identity.read_text(), identity.stat().st_mode & 0o777) == ("PRIVATE\n", 0o600)
+
+
+async def test_volume_is_backed_up_only_without_symlinks_and_despite_a_failed_repair_or_expiry(
+    programs: ScriptedPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def back_up(*, needs_repair: bool = False) -> VolumeJobResult:
+        item = VolumeJobItem(name="data", repository=ACCESS, needs_repair=needs_repair)
+        return await job.perform(VolumeJobRequest(kind="backup", items=(item,)))
+
+    monkeypatch.setattr(job, "MOUNTS_DIR", str(tmp_path))
+    (tmp_path / "data").mkdir()
+    assert "nosymfollow" in (await back_up()).error
+    assert programs.take("^restic|,ro,.*") == [f",ro,nosuid,nodev,nosymfollow {tmp_path}/data"]
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_flag=0x2000))
+    programs.reply(" snapshots ", snapshot_listing(1, 20, 21, 22))
+    programs.reply(" backup ", '{}\n{"snapshot_id": "00000021full"}')
+    programs.reply(" forget ", ProgramExit("locked", 11), ProgramExit("damaged"), "")
+    programs.reply(" check ", ProgramExit(output='{"broken_packs": ["p1"]}'))
+    result = await back_up(needs_repair=True)
+    assert result == VolumeJobResult(
+        new_backup=StoredBackup(id="00000021", kind="snapshot", finished_at=21 * 86400, size_bytes=21),
+        remaining_ids=("00000001", "00000020", "00000021", "00000022"),
+    )
+    assert programs.find(" backup ")[0].cwd == tmp_path
+    repair, expiry = ["unlock", "repair index", "repair packs p1"], "forget --prune 00000001full"
+    assert programs.take(WRITES) == [*repair, "unlock", "backup", "--tag=sequence=5", "--force", expiry]
+    assert "old ones were not deleted" in (await back_up()).error
+    assert programs.take(WRITES) == ["unlock", "backup", "--tag=sequence=5", expiry]
+    programs.reply(" repair ", ProgramExit())
+    result = await back_up(needs_repair=True)
+    assert ("was not repaired" in result.error, bool(result.new_backup)) == (True, True)
+
+
+async def test_restored_volumes_are_synced_and_a_test_restore_reads_all_data(programs: ScriptedPrograms) -> None:
+    first, second = (VolumeJobItem(name=name, repository=ACCESS, backup_id=f"{name}1") for name in "ab")
+    steps = r"--target=\S+|--verify -- \w+|^sync.*|check.*"
+    restores = [["--target=/volumes", f"--verify -- {n}1", f"sync --file-system /volumes/{n}"] for n in "ab"]
+    assert await job.perform(VolumeJobRequest(kind="failover", items=(first, second))) == VolumeJobResult()
+    assert programs.take(steps) == restores[0] + restores[1]
+    assert await job.perform(request := VolumeJobRequest(kind="verify", items=(first,))) == VolumeJobResult()
+    assert programs.take(steps) == [*restores[0], "check --no-lock --read-data"]
+    programs.reply(" restore ", ProgramExit("no space left on device"), ProgramExit("damaged"))
+    assert "a1 does not fit into volume a" in (await job.perform(request)).error
+    assert (await job.perform(request)).error == "restic restore failed on repository repo: damaged"

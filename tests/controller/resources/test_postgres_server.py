@@ -1,0 +1,130 @@
+"""The PostgreSQL provider's logins, dumps and loads, on the machine's real PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from controller.errors import EngineFailed
+from controller.resources import records
+from controller.resources.providers.base import COPY_STARTED, LocalMember
+from controller.resources.providers.postgres import client, settings
+from controller.resources.providers.postgres.provider import PostgresProvider
+from controller.resources.types import Database
+from discovery.wire.errors import Conflict, Invalid
+from tests.controller.resources.inventories import local_member
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real_time
+INSTALLED_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/missing/initdb")).parent
+ADD_MISSING_ROLE_SQL = """
+CREATE ROLE added;
+UPDATE pg_authid SET rolname = 'pg_use_reserved_connections'
+WHERE rolname = 'added' AND to_regrole('pg_use_reserved_connections') IS NULL;
+"""
+"""Versions before 16 lack this role."""
+PROVIDER = PostgresProvider()
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[LocalMember]:
+    """Run a server with the provider's access rules. The provider's paths lead to the installed version."""
+    user, port, start_real = "nobody" if os.getuid() == 0 else None, free_port(), asyncio.create_subprocess_exec
+
+    async def start(program: str | Path, *args: str, **options: Any) -> asyncio.subprocess.Process:
+        args = tuple(re.sub("^--compress=.*", "--compress=0", arg) for arg in args)  # Version 15 has only levels.
+        return await start_real(str(program).replace(str(client.BIN_DIR), str(INSTALLED_BIN_DIR)), *args, **options)
+
+    with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio, "create_subprocess_exec", start)
+        member = local_member(Path(name))
+        member.ports = (port,)
+        for directory in (name, member.run_dir):
+            shutil.chown(directory, user or os.getuid())
+        initdb = [f"{INSTALLED_BIN_DIR}/initdb", "--no-sync", "--no-locale", "-Upostgres", "data"]
+        subprocess.run(initdb, check=True, capture_output=True, cwd=name, user=user)
+        Path(name, "data/pg_hba.conf").write_text("\n".join(settings.HBA_RULES) + "\n")
+        postgres = [f"{INSTALLED_BIN_DIR}/postgres", "-Ddata", f"-p{port}", f"-k{member.run_dir}", "-h127.0.0.1", "-F"]
+        with subprocess.Popen(postgres, cwd=name, user=user) as server:
+            try:
+                wait_until("PostgreSQL is ready", lambda: "ready" in Path(name, "data/postmaster.pid").read_text())
+                psql = [f"{INSTALLED_BIN_DIR}/psql", "-c", ADD_MISSING_ROLE_SQL]
+                subprocess.run(psql, check=True, env=client.socket_env(member.run_dir, port))
+                yield member
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+async def ensure(member: LocalMember, database: Database) -> str:
+    """Apply a database's state, and return the URL of its first login."""
+    await PROVIDER.ensure_database(member, database)
+    login = database.logins[0]
+    return f"postgres://{login.username}:{login.password}@127.0.0.1:{member.ports[0]}/{database.name}"
+
+
+async def sql(url: str, statements: str) -> str:
+    return await client.query(client.session_env(url), statements)
+
+
+async def test_only_current_logins_reach_a_database_and_only_deletion_drops_it(member: LocalMember) -> None:
+    database = records.new_database(7)
+    url, new_login = await ensure(member, database), records.new_login(database.name)
+    limit_sql = "SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user"
+    assert await sql(url, f"CREATE TABLE t AS SELECT 1; {limit_sql}") == "7"
+    with pytest.raises(EngineFailed, match=r"no pg_hba\.conf entry"):
+        await sql(url.removesuffix(database.name) + "postgres", "")
+    await ensure(member, replace(database, logins=(new_login, *database.logins)))
+    assert await sql(url, "TABLE t") == "1"
+    rotated = replace(database, logins=(new_login,))
+    new_url = await ensure(member, rotated)
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(url, "")
+    await ensure(member, replace(rotated, state="disabled"))
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(new_url, "")
+    await ensure(member, rotated)
+    assert await sql(new_url, "ALTER TABLE t RENAME TO u; TABLE u") == "1"
+    await ensure(member, replace(rotated, state="deleted"))
+    names = await client.query(
+        client.socket_env(member.run_dir, member.ports[0]),
+        "SELECT datname FROM pg_database UNION SELECT rolname FROM pg_roles",
+    )
+    assert database.name not in names
+
+
+async def test_data_is_replaced_only_on_request_and_by_a_complete_dump(member: LocalMember, tmp_path: Path) -> None:
+    async def load(content: bytes, *, replaces_data: bool) -> None:
+        (tmp_path / "input").write_bytes(content)
+        with (tmp_path / "input").open("rb") as file:
+            await PROVIDER.load(target, file.fileno(), replaces_data=replaces_data)
+
+    source, target = [await ensure(member, records.new_database(7)) for _ in range(2)]
+    await sql(source, "CREATE TABLE t AS SELECT generate_series(1, 1000)")
+    await PROVIDER.set_copy_marker(target, COPY_STARTED)
+    assert await PROVIDER.is_empty(target)
+    await PROVIDER.copy(source, target, replaces_data=False)
+    await sql(target, "ALTER TABLE t RENAME TO old")
+    with (tmp_path / "dump").open("wb") as file:
+        await PROVIDER.dump(source, file.fileno())
+    dump = (tmp_path / "dump").read_bytes()
+    with pytest.raises(Conflict, match="not empty"):
+        await load(dump, replaces_data=False)
+    for content, reason in ((b"SELECT 1;", "not a dump"), (dump[:100], "cannot be read"), (dump[:-100], "is damaged")):
+        with pytest.raises(Invalid, match=reason):
+            await load(content, replaces_data=True)
+    assert await sql(target, "SELECT count(*) FROM old") == "1000"
+    await load(dump, replaces_data=True)
+    assert await sql(target, "SELECT count(*), to_regclass('old') FROM t") == "1000|"
+    assert await PROVIDER.copy_marker(target) == COPY_STARTED
