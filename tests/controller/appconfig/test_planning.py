@@ -5,14 +5,17 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from controller.appconfig.diff import diff, for_app, resolve
 from controller.appconfig.document import parse_config
 from controller.appconfig.planning import plan
 from controller.appconfig.snapshot import AppSnapshot
 from controller.appconfig.types import PRUNABLE_SECTIONS, AppConfig, ProcessConfig
-from controller.types import App, ProcessType
+from controller.resources.types import ResourceInfo
+from controller.types import App, ProcessType, Release
 from discovery.wire.errors import Invalid
+from hostd.types import VolumeMount
 from router.types import Route
 
 
@@ -49,6 +52,14 @@ def test_file_covers_every_setting_of_a_process_type() -> None:
         ("links: [{hostname: db, port: 1, variable: A_URL}]", "no resource sets A_URL"),
         ("cron: [{name: a, cron_expression: never, args: a}]", "cron.a: invalid cron expression"),
         ("volume_backups: {data: {}}", "mounts this volume"),
+        ("links: [{hostname: db, port: 1}]", "exactly one target"),
+        ("deploy_timeout_s: 0.5", "deploy_timeout_s is out of range"),
+        ("sleep_after_s: 0.5", "sleep_after_s is out of range"),
+        ("build_memory_bytes: 1", "build memory limit"),
+        ("review_apps: {template: nope}", "no app is named"),
+        ("review_apps: {copy_data: A_URL}", "no resource sets 'A_URL'"),
+        ("resources: {A_URL: {provider: postgres, memory_bytes: 1073741824}}", "whole server"),
+        ("resources: {A_URL: {provider: redis, name: a-b}, B_URL: {provider: redis, name: a-b}}", "another variable"),
     ],
 )
 def test_invalid_configuration_is_refused_before_the_app_exists(text: str, message: str) -> None:
@@ -89,3 +100,41 @@ resources: {REDIS_URL: {provider: redis}}
     assert sorted(map(str, changes)) == ["- env.A", "- processes.web.volumes./data", "- processes.worker"]
     with pytest.raises(Invalid, match="another database"):
         resolve(current, config("resources: {REDIS_URL: {provider: mysql}}"))
+
+
+def test_plan_notes_what_it_keeps_or_reuses() -> None:
+    info = ResourceInfo(
+        name="a-db",
+        provider="postgres",
+        state="ready",
+        appliance="",
+        is_dedicated=False,
+        memory_bytes=0,
+        volume_bytes=0,
+    )
+    web = ProcessType(volumes=(VolumeMount(name="1.data", path="/data"),))
+    snapshot = AppSnapshot(
+        app=App(id="1", name="shop", release_id="r"),
+        domain="cluster.test",
+        release=Release(id="r", app_id="1", number=1, artifact_ids=("a",), env={"A": "a"}, processes={"web": web}),
+        resources=[info, replace(info, name="old-db", attachments={"shop": "OLD_URL"})],
+    )
+    result = plan(snapshot, config("{processes: {web: {}}, resources: {A_URL: {provider: postgres, name: a-db}}}"))
+    assert (result.has_early_changes, result.deploys_source) == (True, False)
+    assert result.notes == [
+        "A_URL will be the existing resource a-db with its data, which is used by no app.",
+        "Not in the file, and kept: processes.web.volumes./data, env.A",
+        "The resource old-db is not in the file, and is kept. To remove it: flynn resource remove old-db",
+    ]
+    result = plan(snapshot, config("processes: {web: {}}"), prune=PRUNABLE_SECTIONS)
+    assert (result.has_early_changes, result.notes[-1]) == (
+        False,
+        "The volume data will be unmounted. Its data is kept.",
+    )
+    for text, message in (
+        ("resources: {A_URL: {provider: redis, name: a-db}}", "another kind of database"),
+        ("resources: {A_URL: {provider: postgres, name: a-db, is_dedicated: true}}", "another kind of database"),
+        ("processes: {worker: {}}", "no such process type"),
+    ):
+        with pytest.raises(Invalid, match=message):
+            plan(snapshot, config(text))

@@ -1,4 +1,4 @@
-"""Webhooks on a real controller and store, without git-receive."""
+"""Webhooks on a real controller and store, with a stand-in for git-receive."""
 
 from __future__ import annotations
 
@@ -7,19 +7,24 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
+from starlette.responses import Response
 
 from controller.admin.domain import set_domain
 from controller.ci import builds, runner
-from controller.ci.types import WebhookInfo
+from controller.ci.types import DeliveryLog, WebhookInfo
 from controller.daemon import ControllerDaemon
 from controller.edge.acme.names import select_names
-from controller.types import App, GitBranch
+from controller.types import REVIEW_TEMPLATE_META_KEY, App, BuildEvent, BuildOutcome, GitBranch, NewBuild
+from discovery.client import Services
+from discovery.types import Instance
+from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
-from discovery.wire.http.server import BODY_MAX_BYTES
+from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
 from router.client import read_settings
 from router.types import AcmeSettings
 from tests.controller.conftest import DOMAIN, KEY
-from tests.support.forge import FORGES, TOKEN, push_event
+from tests.support.forge import FORGES, TOKEN, ForgeRequest, pull_event, push_event
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 GIT = GitBranch(url="https://git.example.test/team/shop", token=TOKEN)
@@ -95,3 +100,64 @@ async def test_route_follows_the_domain_and_is_selected_for_acme(controller: Con
     await async_wait_until("the leader has stored the domain", has_domain)
     await set_domain(controller.store.raw, "apps.public")
     await async_wait_until("the new name needs a certificate", is_selected)
+
+
+@pytest.fixture
+async def build_requests(discovery: MemoryDiscovery) -> AsyncIterator[list[tuple[str, str, str]]]:
+    """Act as git-receive, and record each build's app, branch and commit to skip. The branch `broken` fails."""
+    requests = []
+
+    async def events(app_id: str, new: NewBuild) -> AsyncIterator[BuildEvent]:
+        assert new.git
+        requests.append((app_id, new.git.branch, new.skip_commit))
+        for line in ("fetching", "building"):
+            yield BuildEvent(lines=(line,))
+        if new.git.branch == "broken":
+            raise Invalid("the build failed", hint="fix it")
+        number = 0 if new.skip_commit else 2
+        yield BuildEvent(outcome=BuildOutcome(commit="c1", release_number=number, is_running=app_id == "id-shop"))
+
+    async def build(request: RequestContext) -> Response:
+        return await send_events(request, events(request.path["app"], request.body))
+
+    endpoints = [
+        Endpoint(method="GET", path="/ready", handler=lambda _: asyncio.sleep(0), summary=""),
+        Endpoint(method="POST", path="/apps/{app}/builds", handler=build, summary="", request=NewBuild),
+    ]
+    async with (
+        listen_tcp(application("git", "0", endpoints), "127.0.0.1", 0) as port,
+        Services(discovery.address) as services,
+    ):
+        await services.register(Instance(id="one", service=builds.BUILD_SERVICE, host="127.0.0.1", port=port))
+        yield requests
+
+
+async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
+    controller: ControllerDaemon, http: HttpClient, secret: str, build_requests: list[tuple[str, str, str]]
+) -> None:
+    async def deliver(event: ForgeRequest) -> tuple[str, str, str]:
+        assert await post(http, event.headers(secret), event.body) == 200
+        await asyncio.sleep(1)
+        last = (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries[-1]
+        log = await http.request("GET", f"/apps/shop/webhook/deliveries/{last.number}", into=DeliveryLog)
+        return last.state, last.message, log.output
+
+    output = "fetching\nbuilding\n"
+    assert await deliver(push_event()) == ("deployed", "shop v2", output)
+    assert await deliver(push_event()) == ("skipped", "the branch has no new commit", output)
+    assert (await deliver(pull_event("github", "opened")))[0] == "ignored"
+    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
+    assert await deliver(pull_event("github", "synchronize", 1)) == (
+        "released",
+        "shop-review-fix v2 runs no processes",
+        output,
+    )
+    review_id = (await controller.store.app("shop-review-fix")).id
+    assert build_requests == [("id-shop", "main", ""), ("id-shop", "main", "c1"), (review_id, "fix", "")]
+    broken = pull_event("github", "opened", branch="broken", number=8)
+    assert await deliver(broken) == ("failed", "the build failed\nfix it", output)
+    assert await deliver(pull_event("github", "closed", 2)) == ("deleted", "shop-review-fix", "")
+    assert {app.name for app in await controller.store.apps()} == {"gitreceive", "shop", "shop-review-broken"}
+    assert review_id not in {route.owner for route in await controller.routes.list()}
+    await http.request("PUT", "/apps/shop/webhook", body={"url": GIT.url, "branch": "other"})
+    assert not (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from controller.compose.keys import JOB_CAPABILITIES
 from controller.compose.reader import find_compose, read_project
-from controller.compose.report import format_remarks
+from controller.compose.report import format_new_app, format_remarks
 from controller.compose.translate import translate_project
 from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation
 from controller.types import NewRoute
@@ -192,3 +192,30 @@ def test_volume_stays_with_its_app() -> None:
     assert "is in the app of the service old" in refusals(read(top_level, new=service), state)
     apps = translate(read(top_level, old=service, new=service | {"ports": ["80:80"]}), state).apps
     assert {app.name: set(app.processes) for app in apps.values()} == {"shop-old": {"old", "web"}}
+
+
+def test_builds_tasks_and_start_order_are_translated_and_summarized() -> None:
+    Path("Dockerfile").touch()
+    project = read(
+        web={"build": {"context": ".", "target": "prod", "args": {"A": "1"}}, "ports": ["80:3000"], "expose": [9]},
+        migrate={"command": "migrate"},
+        cached={"image": "cached", "build": "missing"},
+    )
+    result = translate(project)
+    assert [(step.service, step.runs_once) for step in result.steps] == [
+        ("migrate", True),
+        ("cached", False),
+        ("web", False),
+    ]
+    env = result.apps["migrate"].env
+    assert env.pop("DOCKERFILE_ARGS_DIGEST")
+    assert env == {"A": "1", "DOCKERFILE_PATH": "Dockerfile", "DOCKERFILE_TARGET": "prod"}
+    assert result.apps["migrate"].processes["migrate"].count == 0
+    assert [line for step in result.steps for line in format_new_app(result.apps[step.service], [step])] == [
+        f"+ shop-migrate from {Path.cwd()}",
+        "    service migrate: runs once",
+        "+ shop-cached from cached",
+        "    service cached: cached=1",
+        f"+ shop-web from {Path.cwd()}",
+        "    service web: web=1, port 3000 (public as HTTP), port 9 (private)",
+    ]

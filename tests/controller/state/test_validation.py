@@ -19,7 +19,7 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import HealthCheck, ImageDefaults, LayerRef, Resources, VolumeMount
+from hostd.types import INTERNAL_ROUTER_PORTS, HealthCheck, ImageDefaults, LayerRef, Port, Resources, VolumeMount
 from tests.hostd.test_admission import VALID_SPEC
 
 KEY = "k" * 32
@@ -141,3 +141,23 @@ def test_build_cannot_choose_arbitrary_image_settings(config: ImageDefaults) -> 
     new = NewArtifact(kind="slug", layers=VALID_SPEC.layers, config=config)
     with pytest.raises(Invalid, match="the image's"):
         validation.validate_artifact(new, 0)
+
+
+@pytest.mark.parametrize(
+    ("process", "reason"),
+    [
+        (ProcessType(entrypoint=()), "needs a command"),
+        (ProcessType(command=("a\0",)), "NUL byte"),
+        (ProcessType(hostname="-a"), "invalid hostname"),
+        (ProcessType(is_singleton=True, is_global=True), "a singleton cannot"),
+        (ProcessType(is_singleton=True, restart="always"), "a singleton cannot"),
+        (ProcessType(ports=(Port(number=INTERNAL_ROUTER_PORTS[0]),)), "reserved for databases"),
+        (ProcessType(ports=(Port(target=65536),)), "invalid target port"),
+        (ProcessType(user_namespace="host"), "reserved for system apps"),
+        (ProcessType(store_prefixes=("/a/",)), "reserved for system apps"),
+        (ProcessType(capabilities_add=("NET_ADMIN",)), "reserved for system apps"),
+    ],
+)
+def test_invalid_or_privileged_process_type_is_rejected(process: ProcessType, reason: str) -> None:
+    with pytest.raises(Invalid, match=reason):
+        validation.validate_release(NewRelease(artifact_ids=(), processes={"web": process}), App(id="1", name="a"), 0)
