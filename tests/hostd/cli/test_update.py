@@ -9,9 +9,10 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from discovery.wire.errors import Internal, NotFound
+from discovery.wire.errors import Internal, NotFound, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_unix
 from hostd.cli.update import ClusterUpdate
 from hostd.config import load
@@ -20,10 +21,9 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.identity import node_uuid
 from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
 from hostd.types import Node, Roster
+from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.memory_store import memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop
-
-OLD, NEW = "0" * 12, "1" * 12
 
 
 @dataclass
@@ -176,3 +176,49 @@ def test_unknown_node_is_refused_before_any_node_is_updated(rig: UpdateRig) -> N
     with pytest.raises(NotFound, match="'d'"):
         rig.update("b", "d")
     assert rig.versions() == everywhere(OLD) | {"a": NEW}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "pending_count", "result"),
+    [("updated", 0, "a is updated"), ("postponed", 1, "a is updated, except for its store")],
+)
+async def test_local_update_of_the_only_node_deploys_the_platform(
+    stand_in: StandInNode, capsys: pytest.CaptureFixture[str], outcome: str, pending_count: int, result: str
+) -> None:
+    store = stand_in.store
+    stand_in.install(running=NEW, boot=OLD)
+    stand_in.end_updates_with(outcome)
+    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", f"touch {stand_in.directory}/$1")
+    await ClusterUpdate(stand_in.config, store).update_local_node(NEW)
+    assert capsys.readouterr().out.splitlines() == [result, f"The cluster runs version {NEW}."]
+    assert (stand_in.directory / "platform").exists()
+    assert len((await store.range(updates.PENDING_UPDATES_PREFIX)).items) == pending_count
+
+
+@pytest.mark.parametrize(
+    ("has_rebooted", "error"), [(True, "the node rebooted during the update"), (False, "no status for 75 s: down")]
+)
+async def test_node_that_loses_power_fails_its_update(
+    stand_in: StandInNode, capsys: pytest.CaptureFixture[str], has_rebooted: bool, error: str
+) -> None:
+    def status(version: str, attempt: UpdateAttempt) -> UpdateStatus:
+        return UpdateStatus(running_version=version, boot_version=version, last_attempt=attempt)
+
+    def peer_statuses() -> Iterator[UpdateStatus]:
+        yield status(OLD, UpdateAttempt())
+        request = msgspec.json.decode(peer.changes()[0].removeprefix("POST /update "), type=UpdateRequest)
+        for steps in (("one",), ("one",), ("one", "two")):
+            yield status(OLD, UpdateAttempt(id=request.id, outcome="running", steps=steps))
+        if has_rebooted:
+            yield status(OLD, UpdateAttempt())
+
+    statuses = peer_statuses()
+    peer = await stand_in.add_peer("b", {"GET /update": lambda: next(statuses, Unavailable("down"))})
+    stand_in.api.responses["GET /update"] = status(NEW, UpdateAttempt())
+    rosters.write(stand_in.config, Roster(nodes={"b": Node(id="b", address="192.0.2.2")}))
+    await stand_in.store.put(updates.CLUSTER_VERSION_KEY, NEW.encode())
+    await stand_in.register("b", ttl_s=10)
+    with pytest.raises(Internal, match=f"^the update of b to version {NEW} failed: {error}$"):
+        await ClusterUpdate(stand_in.config, stand_in.store).update_cluster([])
+    assert capsys.readouterr().out.splitlines() == [f"a already runs version {NEW}", "b: one", "b: two"]
+    assert bool(await updates.host_lease(stand_in.store, "b")) == has_rebooted

@@ -2,18 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
 from discovery.client import Store
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.cli.update import ClusterUpdate
 from hostd.config import load
-from hostd.node import identity, self_update
-from hostd.node.updates import is_needed_for_quorum
+from hostd.node import discovery_process, identity, self_update, updates
+from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus, is_needed_for_quorum
+from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
+from tests.support.virtual_time import real_time
+from tests.support.waiting import async_wait_until
 
 REPO_ROOT = Path(__file__).parents[3]
 
@@ -52,3 +60,99 @@ async def test_update_on_a_removed_node_reports_the_removal(tmp_path: Path) -> N
     async with Store(f"unix://{config.discovery_socket}") as store:
         with pytest.raises(Unavailable, match="Node a was removed"):
             await ClusterUpdate(config, store).update_cluster([])
+
+
+async def test_one_update_runs_at_a_time_from_the_boot_version_and_its_death_is_reported(stand_in: StandInNode) -> None:
+    config, fifo = stand_in.config, stand_in.directory / "fifo"
+    stand_in.install(running=NEW, boot=OLD)
+    os.mkfifo(fifo)
+    write_script(self_update.version_dir(OLD) / "bin/python3", f'exec <{fifo}; echo "$*"; read line')
+    request = UpdateRequest(id="first", version_id=NEW)
+    with real_time():
+        with fifo.open("r+b", buffering=0):
+            for _ in range(2):
+                await updates.start(config, request)
+            await async_wait_until("the process runs", updates.log_path(config).read_text)
+            with pytest.raises(Conflict, match="already being updated"):
+                await updates.start(config, UpdateRequest(id="second", version_id=NEW))
+            attempt = UpdateAttempt(id="first", version_id=NEW, outcome="running")
+            assert await updates.status(config) == UpdateStatus(
+                running_version=NEW, boot_version=OLD, last_attempt=attempt
+            )
+        await async_wait_until("the update has failed", lambda: updates.last_attempt(config).outcome == "failed")
+    assert updates.last_attempt(config).error == "the update process was killed"
+    assert updates.log_path(config).read_text() == f"-I -m hostd.cli.switch {' '.join(config.flags())}\n"
+
+
+@pytest.mark.parametrize(
+    ("running", "boot", "voters", "outcome", "start_count", "is_pending"),
+    [
+        pytest.param(NEW, NEW, "a", "", 0, False, id="already updated"),
+        pytest.param(OLD, OLD, "abc", "rolled-back", 1, False, id="a rollback is final"),
+        pytest.param(OLD, OLD, "a", "failed", 2, True, id="a failure is retried after a minute"),
+        pytest.param(NEW, OLD, "abc", "", 0, True, id="the store waits for the other voters"),
+        pytest.param(NEW, OLD, "a", "rolled-back", 1, False, id="the store follows hostd"),
+    ],
+)
+async def test_node_catches_up_with_a_pending_update(
+    stand_in: StandInNode, running: str, boot: str, voters: str, outcome: str, start_count: int, is_pending: bool
+) -> None:
+    config, store = stand_in.config, stand_in.store
+    stand_in.install(running=running, boot=boot)
+    stand_in.set_store_status(voters)
+    starts_file = stand_in.end_updates_with(outcome)
+    updates.save_attempt(config, UpdateAttempt(id="earlier", version_id=NEW, outcome="rolled-back"))
+    stand_in.start(updates.catch_up(config))
+    cluster_version = await async_wait_until("it is recorded", lambda: store.get(updates.CLUSTER_VERSION_KEY))
+    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config)
+    await store.put(key, NEW.encode())
+    await asyncio.sleep(70)
+    assert (len(starts_file.read_text()), bool(await store.get(key))) == (start_count, is_pending)
+    assert (cluster_version.value.decode(), updates.last_attempt(config).version_id) == (boot, NEW)
+
+
+async def test_pending_update_that_is_withdrawn_is_not_retried(stand_in: StandInNode) -> None:
+    stand_in.install(running=OLD, boot=OLD)
+    starts_file = stand_in.end_updates_with("failed")
+    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(stand_in.config)
+    await stand_in.store.put(key, NEW.encode())
+    stand_in.start(updates.catch_up(stand_in.config))
+    await asyncio.sleep(30)
+    await stand_in.store.delete(key)
+    await asyncio.sleep(60)
+    assert len(starts_file.read_text()) == 1
+
+
+@contextmanager
+def process_of(version: str) -> Iterator[int]:
+    """Run a process whose command line names the interpreter of a version."""
+    python, pipe = self_update.version_dir(version) / "bin/python3", subprocess.PIPE
+    with subprocess.Popen([python, "-c", "echo; read line"], executable="sh", stdin=pipe, stdout=pipe) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        yield process.pid
+
+
+async def test_store_runs_the_boot_version_until_the_running_one_is_the_candidate(stand_in: StandInNode) -> None:
+    stand_in.install(running=NEW, boot=OLD)
+    config, supervisor = stand_in.config, discovery_process.DiscoveryProcess(stand_in.config, cast(Any, None))
+    with process_of(OLD) as supervisor.pid:
+        for candidate, version in (("", OLD), ("2" * 12, OLD), (NEW, NEW)):
+            if candidate:
+                self_update.store_candidate_file(config).write_text(candidate)
+            assert discovery_process.command(config)[0] == f"{stand_in.directory}/programs/{version}/bin/python3"
+            assert supervisor.has_current_settings() == (version == OLD)
+
+
+async def test_spawner_is_outdated_only_if_its_source_differs(stand_in: StandInNode) -> None:
+    stand_in.install(running=NEW, boot=OLD)
+    for version in (OLD, NEW):
+        for name in self_update.SPAWNER_FILES:
+            write_script(self_update.version_dir(version) / "source" / name, "")
+    old_file = self_update.version_dir(OLD) / "source" / self_update.SPAWNER_FILES[-1]
+    with process_of(OLD) as old_pid, process_of(NEW) as new_pid:
+        assert not self_update.is_spawner_outdated(old_pid)
+        old_file.write_text("changed")
+        assert (self_update.is_spawner_outdated(old_pid), self_update.is_spawner_outdated(new_pid)) == (True, False)
+        old_file.unlink()
+        assert self_update.is_spawner_outdated(old_pid)

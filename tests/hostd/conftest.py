@@ -1,0 +1,27 @@
+"""The fixture `stand_in`, for the code that talks to a node's daemons. Its tests run on virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.hostd.stand_in import StandInNode
+from tests.support.virtual_time import VirtualTimeLoop
+
+
+def pytest_asyncio_loop_factories(item: pytest.Function) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    return {"loop": VirtualTimeLoop if "stand_in" in item.fixturenames else asyncio.new_event_loop}
+
+
+@pytest.fixture
+async def stand_in(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> AsyncIterator[StandInNode]:
+    with tempfile.TemporaryDirectory(prefix="si-", dir="/tmp") as name:  # a socket's path is limited to 107 bytes
+        async with AsyncExitStack() as stack:
+            node = StandInNode(Path(name), stack, monkeypatch, capsys)
+            await node.open()
+            yield node
