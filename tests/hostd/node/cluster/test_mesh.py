@@ -11,6 +11,7 @@ from discovery.wire.errors import Conflict, Unavailable
 from hostd import config
 from hostd.node.cluster import mesh
 from hostd.types import Node
+from tests.hostd.stand_in import StandInNode
 
 NODES_BY_ID = {id: Node(id=id, address=address) for id, address in (("a", "10.9.0.1"), ("b", "10.9.0.3"))}
 
@@ -49,3 +50,30 @@ def test_node_behind_nat_uses_its_observed_endpoint(
     configured_endpoint: str, observed_endpoint: str, expected: str
 ) -> None:
     assert mesh.endpoint(configured_endpoint, observed_endpoint) == expected
+
+
+async def test_peers_are_configured_and_a_learned_endpoint_is_kept(stand_in: StandInNode) -> None:
+    stand_in.configure(bridge="absent", mesh_mtu_bytes=1300)
+    settings, calls_file, network = stand_in.config, stand_in.directory / "calls", IPv4Network("10.9.0.0/24")
+    stand_in.add_program(
+        "wg", f"case $1 in show) printf 'B\\t9.9.9.9:1\\nC\\t(none)';; syncconf) cat >>{calls_file};; esac"
+    )
+    for program in ("wg-quick", "ip"):
+        stand_in.add_program(program, f'echo "{program} $*" >>{calls_file}')
+    settings.tls_dir.mkdir()
+    settings.mesh_key.write_text("secret")
+    nodes = {
+        id: Node(id=id, address=f"10.9.0.{number}", mesh_key=id.upper(), endpoint=f"192.0.2.{number}:1")
+        for number, id in enumerate("abc", 1)
+    }
+    assert mesh.is_up(settings)
+    mesh.save_address(settings, network[1], network)
+    assert (mesh.is_up(settings), await mesh.create(settings, nodes)) == (False, False)
+    await mesh.ensure(settings, nodes)
+    assert (settings.run_dir / "absentwg.conf").read_text() == "[Interface]\nAddress = 10.9.0.1/24\n"
+    assert calls_file.read_text().splitlines() == [
+        f"wg-quick up {settings.run_dir}/absentwg.conf", "ip link set absentwg mtu 1300",
+        "[Interface]", "PrivateKey = secret", "ListenPort = 51820",
+        "[Peer]", "PublicKey = B", "AllowedIPs = 10.9.0.2", "PersistentKeepalive = 25",
+        "[Peer]", "PublicKey = C", "AllowedIPs = 10.9.0.3", "PersistentKeepalive = 25", "Endpoint = 192.0.2.3:1",
+    ]  # fmt: skip
