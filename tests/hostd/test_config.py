@@ -41,6 +41,14 @@ def test_flags_reproduce_all_settings(tmp_path: Path) -> None:
         ("host_ip", "300.1.1.1"),
         ("nat_backend", "pf"),
         ("port_low", "0"),
+        ("port_low", "15955"),
+        ("port_high", "57000"),
+        ("api_listen", "host:65536"),
+        ("api_listen", "example.com:1113"),
+        ("discovery_listen", "gateway:0"),
+        ("discovery_listen", "host:1111"),
+        ("mesh_mtu_bytes", "575"),
+        ("store", "https://192.0.2.9:2379"),
         ("cgroup_parent", "../x"),
         ("run_dir", "/run/" + "x" * 120),
     ],
@@ -48,6 +56,13 @@ def test_flags_reproduce_all_settings(tmp_path: Path) -> None:
 def test_invalid_value_is_rejected_with_the_name_of_the_setting(tmp_path: Path, name: str, value: str) -> None:
     with pytest.raises(Invalid, match=name):
         config.load({name: value}, file=tmp_path / "none")
+
+
+def test_external_store_needs_tls_and_is_closed_to_jobs(tmp_path: Path) -> None:
+    flags = {"store": "https://one:2379/, https://two:2380", "store_ca": "ca.pem", "store_cert": "client.pem"}
+    assert config.load(flags, file=tmp_path / "none").ports_closed_to_jobs == (1111, 1113, 2379, 2380, 4001)
+    with pytest.raises(Invalid, match="https://HOST:PORT"):
+        config.load(flags | {"store": "https://one:2379,http://two:2379"}, file=tmp_path / "none")
 
 
 def test_inverted_port_range_is_rejected(tmp_path: Path) -> None:

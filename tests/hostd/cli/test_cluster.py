@@ -1,4 +1,4 @@
-"""The databases that `hostd drain` waits for, and the volumes that `hostd remove` protects."""
+"""`hostd drain`, `hostd tag` and `hostd remove`, and the data that they protect."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from hostd.cli import cluster
 from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.errors import NodeHasVolumes
-from hostd.types import APP_VOLUMES_PREFIX, REDUNDANT_VOLUMES_KEY, VolumeRecord
+from hostd.types import APP_VOLUMES_PREFIX, REDUNDANT_VOLUMES_KEY, Node, NodeStatus, Port, VolumeMount, VolumeRecord
 from tests.discovery.conftest import DaemonProcess
+from tests.hostd.stand_in import StandInNode, make_job
 
 
 async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
@@ -52,3 +53,55 @@ async def test_drain_waits_until_the_member_on_the_node_is_a_standby(
             assert ("volume reset" in refusal.value.hint, "pg promote" in refusal.value.hint) == (True, False)
     finally:
         process.kill()
+
+
+async def test_drain_lists_the_jobs_that_stay_and_undrain_and_tag_change_only_their_field(
+    stand_in: StandInNode,
+) -> None:
+    node, web = Node(id="b", address="192.0.2.2", tags={"rack": "1", "ssd": "true"}), {"type": "web"}
+    await stand_in.records.add(node)
+    await stand_in.add_database("b")
+    jobs = [
+        make_job("moves", labels=web, ports=(Port(), Port(number=80, is_shared=True))),
+        make_job("impostor", labels={"type": "member-0"}),
+        make_job("global", labels=web | {"scope": "global"}),
+        make_job("once"),
+        make_job("member", labels={"type": "member-0", "app": "pg"}, store_prefixes=("/pg/",)),
+        make_job("files", labels=web, volumes=(VolumeMount(name="data", path="/data"),)),
+        make_job("mail", labels=web, ports=(Port(number=25),)),
+    ]
+    await stand_in.add_peer("b", {"GET /jobs": jobs})
+    lines = (await stand_in.hostd("drain b")).stdout.splitlines()
+    assert lines[1].startswith("pg has no other member. It stays on b")
+    assert dict(line.split(maxsplit=1) for line in lines[3:]) == {
+        "global": "runs on every node",
+        "once": "one-off job, runs to completion",
+        "member": "database member; a standby is replaced if there is a spare node",
+        "files": "its volume at /data is on this node",
+        "mail": "has the fixed port 25",
+    }
+    assert (await stand_in.hostd("tag b rack= gpu=1")).stdout == "gpu=1 ssd=true\n"
+    node = msgspec.structs.replace(node, tags={"gpu": "1", "ssd": "true"})
+    assert await stand_in.records.list() == [msgspec.structs.replace(node, is_draining=True)]
+    await stand_in.hostd("undrain b")
+    assert await stand_in.records.list() == [node]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "evacuation_status", "status", "requests"),
+    [("b", 0, 0, ["DELETE /nodes/b"]), ("b", 1, 75, []), ("b --force", 1, 0, ["DELETE /nodes/b?force=1"])],
+)
+async def test_node_is_removed_only_after_its_blobs_are_copied_or_by_force(
+    stand_in: StandInNode,
+    monkeypatch: pytest.MonkeyPatch,
+    arguments: str,
+    evacuation_status: int,
+    status: int,
+    requests: list[str],
+) -> None:
+    directory = stand_in.directory
+    stand_in.api.responses["GET /nodes"] = [NodeStatus(id=id, address="192.0.2.1") for id in "ab"]
+    stand_in.add_program("hostd-blobstore", f'echo "$*" >{directory}/arguments; exit {evacuation_status}')
+    monkeypatch.setattr("sys.argv", [f"{directory}/bin/hostd"])
+    assert ((await stand_in.hostd(f"remove {arguments}")).status, stand_in.api.changes()) == (status, requests)
+    assert (directory / "arguments").read_text() == f"--run-dir {directory} evacuate -- b\n"

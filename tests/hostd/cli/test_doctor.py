@@ -97,3 +97,30 @@ def test_node_that_lost_its_list_of_nodes_does_not_claim_that_all_respond() -> N
     (finding,) = diagnose(replace(report, nodes=report.nodes[:1]))
     assert "nodes.json" in finding.hint
     assert "Every node responds" not in finding.hint
+
+
+def test_reachable_node_is_checked_for_its_registration_network_and_clock_probes() -> None:
+    view = store_view("ab")
+    report = cluster_report({"a": 0, "c": 0}, a=view, b=view, c=view)
+    local_report = replace(report.local_report, network_problems=("no forwarding",))
+    report = replace(report, reports=report.reports | {"a": local_report})
+    assert finding_kinds(report) == [("network", "a"), ("network", "b"), ("store", "c")]
+    assert [(row.is_up, row.conditions) for row in node_rows(report)][1:] == [(True, ("network",)), (False, ("store",))]
+
+
+def test_missing_platform_service_is_a_finding() -> None:
+    view = store_view(services=store_view().services | {"controller": ()}, controller_leader="")
+    findings = diagnose(cluster_report(a=view, b=view, c=view))
+    assert [(finding.kind, finding.app) for finding in findings] == [("service", "controller")]
+
+
+@pytest.mark.parametrize(
+    ("view", "text"),
+    [
+        (None, "The store is unavailable"),
+        (store_view(is_external=True), "The store is external"),
+        (store_view(members=(StoreMember(id="a", is_voter=False), StoreMember(id="b"))), "Node b has the only vote"),
+    ],
+)
+def test_fault_tolerance_is_not_counted_without_several_voters(view: StoreView | None, text: str) -> None:
+    assert fault_tolerance(cluster_report(a=view)).startswith(text)

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any, cast
 
 import pytest
 
 from hostd import config
-from hostd.node.checks import disk_condition, memory_condition
+from hostd.conditions import Conditions
+from hostd.node.checks import NodeChecks, disk_condition, memory_condition
 from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types import MIB, Condition, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
+from tests.hostd.stand_in import StandInNode
 from tests.support.disks import fill_completely, mount_real_disk
-from tests.support.waiting import wait_until
+from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, sh, up_node
 
 needs_root = pytest.mark.needs_root
@@ -75,6 +79,49 @@ def test_job_that_thrashes_within_its_own_limit_is_not_memory_pressure() -> None
         is None
     )
     assert memory_condition("a", MemoryCapacity(4096 * MIB, 400 * MIB), 80, had_oom_kill=False, previous_condition=None)
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "available_mib", "stalled_percent", "is_set", "stays_set"),
+    [(1000, 49, 0, True, True), (1000, 51, 0, False, True), (1000, 71, 0, False, False), (1000, 140, 6, False, True),
+     (1000, 140, 11, True, True), (100_000, 1025, 0, False, False)],
+)  # fmt: skip
+def test_memory_condition_clears_later_than_it_is_set(
+    size_mib: int, available_mib: int, stalled_percent: int, is_set: bool, stays_set: bool
+) -> None:
+    memory = MemoryCapacity(size_mib * MIB, available_mib * MIB)
+    for previous_condition, is_expected in ((None, is_set), (Condition("memory", ""), stays_set)):
+        condition = memory_condition(
+            "a", memory, stalled_percent, had_oom_kill=False, previous_condition=previous_condition
+        )
+        assert bool(condition and condition.blocks_placement) == is_expected
+
+
+async def test_oom_kill_is_memory_pressure_for_a_while(stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    conditions = Conditions("a")
+    checks = NodeChecks(stand_in.config, cast(Any, None), conditions)
+    monkeypatch.setattr(checks, "memory", lambda: MemoryCapacity(4096 * MIB, 4096 * MIB))
+    checks.record_host_oom_kill()
+    stand_in.start(checks.watch_resources())
+    samples = []
+    for delay_s in (0, 5, 9, 6):
+        await asyncio.sleep(delay_s)
+        samples.append(conditions.has("memory"))
+    assert samples == [False, True, True, False], "one sample alone must not set the condition"
+
+
+async def test_store_failure_blocks_placement_only_after_the_grace_period(stand_in: StandInNode) -> None:
+    conditions, lease_error = Conditions("a"), ""
+    stand_in.start(NodeChecks(stand_in.config, cast(Any, None), conditions).watch_store(lambda: lease_error))
+    for _ in range(2):
+        stand_in.set_quorum(False)
+        await asyncio.sleep(5)
+        assert not conditions.has("store")
+        assert (await async_wait_until("it is set", lambda: conditions.get("store"), 10)).blocks_placement
+        stand_in.set_quorum(True)
+        await async_wait_until("it is cleared", lambda: not conditions.has("store"), 5)
+    lease_error = "cannot renew the lease"
+    assert lease_error in (await async_wait_until("it is set", lambda: conditions.get("store"), 10)).message
 
 
 @needs_root

@@ -1,0 +1,101 @@
+"""The requests that commands send, and what they print of the responses."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+from msgspec.structs import replace
+
+from discovery.wire import clock
+from discovery.wire.errors import Unavailable
+from hostd.types import MIB, DiskUsageEntry, JoinToken, RemovedObject, Volume, VolumeSnapshot
+from tests.hostd.cli.test_doctor import cluster_report, store_view
+from tests.hostd.stand_in import StandInNode, make_job
+
+WEB_JOB = replace(make_job("web", env={"KEY": "secret"}), ip="10.0.0.2", ports=(80, 443))
+OOM_JOB = replace(make_job("hog", "crashed"), end_reason="oom", exit_status=137, created_at=clock.now_s() - 9000)
+VOLUME = Volume(name="data", path="/data", used_by=("web",), size_bytes=64 * MIB)
+SNAPSHOT = VolumeSnapshot(volume="data", name="old", created_at=0, frozen_job_ids=("web",))
+RESPONSES: dict[str, Any] = {
+    "GET /jobs": [WEB_JOB, OOM_JOB],
+    "GET /jobs/web": WEB_JOB,
+    "POST /jobs/web/stop": WEB_JOB,
+    "GET /volumes": [VOLUME],
+    "POST /volumes/data/resize": VOLUME,
+    "GET /volumes/data/snapshots": [SNAPSHOT],
+    "PUT /volumes/data/snapshots/old": SNAPSHOT,
+    "GET /df": [DiskUsageEntry(kind="logs", count=3, size_bytes=2 * MIB, reclaimable_bytes=MIB)],
+    "POST /gc": [RemovedObject(kind="log", name=name, size_bytes=MIB) for name in "xy"],
+    "POST /tokens": JoinToken(url="", secret="", expires_at=0, command="curl | sh"),
+}
+
+
+def last_line(text: str) -> str:
+    """Return the last line, with `|` between the cells of a table."""
+    return re.sub(" {2,}", "|", text.rstrip("\n").rpartition("\n")[2].strip())
+
+
+COMMANDS = [
+    ("ps -l app=shop", "GET /jobs?label=app%3Dshop&active", "hog|crashed (oom)|2h|-|-|137|/bin/true"),
+    ("ps --all", "GET /jobs", "hog|crashed (oom)|2h|-|-|137|/bin/true"),
+    ("stop web", "POST /jobs/web/stop?wait=", "web stopped"),
+    ("kill web", 'POST /jobs/web/signal {"number":9}', ""),
+    ("prune", "GET /jobs, DELETE /jobs/hog", "hog removed"),
+    ("prune web", "DELETE /jobs/web", "web removed"),
+    ("volume list", "GET /volumes", "data|-|64.0 MiB|web|/data"),
+    ("volume remove data", "DELETE /volumes/data", "volume data removed"),
+    ("volume resize data 64", f"POST /volumes/data/resize?size_bytes={64 * MIB}", "volume data resized to 64.0 MiB"),
+    ("volume snapshots data", "GET /volumes/data/snapshots", "data|old|-"),
+    ("volume restore data old", "POST /volumes/data/snapshots/old/restore", "volume data restored from snapshot old"),
+    ("volume remove-snapshot data old", "DELETE /volumes/data/snapshots/old", "snapshot old of volume data removed"),
+    ("df", "GET /df", "logs|3|2.0 MiB|1.0 MiB"),
+    ("gc --dry-run", "POST /gc?dry_run=", "2.0 MiB would be freed"),
+    ("gc --pressure", "POST /gc?pressure=", "2.0 MiB freed"),
+    ("token --valid-for 30m", 'POST /tokens {"valid_s":1800}', "curl | sh"),
+    ("token --cloud-init", 'POST /tokens {"valid_s":3600}', '- "curl | sh"'),
+    ("discovery members", "GET /status", "a|-|leader"),
+    ("discovery demote b", "POST /members/b/demote", "b does not vote until it is promoted"),
+    ("discovery demote b --remove", "POST /members/b/remove", "b is no longer a member"),
+]
+
+
+async def test_each_command_sends_its_request_and_prints_the_result(stand_in: StandInNode) -> None:
+    stand_in.api.responses = RESPONSES
+    requests = stand_in.api.requests = stand_in.raft.requests
+    for command, expected_requests, expected_line in COMMANDS:
+        requests.clear()
+        result = await stand_in.hostd(command)
+        assert (result.status, ", ".join(requests), last_line(result.stdout)) == (0, expected_requests, expected_line)
+
+
+async def test_environment_is_masked_unless_it_is_requested(stand_in: StandInNode) -> None:
+    stand_in.api.responses = RESPONSES
+    for command in ("ps --json", "inspect web"):
+        assert '"KEY": "***"' in (await stand_in.hostd(command)).stdout
+        assert '"KEY": "secret"' in (await stand_in.hostd(f"{command} --env")).stdout
+
+
+async def test_doctor_and_nodes_report_a_node_that_is_down(stand_in: StandInNode) -> None:
+    responses = stand_in.api.responses
+    responses["GET /cluster/report"] = cluster_report(a=store_view(), b=store_view(), c=store_view())
+    assert await stand_in.hostd("doctor") == (0, "No problems found.\n", "")
+    report = cluster_report(a=store_view("ab"), b=store_view("ab"))
+    usage = {"disk_bytes": 2**32, "disk_free_bytes": 2**30, "memory_bytes": 2**31, "memory_available_bytes": 2**30}
+    responses["GET /cluster/report"] = replace(
+        report,
+        nodes=(replace(report.nodes[0], is_draining=True, tags={"ssd": "true"}), *report.nodes[1:]),
+        reports=report.reports | {"a": replace(report.local_report, **usage)},
+    )
+    result = await stand_in.hostd("doctor")
+    assert (result.status, result.stdout.splitlines()[0]) == (1, "- Node c (192.0.2.1) is down.")
+    lines = list(map(last_line, (await stand_in.hostd("nodes")).stdout.splitlines()))
+    assert lines[1] == "a|192.0.2.1|draining|leader|1|75% of 4.0G|50% of 2.0G|0|-|ssd=true"
+    assert lines[3:6] == ["c|192.0.2.1|down|voter|-|-|-|-|-|-", "", "The controller leader is on node b."]
+    responses["GET /cluster/report"] = Unavailable("hostd is starting")
+    result = await stand_in.hostd("doctor --json")
+    assert (result.status, [(item["kind"], item["node"]) for item in json.loads(result.stdout)]) == (
+        1,
+        [("node-down", "a")],
+    )

@@ -1,0 +1,71 @@
+"""The cluster report that `hostd doctor` and `hostd nodes` interpret."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+
+from discovery.types import Instance
+from discovery.wire.errors import Unavailable
+from hostd.conditions import Conditions
+from hostd.host.report import cluster_report, node_report
+from hostd.runtime.cgroup.tree import MemoryCapacity
+from hostd.types import CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX, Condition, Node, NodeReport, Roster
+from tests.hostd.stand_in import StandInNode
+
+
+def context_of(node: StandInNode, node_ids: str) -> Any:
+    async def find_problems() -> tuple[str, ...]:
+        return ()
+
+    roster = Roster(nodes={id: Node(id=id, address="192.0.2.1") for id in node_ids})
+    return SimpleNamespace(
+        config=node.config,
+        checks=SimpleNamespace(memory=lambda: MemoryCapacity(8, 3)),
+        records=SimpleNamespace(active=list),
+        conditions=Conditions("a"),
+        network=SimpleNamespace(find_problems=find_problems),
+        peer_prober=SimpleNamespace(clock_offsets_s=lambda: {"b": 2.0}),
+        cluster=SimpleNamespace(membership=SimpleNamespace(roster=roster)),
+    )
+
+
+async def test_report_has_the_nodes_that_respond_under_their_own_name_and_the_store(stand_in: StandInNode) -> None:
+    for node_id, response in (
+        ("b", NodeReport(host_id="b", version="1")),
+        ("c", NodeReport(host_id="x", version="1")),
+        ("d", Unavailable("starting")),
+    ):
+        await stand_in.add_peer(node_id, {"GET /report": response})
+    for node_id in "ab":
+        meta = {"host_id": node_id, "job_id": f"job-{node_id}"}
+        await stand_in.services.register(
+            Instance(service="controller", id=f"job-{node_id}", host="192.0.2.1", port=1, meta=meta)
+        )
+    await stand_in.register("a")
+    problem = Condition("app-failing", "web keeps failing")
+    await stand_in.store.put(PROBLEMS_PREFIX + "apps", msgspec.json.encode([problem]))
+    await stand_in.store.put(CONTROLLER_LEADER_KEY, b"job-b")
+    report = await cluster_report(context_of(stand_in, "dcba"))
+    assert ([node.id for node in report.nodes], sorted(report.reports)) == (list("abcd"), ["a", "b"])
+    local_report, store = report.local_report, report.local_report.store
+    assert (local_report.memory_bytes, local_report.memory_available_bytes, local_report.clock_offsets_s) == (
+        8,
+        3,
+        {"b": 2},
+    )
+    assert store is not None
+    assert (store.controller_leader, store.problems, store.is_external) == ("b", (problem,), False)
+    assert [store.services[name] for name in ("hostd", "controller", "router")] == [("a",), ("a", "b"), ()]
+
+
+async def test_cached_or_unreadable_store_is_reported_as_an_error(stand_in: StandInNode) -> None:
+    context = context_of(stand_in, "a")
+    stand_in.set_store_status("a", role="agent", is_connected=False, upstream_address="etcd")
+    report = await node_report(context)
+    assert (report.store, report.store_error) == (None, "the external store at etcd is not responding")
+    stand_in.set_quorum(False)
+    report = await node_report(context)
+    assert (report.store, report.store_error) == (None, "no response in 3 s")
