@@ -10,7 +10,7 @@ import socket
 import struct
 import subprocess
 from collections.abc import Iterator
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 from typing import Any
 
@@ -249,3 +249,16 @@ def test_namespace_helpers_identify_namespaces() -> None:
     assert namespaces.inode(inner_fd) == namespaces.inode(fds.netns_fd)
     for fd in (*fds, current_fd, inner_fd):
         namespaces.close(fd)
+
+
+async def test_uplinks_and_routed_networks_exclude_internal_devices_and_wide_routes() -> None:
+    async with open_links() as links:
+        for number, name in enumerate(("docker0", "public0", "jobs0")):
+            await links.ensure_bridge(name, IPv4Interface(f"10.9.{number}.1/24"), 1500)
+        for network in ("128.0.0.0/7", "11.0.0.0/8"):
+            topology.ip("route", "add", network, "via", topology.MEMBER_IP)
+        uplinks = await links.uplinks(["10.9.1.1", "10.9.2.1"], "jobs")
+        assert uplinks & {"lo", "up0", "docker0", "public0", "jobs0"} == {"up0", "public0"}
+        networks = {str(network) for network in await links.routed_networks("jobs0")}
+        assert networks & {"128.0.0.0/7", "11.0.0.0/8", "10.9.0.0/24", "10.9.2.0/24"} == {"11.0.0.0/8", "10.9.0.0/24"}
+        assert [await links.device_network(name) for name in ("jobs0", "none")] == [IPv4Network("10.9.2.0/24"), None]

@@ -10,7 +10,17 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.client import Store
-from router.client import Routes, decode_route, encode_route, find_conflict, route_key, validate_route
+from router.client import (
+    Routes,
+    cluster_suffix,
+    covers_alias_domain,
+    decode_route,
+    encode_route,
+    find_conflict,
+    host_names,
+    route_key,
+    validate_route,
+)
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists
 from router.types import BasicAuthUser, EdgeSettings, Route
 from tests.router.helpers import (
@@ -20,6 +30,7 @@ from tests.router.helpers import (
     port_route,
     running_discovery,
 )
+from tests.support.memory_store import memory_discovery
 
 
 def http_route(domain: str, path: str = "/") -> Route:
@@ -57,6 +68,7 @@ def test_reserved_and_invalid_tcp_ports_are_rejected(port: int) -> None:
     [
         (port_route("udp", 53), "DNS"),
         (port_route("udp", 443), "HTTP/3"),
+        (port_route("tcp", 3000, proxy_token="ab)"), "not hexadecimal"),
         (port_route("udp", 51820), "WireGuard"),
         (port_route("udp", 3000, domain="a.test"), "cannot have a domain"),
         (port_route("udp", 3000, proxy_protocol="v2"), "cannot have the PROXY protocol"),
@@ -127,6 +139,11 @@ def test_host_is_normalized_as_in_rfc_3986(domain: str, expected: str) -> None:
         {"domain": "a%0a.test"},
         {"domain": "☃\u200d.test"},
         {"hsts_max_age_s": -1},
+        {"hsts_max_age_s": 11 * 366 * 86400},
+        {"service": ""},
+        {"allowed_networks": ("::1",) * 101},
+        {"basic_auth": (BasicAuthUser(username="a", digest="0" * 64),) * 101},
+        {"basic_auth": (BasicAuthUser(username="a\n", digest="0" * 64),)},
         {"redirect_host": "A.test."},
         {"redirect_host": "*.b.test"},
         {"redirect_host": "https://b.test/"},
@@ -192,3 +209,68 @@ def test_version_0_2_0_reads_a_route_unless_it_has_a_newer_option() -> None:
         assert json.loads(encode_route(route)).keys() <= old_fields
         assert json.loads(encode_route(replace(route, allowed_networks=("::1/128",)))).keys() - old_fields
         assert decode_route(json.dumps({name: getattr(route, name) for name in old_fields}).encode()) == route
+
+
+SETTINGS = EdgeSettings(domain="c.test", alias_domains=("localhost", "a.old.test"), previous_domains=("a.old.test",))
+
+
+@pytest.mark.parametrize(
+    ("existing", "domain", "is_default", "is_conflict"),
+    [
+        ({"x.c.test": "other"}, "x.localhost", False, True),
+        ({"x.a.old.test": "other"}, "x.c.test", True, True),
+        ({"x.c.test": "other"}, "x.10-0-0-1.sslip.io", False, True),
+        ({"x.c.test": "other"}, "y.localhost", False, False),
+        ({"x.localhost": "other"}, "*.c.test", False, True),
+        ({"x.a.old.test": "other"}, "*.old.test", False, True),
+        ({"xc.test": "other"}, "*.c.test", False, False),
+        ({"*.c.test": "other"}, "x.c.test", False, True),
+        ({"*.c.test": "other"}, "x.c.test", True, False),
+        ({"*.c.test": "other", "x.c.test": "app"}, "x.localhost", False, False),
+        ({"*.c.test": "other", "y.c.test": "app"}, "x.localhost", False, True),
+        ({"x.localhost": "other", "x.c.test": "app"}, "x.c.test", False, False),
+    ],
+)
+def test_owner_of_a_name_owns_its_aliases_and_paths(
+    existing: dict[str, str], domain: str, is_default: bool, is_conflict: bool
+) -> None:
+    routes = [replace(http_route(name), owner=owner) for name, owner in existing.items()]
+    conflict = find_conflict(replace(http_route(domain, "/new/"), owner="app"), routes, SETTINGS, is_default=is_default)
+    assert conflict == (routes[0] if is_conflict else None)
+
+
+@pytest.mark.parametrize(
+    ("name", "aliases", "suffix", "covers_aliases"),
+    [
+        ("x.c.test", ("x.localhost", "x.a.old.test"), "c.test", False),
+        ("x.a.old.test", ("x.c.test", "x.localhost"), "a.old.test", False),
+        ("y.x.c.test", (), "c.test", False),
+        ("*.c.test", (), "c.test", False),
+        ("*.old.test", (), "", True),
+        ("a.old.test", (), "", False),
+        ("*.0.1.sslip.io", (), "", True),
+        ("*.10.0.0.1.sslip.io", (), "10.0.0.1.sslip.io", False),
+    ],
+)
+def test_only_names_directly_below_the_cluster_domain_have_aliases(
+    name: str, aliases: tuple[str, ...], suffix: str, covers_aliases: bool
+) -> None:
+    assert host_names(http_route(name), SETTINGS) == (name, *aliases)
+    assert (cluster_suffix(name, SETTINGS), covers_alias_domain(name, SETTINGS)) == (suffix, covers_aliases)
+
+
+async def test_routes_are_limited_per_app_and_kind_and_concurrent_changes_all_apply(tmp_path: Path) -> None:
+    async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
+        routes = Routes(store)
+        for index, (kind, owner) in enumerate((("udp", "a"), ("tcp", "b"), ("tcp", "a"))):
+            route = replace(port_route("tcp", 3000 - index), kind=kind, owner=owner, created_at=index)
+            await routes.add(route, count_max=1)
+        with pytest.raises(InvalidRoute, match="already has 1 TCP routes"):
+            await routes.add(port_route("tcp", 0, owner="a"), count_max=1)
+        assert [route.port for route in await routes.list("a")] == [3000, 2998]
+        assert [route.port for route in await routes.list(kind="tcp")] == [2999, 2998]
+        networks = ("::0:1", "::1/128")
+        await asyncio.gather(
+            routes.update(route.id, allowed_networks=networks), routes.update(route.id, balance="random")
+        )
+        assert await routes.get(route.id) == replace(route, allowed_networks=("::1/128",), balance="random")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import itertools
 import os
 import signal
@@ -18,8 +19,8 @@ import pytest
 from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.conditions import Conditions
-from hostd.types import Condition
-from router.client import ROUTES_PREFIX, Routes
+from hostd.types import ROUTED_PORTS_PREFIX, Condition
+from router.client import ROUTES_PREFIX, Routes, backend_ports, request_backend_ports
 from router.daemon import RouterDaemon
 from router.errors import RouteExists, RouteNotFound
 from router.expired import RETENTION_S, ExpiredInstances, has_expired
@@ -30,9 +31,11 @@ from tests.router.helpers import (
     backend,
     create_certificate_and_key,
     get,
+    port_route,
     running_discovery,
     wait_for_status,
 )
+from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
@@ -262,3 +265,29 @@ async def test_pushes_avoid_unhealthy_nodes_but_app_requests_do_not(short_dir: P
                 await services.register(await published_instances.get())
                 publish_task.cancel()
                 await wait_for_server_hosts(router, [expected, hosts])
+
+
+async def test_router_publishes_its_own_ports_and_reports_those_of_all_instances(
+    short_dir: Path, settings: HaproxySettings
+) -> None:
+    async with (
+        memory_discovery(short_dir) as discovery,
+        Store(discovery.address) as store,
+        Services(discovery.address) as services,
+    ):
+        route = await Routes(store).add(port_route("tcp", free_port()))
+        for service, port in (("web", 55001), ("unrouted", 55002)):
+            await services.register(Instance(id="1", service=service, host="127.0.0.1", port=port))
+        async with asyncio.TaskGroup() as group:
+            router = RouterDaemon(dataclasses.replace(settings, directory=short_dir), store, services, "10.0.0.1")
+            task = group.create_task(router.run())
+            item = await async_wait_until(
+                "the ports are published", lambda: store.get(ROUTED_PORTS_PREFIX + "10.0.0.1")
+            )
+            assert msgspec.json.decode(item.value) == [route.port]
+            await request_backend_ports(store, "new")
+            assert await async_wait_until("the router replies", lambda: backend_ports(store, "new")) == {
+                "10.0.0.1": {55001, 55002}
+            }
+            assert await backend_ports(store, "old") == {}
+            task.cancel()

@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from discovery.types import Instance
-from router.table import BackendServer, RoutingTable, backend_name, build_table, server_changes
-from router.types import Route
+from router.rules import RouteFlag
+from router.table import (
+    UNAVAILABLE_BACKEND,
+    BackendServer,
+    RoutingTable,
+    backend_name,
+    build_table,
+    server_changes,
+    without_reload,
+)
+from router.types import EdgeSettings, Route
 
 
 def route(
@@ -90,3 +100,46 @@ def test_server_changes_transform_any_servers_into_any_others(old: set[int], new
 
 def test_table_is_empty_without_routes() -> None:
     assert build_table([], {"web": [instance(1)]}) == RoutingTable()
+
+
+def test_table_without_a_reload_keeps_every_rule_and_reuses_only_compatible_backends() -> None:
+    unchanged, rebalanced, moved, removed = (route(id, f"{id}.test") for id in "abcd")
+    running = build_table([unchanged, rebalanced, moved, removed], {"web": [instance(1)]})
+    routes = [unchanged, replace(rebalanced, balance="random"), replace(moved, service="other")]
+    desired = build_table(routes, {"web": [instance(2)]}, settings=EdgeSettings(trusted_proxies=("::1", "bad")))
+    table = without_reload(running, desired, {backend.name for backend in running.backends})
+    assert [rule.backend for rule in table.http] == [
+        backend_name(unchanged),
+        backend_name(rebalanced),
+        UNAVAILABLE_BACKEND,
+    ]
+    server_ports = {backend.route_id: [server.port for server in backend.servers] for backend in table.backends}
+    assert server_ports == {"a": [2], "b": [2], "c": [], "d": []}
+    assert (table.settings, table.trusted_proxies, desired.trusted_proxies) == (desired.settings, (), ("::1/128",))
+
+
+@pytest.mark.parametrize(
+    ("protected", "others", "guarded_keys"),
+    [
+        ("a.test/admin/", ["a.test/", "b.test/x/"], {"a.test/admin/", "a.test/"}),
+        ("a.test/", ["a.test/public/"], {"a.test/", "a.test/public/"}),
+        ("x.y.a.test/admin/", ["*.a.test/"], {"x.y.a.test/admin/", "*.a.test/"}),
+        ("x.a.test/", ["*.a.test/"], set()),
+    ],
+)
+def test_routes_that_share_a_host_with_a_protected_path_are_guarded(
+    protected: str, others: list[str], guarded_keys: set[str]
+) -> None:
+    routes = [route(key, key[: key.index("/")], key[key.index("/") :]) for key in (protected, *others)]
+    routes[0] = replace(routes[0], allowed_networks=("::1/128",))
+    assert {rule.key for rule in build_table(routes, {}).http if RouteFlag.GUARDED in rule.flags} == guarded_keys
+
+
+def test_platform_service_gets_no_requests_without_a_ca_and_udp_instances_get_none_over_tcp() -> None:
+    routes, instances = (
+        [route("1", service="controller")],
+        {"controller": [instance(1), replace(instance(2), protocol="udp")]},
+    )
+    assert build_table(routes, instances).backends[0].servers == ()
+    (server,) = build_table(routes, instances, ca_pem="ca").backends[0].servers
+    assert (server.port, bool(server.tls_name)) == (1, True)
