@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Store
-from discovery.wire.errors import Internal, ServiceError
+from discovery.daemon import SETTINGS, run
+from discovery.wire.errors import Internal, Invalid, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess
 
@@ -205,3 +206,27 @@ def test_idle_daemon_uses_almost_no_cpu(process: DaemonProcess) -> None:
     before = cpu_ticks()
     time.sleep(3.0)
     assert cpu_ticks() - before <= 1  # 0.33 % of a core
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"tls_ca": "ca"}, "requires tls_ca and tls_cert"),
+        ({"tls_cert": "cert"}, "requires tls_ca and tls_cert"),
+        ({"initial_members": "a=a:1"}, "requires tls_ca and tls_cert"),
+        ({"tls_ca": "ca", "tls_cert": "cert", "raft_address": ":1"}, "invalid address ':1'"),
+        ({"tls_ca": "ca", "tls_cert": "cert", "initial_members": "b=b:1,c=c:x"}, "invalid address 'c:x'"),
+        ({"tls_ca": "ca", "tls_cert": "cert", "member_id": "a", "initial_members": "b=b:1, a=a:1"}, "lists a at a:1"),
+        ({"members": "https://a:1,b:1"}, "invalid URL 'b:1'"),
+        ({"members": "https://a:1", "tls_ca": "/missing", "tls_cert": "cert"}, "cannot load tls_ca"),
+    ],
+)
+async def test_inconsistent_settings_are_refused_before_any_file_is_created(
+    tmp_path: Path, options: dict[str, str], message: str
+) -> None:
+    paths = {"state_dir": tmp_path / "state", "socket": tmp_path / "run/d.sock"}
+    with pytest.raises(Invalid, match=message):
+        await asyncio.wait_for(
+            run({setting.name: setting.default for setting in SETTINGS} | paths | options), TIMEOUT_S
+        )
+    assert list(tmp_path.iterdir()) == []

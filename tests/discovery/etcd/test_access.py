@@ -342,3 +342,12 @@ def test_role_is_derived_from_the_certificate() -> None:
     }
     assert role_of(two_role_certificate) is NO_ACCESS
     assert role_of(certificate("job", "hostd:prefix:")).read_prefixes == ()
+
+
+async def test_only_the_controller_may_download_snapshots_or_change_members(api: TlsApi) -> None:
+    requests = [("GET", "/status"), ("GET", "/metrics"), ("GET", "/snapshot"), ("POST", "/members/b/promote?address=b")]
+    for role, expected in (("controller", [200, 200, 200, 400]), ("host", [200, 200, 403, 403]), ("job", [403] * 4)):
+        session = api.client(role=role, prefixes=["/"] if role == "job" else []).session
+        for (method, path), status in zip(requests, expected, strict=True):
+            async with session.request(method, path) as response:
+                assert response.status == status, (role, path)

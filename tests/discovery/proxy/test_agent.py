@@ -16,6 +16,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from discovery import daemon as discovery_daemon
 from discovery.client import compare_missing
 from discovery.daemon import Daemon
 from discovery.errors import Compacted, LeaseNotFound, ServiceNotFound, TransactionFailed
@@ -24,11 +25,13 @@ from discovery.etcd.access import Role
 from discovery.proxy import encode, mirror
 from discovery.proxy.agent import Agent
 from discovery.proxy.upstream import Upstream
+from discovery.raft import offline
 from discovery.store.operations import Compact, Operation, PutRequest, RangeRequest, RequestRefused, TxnOp
 from discovery.store.state import KeyValueState
-from discovery.types import Delete, Instance, Put, Service, ServiceMeta
-from discovery.wire.errors import DeadlineExceeded, ServiceError, Unavailable
+from discovery.types import Delete, Instance, Put, Service, ServiceMeta, StoreStatus
+from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
 from discovery.wire.http import server
+from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.client import ExtendedServices, ExtendedStore, Get
@@ -491,3 +494,60 @@ def test_concurrent_failovers_skip_only_the_dead_member() -> None:
     for _ in range(2):
         upstream.fail_over(dead_address)
         assert upstream.address != dead_address
+
+
+async def test_agent_checks_the_callers_role_before_it_forwards_with_its_own(agent: Agent, agent_address: str) -> None:
+    async with ExtendedStore(agent_address) as store:
+        own_lease, other_lease = await store.lease_grant(60), await store.lease_grant(60)
+        await store.put("/app/a", b"", lease=own_lease)
+        await store.put("/other/a", b"", lease=other_lease)
+    job = Role("job", (b"/app/",), (b"/app/",), may_lease=True)
+    for role, path, body, status in (
+        (job, "lease/leases", {}, 403),
+        (job, "lease/timetolive", {"ID": other_lease}, 403),
+        (job, "kv/lease/revoke", {"ID": other_lease}, 403),
+        (job, "lease/revoke", {"ID": own_lease}, 200),
+        (Role("read-only", (b"",)), "lease/grant", {"TTL": 60}, 403),
+        (Role("host", (b"",), may_lease=True), "kv/compaction", {"revision": 1}, 403),
+    ):
+        assert (await agent.gateway.handle(f"/v3/{path}", msgspec.json.encode(body), role))[0] == status, path
+    assert [record.key for record in agent.mirror.state.read(ALL_KEYS).records] == [b"/other/a"]
+
+
+async def test_daemon_in_agent_mode_serves_dns_and_snapshots_but_not_membership_changes(
+    address: str, tmp_path: Path
+) -> None:
+    socket, dns_port = tmp_path / "run/a.sock", free_port()
+    options = {
+        "members": f" {address}/",
+        "member_id": "host-9",
+        "socket": socket,
+        "dns_address": f"127.0.0.1:{dns_port}",
+    }
+    defaults = {setting.name: setting.default for setting in discovery_daemon.SETTINGS}
+    async with ExtendedStore(address) as store, ExtendedServices(address) as services:
+        await store.put("leased", b"1", lease=await store.lease_grant(60))
+        await services.register(Instance(id="i", service="web", host="10.0.0.1", port=1))
+        unleased_keys = [item.key.encode() for item in (await store.range("")).items if not item.lease]
+    async with asyncio.TaskGroup() as tasks, HttpClient(f"unix://{socket}") as client:
+        task = tasks.create_task(discovery_daemon.run(defaults | options))
+
+        async def connected_status() -> StoreStatus | None:
+            status = await client.request("GET", "/status", into=StoreStatus) if socket.exists() else None
+            return status if status and status.is_connected else None
+
+        status = await async_wait_until("the agent is connected", connected_status)
+        assert (status.role, status.member_id, status.upstream_address) == ("agent", "host-9", address)
+        assert (status.key_count, status.instance_count) == (len(unleased_keys) + 1, 1)
+        query = dns.message.make_query("web.discoverd", "A")
+        response = await async_wait_until("DNS answers", lambda: dns.asyncquery.tcp(query, "127.0.0.1", port=dns_port))
+        assert response.answer[0][0].address == "10.0.0.1"
+        (tmp_path / "snapshot").write_bytes(await client.request("GET", "/snapshot"))
+        state = offline.read_snapshot(tmp_path / "snapshot").state
+        assert ([record.key for record in state.read(ALL_KEYS).records], state.revision) == (
+            unleased_keys,
+            status.revision,
+        )
+        with pytest.raises(Invalid, match="an agent cannot"):
+            await client.request("POST", "/members/a/remove")
+        task.cancel()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,8 +13,11 @@ import pytest
 from discovery.client import Store
 from discovery.errors import Compacted
 from discovery.raft import offline
+from discovery.raft.membership import config as membership
+from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
-from discovery.store.operations import RangeRequest
+from discovery.store import codec
+from discovery.store.operations import RangeRequest, StateSnapshot
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http.sync_client import SyncHttpClient
@@ -227,3 +231,33 @@ async def test_agent_that_saw_lost_revisions_resyncs(store_process: DaemonProces
         )
         result = agent.mirror.state.read(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True))
         assert [record.key for record in result.records] == [b"a", b"b", b"c", b"d"]
+
+
+def test_program_gives_a_restored_or_forced_member_a_new_cluster(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    umask = os.umask(0o022)
+    request.addfinalizer(lambda: os.umask(umask))
+    directory, file = tmp_path / "state", tmp_path / "snapshot"
+    file.write_bytes(b"".join(snapshot.encode_file(5, 2, codec.encode_state(StateSnapshot(3, 3, [], [], [])))))
+
+    def run(*arguments: str) -> int:
+        return offline.main([*arguments, f"--state-dir={directory}"])
+
+    def cluster_id(expected_revision: int) -> int:
+        identity, (store, *position) = membership.read_identity(directory), offline.load_store(directory)
+        peer = membership.Peer("a", "a:1", identity.incarnation, is_voter=True)
+        assert store.membership == membership.Membership(identity.cluster_id, (peer,))
+        assert (store.state.revision, position) == (expected_revision, [5, 2])
+        return identity.cluster_id
+
+    assert (run("force"), run("force", "--on-next-start")) == (NotFound.exit_code, Conflict.exit_code)
+    directory.mkdir()
+    membership.save_identity(directory, membership.Identity("a", 1, cluster_id=7))
+    assert run("force", "--on-next-start") == NotFound.exit_code, "the member has lost its log"
+    assert (run("restore", str(file), "--address=a:1"), run("adopt")) == (0, 0)
+    restored_id = cluster_id(3 + offline.REVISION_BUMP)
+    assert (run("force"), run("force", "--on-next-start")) == (0, 0)
+    assert len({7, restored_id, cluster_id(3 + 2 * offline.REVISION_BUMP)}) == 3
+    assert directory.stat().st_mode & 0o077 == 0
+    assert offline.apply_pending(directory).endswith("state.before-3")
