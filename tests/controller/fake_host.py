@@ -659,7 +659,8 @@ class FakeHost:
             )
             await services.register(instance, lease=self.lease)
             self._is_registered = True
-            renewals = asyncio.create_task(self._renew_lease(store))
+            renewals = self._group.create_task(self._renew_lease(store))
+            self._tasks.append(renewals)
             try:
                 yield
             finally:
