@@ -32,8 +32,8 @@ class FailoverRig:
 
     def __init__(self, store: Store, directory: Path, group: asyncio.TaskGroup) -> None:
         self.id = secrets.token_hex(16)
-        self.upstream_ip: str | None = HOST_IPS[PRIMARY]
-        """The host from which a standby replicates. `None` if it refuses queries."""
+        self.upstream_ips: dict[int, str | None] = dict.fromkeys(STANDBYS, HOST_IPS[PRIMARY])
+        """The host from which each standby replicates. `None` if it refuses queries. A promoted one has no entry."""
         self.tasks: list[asyncio.Task[None]] = []
         self._store, self._group = store, group
         self._prefix = store_keys.patroni_prefix(self.id)
@@ -90,9 +90,12 @@ class FailoverRig:
         return {number for number, member in self.members.items() if not settings.replication_ca_file(member).exists()}
 
     async def show_primary_conninfo(self, env: Mapping[str, str], sql: str) -> str:
-        if self.upstream_ip is None:
+        number = int(Path(env["PGHOST"]).name)
+        if number not in self.upstream_ips:
+            return ""
+        if self.upstream_ips[number] is None:
             raise EngineFailed("the database system is starting up")
-        return f"user=replicator host={self.upstream_ip} port=5432"
+        return f"user=replicator host={self.upstream_ips[number]} port=5432"
 
     async def depose_primary(self) -> None:
         await self.start_revokers(*STANDBYS)
@@ -123,8 +126,11 @@ async def test_standbys_cannot_reconnect_to_a_deposed_primary_until_they_follow_
 
     await rig.elect(2)
     await asyncio.sleep(1)
+    assert rig.fenced_members() == {2, 3}
+    del rig.upstream_ips[2]
+    await asyncio.sleep(1)
     assert rig.fenced_members() == {3}
-    rig.upstream_ip = HOST_IPS[2]
+    rig.upstream_ips[3] = HOST_IPS[2]
     await asyncio.sleep(1)
     assert rig.fenced_members() == set()
     assert settings.replication_ca_file(rig.members[3]).read_text() == SECRETS.certificate
@@ -139,7 +145,7 @@ async def test_fences_are_lifted_if_the_old_primary_is_elected_again(rig: Failov
 
 async def test_standby_that_refuses_queries_stays_fenced_for_the_duration_of_the_lease(rig: FailoverRig) -> None:
     await rig.depose_primary()
-    rig.upstream_ip = None
+    rig.upstream_ips = {3: None}
     await rig.elect(2)
     await asyncio.sleep(settings.LEASE_TTL_S - 1)
     assert rig.fenced_members() == {3}

@@ -13,7 +13,8 @@ every standby first *fences* the old primary: it stops its WAL receiver and prev
 2. The primary's lease is revoked only after all other members have fenced it. It then gets no more acknowledgements.
 3. A standby is promoted only if it is at least as far ahead as enough listed standbys that one of them must have every
    acknowledged commit (Patroni's `quorum.py` proves the invariant).
-4. A standby lifts its fence only once it follows another primary, or the old primary holds the leader key again.
+4. A standby lifts its fence only once it is promoted or follows another primary, or the old primary holds the leader
+   key again. Winning the leader key is not enough, because the promotion comes later.
 
 The members agree on step 2 by two-phase commit. Each one votes by writing a key, and the first member that sees all
 votes records the decision to revoke. If a vote is missing for too long, the decision is to cancel, and the lease runs
@@ -53,6 +54,7 @@ _VOTE_TTL_S = 600
 _POLL_INTERVAL_S = 0.05
 _RETRY_DELAY_S = 0.2
 _REVOKE, _CANCEL = b"revoke", b"cancel"
+_UPSTREAM_SQL = "SELECT current_setting('primary_conninfo') WHERE pg_is_in_recovery()"
 _WAL_RECEIVER_TITLE = re.compile(rb"postgres: \S+: walreceiver")
 
 
@@ -131,11 +133,11 @@ class LeaseRevoker:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _wait_for_new_leader(self, old_number: int, old_host_ip: str) -> None:
-        """Wait until this member can no longer acknowledge a commit that the next primary lacks."""
+        """Wait until this member no longer replicates from the old primary, or that one is the leader again."""
         member = self._member
         while not (leader := await _retry(partial(self._store.get, self._prefix + "leader"))):
             await asyncio.sleep(_POLL_INTERVAL_S)
-        if leader.value.decode() in (patroni_name(old_number), patroni_name(member.number)):
+        if leader.value.decode() == patroni_name(old_number):
             return
         # A server that is not consistent yet refuses queries, and needs replication to become so. After the duration of
         # the lease, the old primary has demoted itself.
@@ -143,7 +145,7 @@ class LeaseRevoker:
             async with asyncio.timeout(settings.LEASE_TTL_S):
                 while True:
                     with contextlib.suppress(EngineFailed):
-                        source = await query(socket_env(member.run_dir, member.ports[0]), "SHOW primary_conninfo")
+                        source = await query(socket_env(member.run_dir, member.ports[0]), _UPSTREAM_SQL)
                         if f"host={old_host_ip}" not in source.split():
                             return
                     await asyncio.sleep(_POLL_INTERVAL_S)
