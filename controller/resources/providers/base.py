@@ -19,7 +19,7 @@ from controller.resources.types import ApplianceConfig, BackupHistory, Database,
 from controller.scheduler.notifier import ChangeNotifier
 from discovery.client import Store
 from discovery.types import Compare
-from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.errors import Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 COPY_STARTED, COPY_FINISHED = "flynn: copy started", "flynn: copy finished"
@@ -174,7 +174,7 @@ async def pipe_between(write: Callable[[int], Awaitable[None]], read: Callable[[
         async with asyncio.TaskGroup() as group:
             group.create_task(run_and_close(write, write_fd))
             group.create_task(run_and_close(read, read_fd))
-    except* ServiceError as errors:
+    except ExceptionGroup as errors:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
         raise errors.exceptions[0] from None
 
 
