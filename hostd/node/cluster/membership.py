@@ -153,7 +153,8 @@ class NodeMembership:
 
     def _local_record(self, stored_roster: Roster, certificate: str, mesh_key: str) -> Node:
         config = self._config
-        local_node = rosters.with_addresses(stored_roster, self.roster.nodes.values()).nodes.get(config.host_id)
+        known_roster = stored_roster if stored_roster.cluster.id else self.roster  # the store may have been lost
+        local_node = rosters.with_addresses(known_roster, self.roster.nodes.values()).nodes.get(config.host_id)
         if local_node is None or local_node.uuid != self.uuid:
             local_node = Node(id=config.host_id, uuid=self.uuid, address=config.host_ip, joined_at=clock.now_s())
         endpoint = mesh.endpoint(f"{config.external_ip}:{config.mesh_port}", local_node.endpoint) if mesh_key else ""

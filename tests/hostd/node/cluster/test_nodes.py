@@ -74,10 +74,11 @@ async def rig(stand_in: StandInNode) -> ViewRig:
 
 
 async def test_empty_store_gets_the_saved_cluster_in_a_new_generation(rig: ViewRig) -> None:
-    view = await rig.start(roster_of(rig.local_node, NODE_B), Roster())
+    local_node = replace(rig.local_node, tags={"ssd": "true"}, is_draining=True)
+    view = await rig.start(roster_of(local_node, NODE_B), Roster())
     roster = await rig.node.records.roster()
     assert (roster.cluster.id, roster.cluster.generation[:2], roster.cluster.store_id) == ("cluster", "2-", "first")
-    assert (roster.nodes["a"].uuid, roster.nodes["b"], roster.nodes) == (rig.local_node.uuid, NODE_B, view.nodes)
+    assert roster.nodes == view.nodes == {"a": local_node, "b": NODE_B}
 
 
 async def test_node_publishes_its_new_address_and_keeps_its_tags(rig: ViewRig) -> None:
