@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+import os
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 from http.client import HTTPSConnection
 from pathlib import Path
 
@@ -14,6 +16,7 @@ from controller.daemon import ControllerDaemon
 from controller.web.assets import StaticAssets
 from controller.web.rendering import create_templates
 from tests.controller.conftest import KEY
+from tests.netns import namespaces
 from tests.support.browser import browser_page
 from tests.support.dashboard import add_dashboard_route
 from tests.support.dashboard_client import PageClient, running_dashboard
@@ -21,6 +24,25 @@ from tests.support.npm import assets_dir
 from tests.support.virtual_time import real_time
 
 DASHBOARD_KEY = "d" * 32
+
+
+@pytest.fixture(autouse=True)
+def private_network() -> Iterator[None]:
+    """Run the test in its own network namespace, because Chromium aborts its requests whenever an address changes.
+
+    Concurrent tests add and remove addresses, but only if they run as root.
+    """
+    if os.geteuid() != 0:
+        yield
+        return
+    fds = namespaces.create()
+    try:
+        with namespaces.enter(fds.netns_fd):
+            subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+            yield
+    finally:
+        for fd in fds:
+            namespaces.close(fd)
 
 
 @pytest.fixture(scope="session")
