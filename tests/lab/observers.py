@@ -24,7 +24,12 @@ class RequestResult(NamedTuple):
 
 @contextmanager
 def http_load(
-    app: str, addresses: Sequence[str], path: str = "/", *, keep_alive: bool = False
+    app: str,
+    addresses: Sequence[str],
+    path: str = "/",
+    *,
+    keep_alive: bool = False,
+    interval_s: float = REQUEST_INTERVAL_S,
 ) -> Iterator[list[RequestResult]]:
     """Send sequential requests for an app to each address, and yield the growing list of results.
 
@@ -35,7 +40,7 @@ def http_load(
 
     def send_requests(address: str) -> None:
         with closing(http.client.HTTPConnection(address, timeout=15)) as connection:
-            while not stop.wait(REQUEST_INTERVAL_S):
+            while not stop.wait(interval_s):
                 started_s, failure = time.monotonic(), ""
                 try:
                     connection.request("GET", path, headers={"Host": f"{app}.flynn.test"})

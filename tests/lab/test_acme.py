@@ -292,7 +292,8 @@ def check_leader_failover(acme: AcmeLab) -> None:
 
 
 def read_leader(node: Machine) -> str:
-    return stored_text(node, "/controller/leader") if read_key(node, "/controller/leader").get("kvs") else ""
+    entries = read_key(node, "/controller/leader").get("kvs")
+    return base64.b64decode(entries[0]["value"]).decode() if entries else ""
 
 
 def enable(acme: AcmeLab) -> None:

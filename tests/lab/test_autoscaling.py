@@ -70,14 +70,17 @@ def test_jobs_follow_the_load_without_flapping(
     print(flynn(node, "autoscale", "web", "1..3", *options, "--down-after", "30s"))
     earlier_count = len(changes())
     addresses = [machine.address for machine in nodes]
-    with http_load("page", addresses[:1]) as probes:
+    # On a slow machine, more frequent probes would use enough CPU to keep a second job.
+    with http_load("page", addresses[:1], interval_s=0.2) as probes:
         with http_load("page", addresses * (client_count // 2), path) as requests:
             wait_until("three jobs are up", lambda: up_count(node) == 3, 180)
             flynn(node, "env", "set", f"VERSION={path}")
             assert up_count(node) == 3
             print(flynn(node, "autoscale"))
-        wait_until("one job is left", lambda: up_count(node) == 1, 300)
-    print(flynn(node, "autoscale"), f"{len(probes) + len(requests)} requests")
+        try:
+            wait_until("one job is left", lambda: up_count(node) == 1, 300)
+        finally:
+            print(flynn(node, "autoscale"), f"{len(probes) + len(requests)} requests")
     directions = [change["new_count"] > change["old_count"] for change in changes()[earlier_count:]]
     assert sum(first != second for first, second in pairwise(directions)) == 1
     assert not [request for request in (*probes, *requests) if request.failure]

@@ -32,6 +32,7 @@ git init -q -b main
 git add .
 git commit -q -m First
 flynn create shop
+flynn route update shop.flynn.test --grpc
 git push flynn main
 flynn port add db 5432
 flynn port add mail 25
