@@ -30,6 +30,7 @@ from discovery.wire.errors import Unavailable
 from discovery.wire.tls.contexts import client_context
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
+from tests.support.waiting import async_wait_until
 from tests.support.web import INSECURE_TLS, HttpSession
 
 
@@ -97,6 +98,13 @@ OPERATOR_REQUESTS = [
     ("/v3/maintenance/defragment", {}),
     ("/v3/auth/disable", {}),
     ("/v3/cluster/member/add", {"peerURLs": ["http://127.0.0.1:1"]}),
+    *((f"/v3/cluster/member/{verb}", {"ID": 1}) for verb in ("remove", "update", "promote")),
+    ("/v3/maintenance/alarm", {"action": "ACTIVATE"}),
+    ("/v3/maintenance/alarm", {"action": 1}),
+    ("/v3/maintenance/snapshot", {}),
+    ("/v3/maintenance/transfer-leadership", {}),
+    ("/v3/auth/user/list", {}),
+    ("/v3/auth/role/list", {}),
 ]
 HOST_WRITES = [(PUT_PATH, {"key": b64("/discoverd/x")}), ("/v3/lease/keepalive", {"ID": 5})]
 
@@ -130,6 +138,41 @@ async def test_each_role_has_exactly_its_permissions(
     assert api.daemon.member.state.revision == before
     for path, body in allowed_requests:
         assert await client.status(path, body) == 200, (path, body)
+
+
+async def test_job_is_refused_a_range_that_only_starts_in_its_prefix(api: TlsApi) -> None:
+    job = api.client(role="job", prefixes=["app/"])
+    for range_end, status in (("app0", 200), ("app1", 403), ("\0", 403)):
+        keys = {"key": b64("app/"), "range_end": b64(range_end)}
+        for path, body in (
+            (RANGE_PATH, keys),
+            ("/v3/kv/deleterange", keys),
+            ("/v3/kv/txn", {"success": [{"request_range": keys}]}),
+            ("/v3/kv/txn", {"compare": [keys]}),
+        ):
+            assert await job.status(path, body) == status, (path, body)
+        async with job.session.post("/v3/watch", data=json.dumps({"create_request": keys}).encode()) as response:
+            assert json.loads(await response.line())["result"].get("canceled", False) == (status == 403)
+            response.close()
+
+
+async def test_lease_and_checksum_requests_need_their_own_permissions(api: TlsApi) -> None:
+    await api.client(role="controller")("/v3/lease/grant", {"ID": 7, "TTL": 600})
+    await api.client(role="controller")(PUT_PATH, {"key": b64("secret"), "lease": 7})
+    clients = [api.client(), api.client(role="job", prefixes=["app/"]), api.client(role="read-only")]
+    for path, body, statuses in (
+        ("/v3/maintenance/hash", {}, [403, 403, 200]),
+        ("/v3/maintenance/alarm", {}, [200, 200, 200]),
+        ("/v3/cluster/member/list", {}, [200, 200, 200]),
+        ("/v3/kv/lease/leases", {}, [403, 403, 200]),
+        ("/v3/kv/lease/timetolive", {"ID": 7}, [403, 200, 200]),
+        ("/v3/kv/lease/timetolive", {"ID": 7, "keys": True}, [403, 403, 200]),
+        ("/v3/kv/lease/revoke", {"ID": 7}, [403, 403, 403]),
+        ("/v3/kv/lease/revoke", {"ID": 8}, [403, 404, 403]),
+    ):
+        assert [await client.status(path, body) for client in clients] == statuses, (path, body)
+    _, reply = await clients[1]("/v3/lease/timetolive", {"ID": 7})
+    assert "keys" not in reply
 
 
 async def test_service_registry_uses_the_same_roles(api: TlsApi) -> None:
@@ -288,12 +331,20 @@ async def _server_serial(port: int, context: ssl.SSLContext) -> str:
 
 
 async def test_member_publishes_its_client_url_once(api: TlsApi) -> None:
-    await tls_listener.publish_client_url(api.daemon.member, "https://127.0.0.1:1")
+    member, url = api.daemon.member, "https://127.0.0.1:1"
+    await tls_listener.publish_client_url(member, "https://previous:1")
+    config = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.directory / "ca.pem", api.directory / "server.pem", url)
+    async with asyncio.TaskGroup() as tasks:
+        listener_task = tasks.create_task(tls_listener.serve_forever(config, api.daemon.application, member))
+        await async_wait_until(
+            "the URL is published", lambda: url in tls_listener.client_urls(member, member.member_id)
+        )
+        listener_task.cancel()
     _, reply = await api.client(role="read-only")("/v3/cluster/member/list", {})
-    assert reply["members"][0]["clientURLs"] == ["https://127.0.0.1:1"]
-    revision = api.daemon.member.state.revision
-    await tls_listener.publish_client_url(api.daemon.member, "https://127.0.0.1:1")
-    assert api.daemon.member.state.revision == revision
+    assert reply["members"][0]["clientURLs"] == [url]
+    revision = member.state.revision
+    await tls_listener.publish_client_url(member, url)
+    assert member.state.revision == revision
 
 
 def certificate(organizational_unit: str, *uris: str) -> dict[str, Any]:
