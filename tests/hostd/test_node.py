@@ -16,14 +16,16 @@ import msgspec
 import pytest
 
 from discovery.client import Services
+from discovery.wire import clock
 from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server
+from discovery.wire.http.client import HttpClient
 from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
 from hostd.jobs.drain import count_connections
 from hostd.jobs.store import JobRecord
-from hostd.types import HealthCheck, Job, LayerRef, Port, VolumeMount
+from hostd.types import HealthCheck, Job, LayerRef, LogLine, LogSearch, Port, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh, up_node
@@ -423,6 +425,43 @@ async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: 
     assert [line.text async for line in client.log("merged-1", lines=5)] == ["first"]
 
 
+async def test_log_queries_select_jobs_and_lines(node: LabNode, client: HostClient) -> None:
+    labels = {"group": "queried"}
+    node.start(node.spec("queried", "/bin/sh", "-c", "echo a1; echo a2; echo b1; echo c1 >&2", labels=labels))
+    node.start(node.spec("not-queried", "/bin/echo", "a1"))
+    for job_id in ("queried", "not-queried"):
+        await client.wait(job_id)
+    assert [line.text async for line in client.logs(labels, prefix="a")] == ["a1", "a2"]
+    assert [line.text async for line in client.logs(labels, prefix="a", lines=1)] == ["a2"]
+    (first,) = [line async for line in client.search_logs(labels, LogSearch(text="A1"))]
+    async with HttpClient(client.address) as http:
+        assert [line.text async for line in http.events("/log?label=group=queried&stream=2", LogLine)] == ["c1"]
+        for query, stdout in (
+            (f"since={first.sequence}", ["a2", "b1"]),
+            (f"since_ms={int(first.timestamp - 1) * 1000}", ["a1", "a2", "b1"]),
+            (f"since_ms={int(first.timestamp + 3600) * 1000}", []),
+        ):
+            lines = http.events(f"/jobs/queried/log?{query}", LogLine)
+            assert [line.text async for line in lines if line.stream == 1] == stdout, query
+
+
+# the host
+
+
+async def test_host_reports_its_active_jobs_time_nodes_and_usage(node: LabNode, client: HostClient) -> None:
+    await client.start(node.spec("finished", "/bin/true"))
+    await client.start(node.spec("active", "/bin/sleep", "600"))
+    await client.wait("finished")
+    assert [job.spec.id for job in await client.fence(timeout_s=30)] == ["active"]
+    assert clock.now_s() <= await client.time_s(timeout_s=30) <= clock.now_s()
+    host_id = (await client.status()).host_id
+    assert (await client.report(timeout_s=30)).host_id == host_id
+    assert list((await client.cluster_report(timeout_s=30)).reports) == [host_id]
+    assert [member.id for member in await client.nodes()] == [host_id]
+    await client.usage()
+    assert await client.usage_history("nosuch", step_s=10, count=3, now_s=clock.now_s()) == [None] * 3
+
+
 # API errors
 
 
@@ -445,6 +484,11 @@ async def test_merged_log_includes_jobs_that_start_later(node: LabNode, client: 
         ("GET", "/images/..%2F..%2Fetc", None, "image_not_found"),
         ("DELETE", "/volumes/..", None, "invalid_spec"),
         ("DELETE", "/volumes/nosuch", None, "not_found"),
+        ("GET", "/images/nosuch/user", None, "image_not_found"),
+        ("POST", "/jobs/nosuch/signal", {"number": 64}, "job_not_found"),
+        ("POST", "/jobs/nosuch/signal", {"number": 65}, "invalid"),
+        ("GET", "/jobs/nosuch/log/raw", None, "job_not_found"),
+        ("GET", "/jobs?label==value", None, "invalid"),
         ("GET", "/nosuch", None, "not_found"),
     ],
 )

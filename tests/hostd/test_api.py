@@ -1,0 +1,134 @@
+"""The endpoints of hostd's API that need no jobs, with a real volume store and a stand-in node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from discovery.wire.errors import Invalid, NotFound, Unavailable
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import listen_unix
+from hostd.api import HostApi
+from hostd.client import HostClient
+from hostd.errors import StaleLeader, VolumeInUse
+from hostd.fencing import Fence
+from hostd.host.volumes import VolumeService
+from hostd.node import tls_listener
+from hostd.node.updates import UpdateRequest, UpdateStatus
+from hostd.runtime.storage.volumes import VolumeStore
+from hostd.types import VOLUME_MIN_BYTES, VolumeMount, VolumeSnapshot, VolumeSource
+from tests.hostd.stand_in import NEW, OLD, StandInNode, make_job
+from tests.support.virtual_time import real_time
+
+
+class ServedApi:
+    """The real API of one node, at the socket through which other nodes reach it."""
+
+    http: HttpClient
+    client: HostClient
+
+    def __init__(self, directory: Path) -> None:
+        self.volumes = VolumeStore(directory)
+        self.volumes.open()
+
+    @classmethod
+    async def start(cls, node: StandInNode, node_id: str = "a") -> ServedApi:
+        api, config = cls(node.directory / node_id), node.config
+        storage = SimpleNamespace(volumes=api.volumes, disks=SimpleNamespace(unavailable_reason="no loop devices"))
+        volumes = VolumeService(cast(Any, storage), cast(Any, None))
+        host = SimpleNamespace(config=config, images=None, volumes=volumes, cluster=SimpleNamespace(nodes={"a", "b"}))
+        ended_job = make_job("old", "done", labels={"app_name": "shop"}, volumes=(VolumeMount(name="data", path="/d"),))
+        jobs = SimpleNamespace(list=lambda _: [ended_job])
+        fence = await node.enter_closing(Fence(node_id, f"unix://{config.discovery_socket}"))
+        socket = config.api_socket.parent / f"nodes/{node_id}.sock"
+        host_api = HostApi(cast(Any, jobs), cast(Any, None), cast(Any, host), fence)
+        await node.enter(listen_unix(host_api.application(), socket))
+        api.http = await node.enter(HttpClient(f"unix://{socket}"))
+        api.client = await node.enter(HostClient(f"unix://{socket}"))
+        return api
+
+
+async def test_store_check_fails_without_a_quorum(stand_in: StandInNode) -> None:
+    api = await ServedApi.start(stand_in)
+    await api.http.request("GET", "/update/store")
+    stand_in.set_quorum(False)
+    with pytest.raises(Unavailable):
+        await api.http.request("GET", "/update/store")
+
+
+async def test_update_is_started_and_reported(stand_in: StandInNode) -> None:
+    api = await ServedApi.start(stand_in)
+    stand_in.install(running=NEW, boot=OLD)
+    stand_in.end_updates_with("failed")
+    await api.http.request("POST", "/update", body=UpdateRequest(id="first", version_id=NEW))
+    status = await api.http.request("GET", "/update", into=UpdateStatus)
+    assert (status.running_version, status.boot_version, status.last_attempt.id) == (NEW, OLD, "first")
+    with pytest.raises(NotFound, match="is not installed"):
+        await api.http.request("GET", "/programs/" + "2" * 12)
+
+
+async def test_generated_ca_is_trusted_only_after_the_trust_step(stand_in: StandInNode) -> None:
+    api, ca_file = await ServedApi.start(stand_in), stand_in.config.tls_dir / "ca.pem"
+    stand_in.run_ca_in_process()
+    await tls_listener.ensure_certificate(stand_in.config)
+    new_ca = await api.client.generate_ca()
+    with pytest.raises(NotFound):
+        await api.client.change_ca("nosuch", new_ca)
+    assert new_ca.certificate not in ca_file.read_text()
+    await api.client.change_ca("trust", new_ca)
+    assert new_ca.certificate in ca_file.read_text()
+
+
+async def test_volume_is_reserved_renamed_and_removed(stand_in: StandInNode) -> None:
+    api = await ServedApi.start(stand_in)
+    await api.client.reserve_volume("new")
+    assert (await api.client.get_volume("new")).is_placeholder
+    await api.client.rename_volume("new", "data")
+    assert [(volume.name, volume.app) for volume in await api.client.volumes()] == [("data", "shop")]
+    for query, error in (("", Invalid), ("?size_bytes=1", Invalid), (f"?size_bytes={VOLUME_MIN_BYTES}", Unavailable)):
+        with pytest.raises(error):
+            await api.http.request("POST", f"/volumes/data/resize{query}")
+    with pytest.raises(StaleLeader):
+        await api.http.request("DELETE", "/volumes/data?fencing_token=1")
+    await api.client.remove_volume("data")
+    assert await api.client.volumes() == []
+
+
+async def test_snapshot_is_listed_restored_and_removed(stand_in: StandInNode) -> None:
+    api = await ServedApi.start(stand_in)
+
+    async def listed(path: str) -> set[str]:
+        snapshots = await api.http.request("GET", path, into=list[VolumeSnapshot])
+        return {f"{snapshot.volume}@{snapshot.name}" for snapshot in snapshots}
+
+    for name in ("data", "other"):
+        (api.volumes.ensure(name) / "file").write_text("before")
+        await api.http.request("PUT", f"/volumes/{name}/snapshots/first")
+    assert await listed("/snapshots") == {"data@first", "other@first"}
+    assert await listed("/volumes/data/snapshots") == {"data@first"}
+    file = api.volumes.path_of("data") / "file"
+    file.write_text("after")
+    await api.http.request("POST", "/volumes/data/snapshots/first/restore")
+    assert file.read_text() == "before"
+    await api.http.request("DELETE", "/volumes/data/snapshots/first")
+    assert await listed("/snapshots") == {"other@first"}
+    api.volumes.acquire("job", [VolumeMount(name="data", path="/data")])
+    with pytest.raises(VolumeInUse):
+        await api.http.request("PUT", "/volumes/data/snapshots/second")
+
+
+async def test_volume_is_pulled_from_a_member_or_imported(stand_in: StandInNode) -> None:
+    target, source = await ServedApi.start(stand_in), await ServedApi.start(stand_in, "b")
+    (source.volumes.ensure("data") / "file").write_text("content")
+    with real_time():
+        with pytest.raises(NotFound, match="node 'c'"):
+            await target.client.pull_volume("pulled", VolumeSource(host_id="c", name="data"))
+        await target.client.pull_volume("pulled", VolumeSource(host_id="b", name="data"))
+        async with source.client.export_volume("data") as content:
+            await target.client.import_volume("imported", content)
+    for name in ("pulled", "imported"):
+        assert (target.volumes.path_of(name) / "file").read_text() == "content"
+        assert await target.client.volume_digest(name) == await source.client.volume_digest("data")
