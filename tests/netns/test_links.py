@@ -18,7 +18,7 @@ import pytest
 
 from netns import sysctls
 from netns.errors import KernelError
-from netns.links import link_index, mac_address, open_links
+from netns.links import device_mtu, link_index, mac_address, open_links
 from tests.netns import namespaces, topology
 from tests.support.waiting import async_wait_until
 
@@ -54,13 +54,16 @@ async def test_ensure_bridge_is_idempotent_and_corrects_settings() -> None:
         assert not link_index("tbr0")
 
 
-@pytest.mark.parametrize("change", ["link set tbr0 down", "addr flush dev tbr0", "addr add 10.9.9.1/24 dev tbr0"])
+@pytest.mark.parametrize(
+    "change", ["link set tbr0 down", "link set tbr0 mtu 1300", "addr flush dev tbr0", "addr add 10.9.9.1/24 dev tbr0"]
+)
 async def test_ensure_bridge_repairs_a_single_change(change: str) -> None:
     async with open_links() as links:
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         topology.ip(*change.split())
         await links.ensure_bridge("tbr0", GATEWAY, 1400)
         (link,) = ip_json("addr", "show", "dev", "tbr0")
+        assert link["mtu"] == 1400
         assert "UP" in link["flags"]
         assert [a["local"] for a in link["addr_info"] if a["family"] == "inet"] == ["100.100.0.1"]
 
@@ -202,8 +205,16 @@ async def test_connect_closes_its_file_descriptors_on_success_and_failure() -> N
 async def test_egress_mtu_follows_the_default_route() -> None:
     async with open_links() as links:
         assert await links.egress_mtu() == 1400
-        topology.ip("route", "del", "default")
+        for name, mtu, number, metric in (("backup0", 1300, 1, "200"), ("backup1", 1350, 2, "100")):
+            await links.ensure_bridge(name, IPv4Interface(f"10.9.{number}.1/24"), mtu)
+            topology.ip("route", "add", "default", "dev", name, "metric", metric)
+        topology.ip("route", "add", "blackhole", "default", "metric", "300")
+        topology.ip("route", "add", "default", "dev", "backup0", "table", "7")
+        for mtu in (1400, 1350, 1300):
+            assert await links.egress_mtu() == mtu
+            topology.ip("route", "del", "default")  # deletes the route with the lowest metric
         assert await links.egress_mtu() == 0
+        assert [device_mtu(name) for name in ("backup0", "none")] == [1300, 0]
 
 
 def test_sysctls_are_backed_up_and_restored(tmp_path: Path) -> None:

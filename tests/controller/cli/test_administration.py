@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from controller.auth.types import TOKEN_PREFIX
 from controller.cli import git
 from controller.daemon import ControllerDaemon
 from controller.types import REVIEW_TEMPLATE_META_KEY, NewApp
@@ -68,6 +69,28 @@ async def test_token_is_revoked_only_by_an_unambiguous_reference(flynn: AsyncFly
     await flynn("token", "revoke", "other")
     (token,) = json.loads((await flynn("token", "list", "--json")).out)
     assert (token["name"], round(token["expires_at"] - token["created_at"])) == ("ci", 2 * 86400)
+    await flynn("token", "create", "ci", "--all-apps")
+    assert "2 tokens have this name" in (await flynn("token", "revoke", "ci", code=66)).err
+    assert (await flynn("token", "revoke", token["id"])).out == f"Revoked token {token['id']}\n"
+    ((remaining_id, *_),) = await table(flynn, "token")
+    assert remaining_id != token["id"]
+
+
+async def test_token_has_the_requested_access(flynn: AsyncFlynnRunner, client: FullControllerClient) -> None:
+    await client.create_app(NewApp(name="example"))
+    await flynn("team", "create", "shop")
+    options_by_name = {"a": "--all-apps", "b": "--role deployer --team shop --secrets", "c": "--role admin -a example"}
+    for name, options in options_by_name.items():
+        secret = (await flynn("token", "create", name, *options.split())).out.strip()
+        assert secret.startswith(TOKEN_PREFIX)
+    limits = {token["name"]: token["limit"] for token in json.loads((await flynn("token", "list", "--json")).out)}
+    assert {
+        name: (item["role"], item["can_read_secrets"], item["team"], item["app"]) for name, item in limits.items()
+    } == {
+        "a": ("viewer", False, "", ""),
+        "b": ("deployer", True, "shop", ""),
+        "c": ("admin", False, "", "example"),
+    }
 
 
 async def test_app_joins_a_team_and_allows_other_apps_to_connect(

@@ -13,6 +13,7 @@ from tests.controller.cli.fake_controller import FakeControllerApi
 
 PUBLIC_KEY_BASE64 = base64.b64encode(b"\0\0\0\x0bssh-ed25519\0\0\0\x20" + bytes(range(32))).decode()
 PUBLIC_KEY = f"ssh-ed25519 {PUBLIC_KEY_BASE64} me@home"
+OTHER_PUBLIC_KEY = f"ssh-ed25519 {PUBLIC_KEY_BASE64[:-4]}AAAA me@home"
 
 
 def fingerprint(controller: FakeControllerApi) -> str:
@@ -21,7 +22,7 @@ def fingerprint(controller: FakeControllerApi) -> str:
 
 def test_add_uses_the_default_key(flynn: FlynnRunner, controller: FakeControllerApi, home: Path) -> None:
     (home / ".ssh").mkdir()
-    (home / ".ssh/id_rsa.pub").write_text("ssh-rsa AAAAB3 other\n")
+    (home / ".ssh/id_ecdsa.pub").write_text("ecdsa-sha2-nistp256 AAAAE2Vj other\n")
     (home / ".ssh/id_ed25519.pub").write_text(PUBLIC_KEY + "\n")
     assert flynn.ok("key-add") == f"Key {fingerprint(controller)} added\n"
     assert controller.keys[0].comment == "me@home"
@@ -86,6 +87,9 @@ def test_key_can_be_restricted_to_apps(flynn: FlynnRunner, controller: FakeContr
     assert flynn.ok("key").splitlines()[1].split()[2:] == ["one,", "two"]
     del controller.apps[ids[0]]
     assert flynn.ok("key").splitlines()[1].split()[2:] == ["(deleted),", "two"]
+    (home / "other.pub").write_text(OTHER_PUBLIC_KEY)
+    flynn.ok("key", "add", "other.pub")
+    assert [line.split()[2:] for line in flynn.ok("key").splitlines()[1:]] == [["(deleted),", "two"], ["all"]]
     controller.keys.clear()
     flynn.ok("-a", "three", "key", "add", "k.pub")
     assert controller.keys[0].apps == ids[2:]
@@ -104,3 +108,15 @@ def test_key_is_listed_and_can_be_removed_by_fingerprint_or_comment(
         flynn.ok("key", "remove", getattr(controller.keys[0], name))
         assert controller.keys == []
     assert flynn("key", "remove", "no:such").code == 66
+
+
+def test_key_is_removed_only_by_an_unambiguous_reference(
+    flynn: FlynnRunner, controller: FakeControllerApi, home: Path
+) -> None:
+    for public_key in (PUBLIC_KEY, OTHER_PUBLIC_KEY):
+        (home / "k.pub").write_text(public_key)
+        flynn.ok("key", "add", "k.pub")
+    first, second = controller.keys
+    assert "2 keys match" in flynn("key", "remove", "me@home").err
+    assert flynn.ok("key", "remove", f"MD5:{second.fingerprint}") == f"Key {second.sha256} removed\n"
+    assert controller.keys == [first]

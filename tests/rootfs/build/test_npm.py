@@ -1,8 +1,9 @@
-"""The pinned npm packages, installed by the real npm."""
+"""The pinned npm packages, and their installation."""
 
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from rootfs.build import npm
 from rootfs.errors import ImageBuildFailed
+from tests.hostd.stand_in import write_script
 from tests.support.npm import TOOLS_PROJECT_DIR, assets_dir
 
 
@@ -35,3 +37,37 @@ def test_package_with_another_hash_is_refused(tmp_path: Path) -> None:
     lock_file.write_text(json.dumps(lock))
     with pytest.raises(ImageBuildFailed, match="EINTEGRITY"):
         npm.install(lock_file.parent, tmp_path)
+
+
+def test_assets_are_the_files_that_npm_installs_without_running_scripts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = f"""
+        set -e
+        case $(pwd -P) in {tmp_path.resolve()}/*) ;; *) echo "npm runs in $PWD" >&2; exit 1;; esac
+        cmp package.json {npm.ASSETS_PROJECT_DIR}/package.json
+        cmp package-lock.json {npm.ASSETS_PROJECT_DIR}/package-lock.json
+        echo "$@" >{tmp_path}/arguments
+        mkdir -p node_modules/chart/dist
+        cd node_modules
+        for name in .package-lock.json chart/LICENSE chart/dist/a.js chart/dist/a.js.map chart/dist/a.d.ts; do
+            printf %s $name >$name
+        done
+    """
+    write_script(tmp_path / "bin/npm", script)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"), prepend=os.pathsep)
+    assert sorted(npm.asset_files(tmp_path)) == [
+        ("opt/hostd/assets/chart/LICENSE", b"chart/LICENSE", 0o644),
+        ("opt/hostd/assets/chart/dist/a.js", b"chart/dist/a.js", 0o644),
+    ]
+    command, *options = (tmp_path / "arguments").read_text().split()
+    assert command == "ci"
+    assert "--ignore-scripts" in options
+
+
+@pytest.mark.parametrize("name", ["package.json", "package-lock.json"])
+def test_cache_key_changes_with_each_project_file(tmp_path: Path, name: str) -> None:
+    project_dir = shutil.copytree(npm.ASSETS_PROJECT_DIR, tmp_path / "project")
+    assert npm.project_key(project_dir) == npm.project_key(npm.ASSETS_PROJECT_DIR)
+    (project_dir / name).write_text("{}")
+    assert npm.project_key(project_dir) != npm.project_key(npm.ASSETS_PROJECT_DIR)
