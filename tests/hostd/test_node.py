@@ -459,7 +459,9 @@ async def test_host_reports_its_active_jobs_time_nodes_and_usage(node: LabNode, 
     assert list((await client.cluster_report(timeout_s=30)).reports) == [host_id]
     assert [member.id for member in await client.nodes()] == [host_id]
     await client.usage()
-    assert await client.usage_history("nosuch", step_s=10, count=3, now_s=clock.now_s()) == [None] * 3
+    points = await client.usage_history("nosuch", step_s=10, count=3, now_s=clock.now_s())
+    # A point is None only if the node took no sample in its interval, which depends on the node's age.
+    assert [(point.cpu_us, point.memory_byte_s) if point else (0, 0) for point in points] == [(0, 0)] * 3
 
 
 # API errors
