@@ -12,6 +12,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from controller.api.routing import ApiRequest, EndpointGroup
+from controller.auth.permissions import Permission
 from controller.daemon import ControllerDaemon
 from controller.errors import (
     AppExists,
@@ -488,3 +490,25 @@ async def test_new_client_sees_the_deployed_release(
     await client.create_deployment("example", NewDeployment(release_id=release.id))
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY) as other_client:
         assert (await other_client.app("example")).release_id == release.id
+
+
+def test_endpoint_is_described_by_its_handler_and_options() -> None:
+    endpoints = EndpointGroup()
+
+    @endpoints.add("POST", "/apps", Permission.APP_CREATE, query={"force": "skip checks"})
+    async def create(request: ApiRequest[NewApp]) -> str:
+        """Create an app.
+
+        This line is not part of the summary.
+        """
+        return ""
+
+    @endpoints.add("GET", "/socket", Permission.APP_READ, is_websocket=True)
+    @endpoints.add("GET", "/events", Permission.APP_READ, event_type=NewApp)
+    async def stream(request: ApiRequest[None]) -> None: ...
+
+    assert [(item.kind, item.summary, item.query, item.body_type, item.response_type) for item in endpoints] == [
+        ("json", "Create an app", {"force": "skip checks"}, NewApp, str),
+        ("sse", "", {}, None, NewApp),
+        ("websocket", "", {}, None, None),
+    ]

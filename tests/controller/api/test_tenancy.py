@@ -12,8 +12,9 @@ from controller.auth.types import SESSION_IDLE_TIMEOUT_S, AccessToken, RoleGrant
 from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
 from controller.errors import AppNotFound, ArtifactNotFound, ReleaseOutdated, ResourceNotFound, TeamNotFound
+from controller.resources.types import NewAttachment, ResourceInfo
 from controller.state import keyspace
-from controller.types import HIDDEN_VALUE, App, Release, SshKey
+from controller.types import HIDDEN_VALUE, App, NewApp, Release, SshKey
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from router.errors import RouteExists
 from tests.controller.api.access import SECRET, connect
@@ -180,3 +181,16 @@ def test_session_ends_when_it_is_idle_or_old() -> None:
     assert token.has_expired(SESSION_IDLE_TIMEOUT_S)
     assert not replace(token, kind="cli").has_expired(SESSION_IDLE_TIMEOUT_S)
     assert [replace(token, last_used_at=8000).has_expired(now_s) for now_s in (8999, 9000)] == [False, True]
+
+
+async def test_shared_resource_is_visible_through_one_app_but_administered_through_all(
+    controller: ControllerDaemon, client: FullControllerClient, own: dict[str, str]
+) -> None:
+    other = await client.create_app(NewApp(name="other"))
+    await controller.backend.resources.attach(other, "apricot-db", NewAttachment())
+    key = await sign_in(controller, "alice", RoleGrant(role="admin", app_id=other.id))
+    async with connect(controller, key) as http:
+        assert (await http.request("GET", "/resources/apricot-db", into=ResourceInfo)).name == "apricot-db"
+    await assert_refused(controller, key, [("POST /resources/apricot-db/logins", None, Forbidden)])
+    await controller.backend.resources.detach(other, "apricot-db")
+    await assert_refused(controller, key, [("GET /resources/apricot-db", None, ResourceNotFound)])

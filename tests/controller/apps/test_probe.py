@@ -6,8 +6,9 @@ import asyncio
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
-from controller.apps.probe import probe_release
+from controller.apps.probe import REDIRECTS_MAX, probe_release
 from controller.types import AppProbe, Formation, ProcessType, Release, RouteUrl
 from hostd.types import HealthCheck, Job, JobSpec, Port
 from router.types import Route
@@ -96,3 +97,46 @@ async def test_redirect_to_https_is_followed() -> None:
     result, requests = await probe(REDIRECT % b"https://shop.test/broken", scheme="http")
     assert result.status == 500
     assert b"X-Forwarded-Proto: https" in requests
+
+
+async def probe_h2c_app(*, is_asleep: bool = False, workers: int = 0, is_up: bool = True, **labels: str) -> AppProbe:
+    """Probe an app that gets no request because it uses HTTP/2. Its job serves only the last two of its URLs."""
+    labels = {"app": "a", "release": "r", "type": "web"} | labels
+    spec = JobSpec(id="j", layers=(), args=(), ports=(Port(service="shop-web"),), labels=labels)
+    route = Route(id="shop", kind="http", service="shop-web", backend_protocol="h2c")
+    routes = [
+        replace(route, id="*"),
+        replace(route, id="admin", service="shop-admin-web"),
+        replace(route, id="www", redirect_host="shop.test"),
+        route,
+        replace(route, id="alias"),
+    ]
+    return await probe_release(
+        RELEASE,
+        Formation(app_id="a", release_id="r", processes={"web": 1, "worker": workers}),
+        jobs=[Job(spec=spec, host_id="h", status="running", is_up=is_up, host_ip="127.0.0.1", ports=(0,))],
+        routes=routes,
+        urls=[RouteUrl(route_id=route.id, url=f"https://{route.id}.test") for route in routes],
+        is_asleep=is_asleep,
+    )
+
+
+async def test_urls_that_redirect_or_have_no_job_are_skipped() -> None:
+    assert await probe_h2c_app() == AppProbe(url=RouteUrl(route_id="shop", url="https://shop.test"))
+
+
+async def test_only_a_healthy_job_of_the_release_counts() -> None:
+    results = [await probe_h2c_app(is_up=False), await probe_h2c_app(release="old"), await probe_h2c_app(app="other")]
+    assert results == [AppProbe(error="no web job is up")] * 3
+
+
+async def test_sleeping_app_needs_its_workers_but_no_web_job() -> None:
+    url = RouteUrl(route_id="admin", url="https://admin.test")
+    assert await probe_h2c_app(is_asleep=True, is_up=False) == AppProbe(url=url, is_asleep=True)
+    assert (await probe_h2c_app(is_asleep=True, workers=1)).problem == "no worker job is up"
+
+
+@pytest.mark.parametrize(("status", "redirects"), [(299, 0), (300, REDIRECTS_MAX), (399, REDIRECTS_MAX), (400, 0)])
+async def test_only_a_limited_number_of_3xx_responses_is_followed(status: int, redirects: int) -> None:
+    result, requests = await probe(b"HTTP/1.1 %d x\r\nLocation: /loop#top\r\n\r\n" % status)
+    assert (result.status, requests.count(b"GET /loop ")) == (status, redirects)

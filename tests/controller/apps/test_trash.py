@@ -8,6 +8,7 @@ import pytest
 
 from controller.admin.backup.save import portable_records
 from controller.apps import trash
+from controller.apps.cron import ScheduleStore
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppExists, AppNotFound
@@ -15,6 +16,7 @@ from controller.scheduler import gc
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import PLACEHOLDER_PROCESS, App, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
+from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
@@ -27,6 +29,8 @@ from tests.controller.scheduler.test_gc import app_with_volume
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
+
+APP = App(id="id-example", name="example")
 
 
 async def test_deleted_app_stops_and_is_restored_with_everything(
@@ -154,3 +158,48 @@ async def test_only_an_app_that_merely_fetched_an_image_counts_as_temporary(
                 await http.request("POST", f"/apps/{name}", body={"meta": {"review.of": "other"}})
             await http.request("DELETE", f"/apps/{name}?temporary")
     assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["real"]
+
+
+async def test_restore_skips_the_cron_runs_that_were_due_in_the_trash(store: ControllerStore) -> None:
+    step_wall_clock(4200 - clock.now_s() % 3600)  # Ten past the hour.
+    await store.create_app(APP)
+    schedules = ScheduleStore(store)
+    schedule = await schedules.add(APP, NewSchedule(name="hourly", cron_expression="@hourly", args=("exit",)))
+    await AppTrash(store).delete(APP.id, "alice")
+    step_wall_clock(3 * 3600)
+    await AppTrash(store).restore(APP.id)
+    assert [(item.due_at, item.runs) for item in await schedules.list_schedules(APP)] == [
+        (schedule.due_at + 3 * 3600, ())
+    ]
+
+
+async def test_deletion_discards_the_sleep_state_and_webhook_builds(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    keys = keyspace.sleep_state(APP.id), keyspace.webhook_queue(APP.id), keyspace.webhook_outputs(APP.id) + "1"
+    for key in keys:
+        await store.raw.put(key, b"{}")
+    await AppTrash(store).delete(APP.id, "alice")
+    assert [key for key in keys if await store.raw.get(key)] == []
+
+
+async def test_restore_refuses_an_invalid_name_and_the_id_of_another_app(store: ControllerStore) -> None:
+    for app in (APP, App(id="id-live", name="live"), App(id="id-deleted", name="deleted")):
+        await store.create_app(app)
+    for app_id in (APP.id, "id-deleted"):
+        await AppTrash(store).delete(app_id, "alice")
+    for name, error in (("a/b", Invalid), ("id-live", AppExists), ("id-deleted", AppExists)):
+        with pytest.raises(error):
+            await AppTrash(store).restore(APP.id, name)
+    assert (await AppTrash(store).restore(APP.id, "free")).app.name == "free"
+
+
+async def test_restore_under_a_new_name_continues_the_release_numbers(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host, 1)
+    await new_release(client, app, "never-deployed")
+    await client.delete_app(app.id)
+    restored = (await controller.backend.trash.restore(app.id, "renamed")).app
+    assert (await controller.store.release(app.id, restored.release_id)).number == 3
+    assert [formation.release_id for formation in await client.formations(app.id)] == [restored.release_id]
+    assert (await new_release(client, restored)).number == 4

@@ -1,8 +1,9 @@
-"""The commands for drains, webhooks, alerts, nodes, volumes and logins: what they send, and how they report results."""
+"""The commands for drains, webhooks, alerts, nodes, volumes, logins and cron: what they send and report."""
 
 from __future__ import annotations
 
 import io
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +14,19 @@ from controller.alerts.types import AlertChannelInfo, NodeJob, NodeList, NodeSum
 from controller.audit.types import AuditEntry, AuditPage
 from controller.auth.types import TOKEN_PREFIX, PrincipalKind
 from controller.ci.types import Delivery, DeliveryLog, WebhookInfo
-from controller.cli import config
+from controller.cli import config, cron
 from controller.resources.types import StoredBackup
 from controller.resources.volume_backups.types import VolumeBackupReport
-from controller.types import AppVolume, ImageRegistry, LogDrainInfo
+from controller.types import AppVolume, ImageRegistry, LogDrainInfo, Schedule, ScheduleRun
+from discovery.wire import clock
 from discovery.wire.errors import Unauthorized, Unavailable
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
 
 pytestmark = pytest.mark.usefixtures("instant_sleep")
 DOWN = Unavailable("restarting")
+SCHEDULE = Schedule(name="clean", cron_expression="@daily", args=("true",), app_id="shop", due_at=0)
+CRON_RUN = ScheduleRun(due_at=0, state="running", job_id="j1", started_at=10)
 
 
 @pytest.fixture
@@ -222,3 +226,42 @@ def test_login_replaces_the_saved_key_and_logout_revokes_only_a_personal_token(
     flynn.ok("login")
     flynn.ok("logout")
     assert config.load().clusters[0].key == ""
+
+
+def test_cron_reports_a_wait_and_the_newest_problem_of_the_last_two_runs(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    done = ScheduleRun(due_at=0, state="done")
+    missed, failed = replace(done, state="missed", reason="outage"), replace(done, state="failed", reason="timeout")
+    schedules = [
+        replace(SCHEDULE, name="late", runs=(done, missed)),
+        replace(SCHEDULE, name="recovered", runs=(done, done, missed)),
+        replace(SCHEDULE, name="broken", runs=(failed, missed)),
+        replace(SCHEDULE, name="new", wait_reason="no node"),
+    ]
+    controller.script("GET /apps/shop/schedules", schedules)
+    result = flynn("cron")
+    notices = re.sub(" at .*: ", ": ", result.err).splitlines()
+    assert notices == ["cron late missed: outage", "cron broken failed: timeout", "cron new is waiting: no node"]
+    assert re.findall("done|missed|failed|none yet", result.out) == ["done", "done", "failed", "none yet"]
+
+
+def test_cron_history_shows_the_duration_of_ended_runs(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    runs = (CRON_RUN, *(replace(CRON_RUN, state="done", ended_at=ended_at) for ended_at in (12.5, 9)))
+    controller.script("GET /apps/shop/schedules", [replace(SCHEDULE, name="other"), replace(SCHEDULE, runs=runs)])
+    _, *lines = rows(flynn.ok("cron", "history", "clean"))
+    assert [line.partition(" ago|")[2] for line in lines] == ["j1", "2.5 s|j1", "0.0 s|j1"]
+
+
+def test_cron_run_returns_the_exit_status_once_the_run_is_recorded_or_after_a_timeout(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("discovery.wire.terminal.attach", lambda *_, **__: 5)
+    controller.script("POST /apps/shop/schedules/clean/runs", CRON_RUN)
+    assert flynn.ok("cron", "run", "clean", "-d") == "j1\n"
+    running, ended = ([replace(SCHEDULE, runs=(run,))] for run in (CRON_RUN, replace(CRON_RUN, state="failed")))
+    for later, wait_s in ((ended, 0.25), (running, cron.RECORD_TIMEOUT_S)):
+        controller.script("GET /apps/shop/schedules", running, later)
+        started_s = clock.monotonic_s()
+        assert flynn("cron", "run", "clean").code == 5
+        assert clock.monotonic_s() - started_s == wait_s

@@ -10,15 +10,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.daemon import ControllerDaemon
 from controller.resources import background, inventory, manager, planning, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import (
     Appliance,
+    ApplianceResize,
     BackupHistory,
     CopySource,
     ImageStatus,
     Inventory,
     MemberReport,
+    NewAttachment,
     NewResource,
     ResourceInfo,
     StoredBackup,
@@ -27,6 +30,7 @@ from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import NewApp
 from discovery.wire import clock
+from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job, LayerRef
@@ -254,3 +258,49 @@ async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_on
     await servers.finish_pass()
     await async_wait_until("the primary is resized", lambda: len(resized_members()) == 2)
     assert await waiting_reason() == ""
+
+
+async def test_resize_keeps_the_volume_if_its_size_is_omitted_or_equal(
+    controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    resources, app = controller.backend.resources, await client.create_app(NewApp(name="shop"))
+    await resources.add(app, NewResource(provider="redis", name="shop-db", volume_bytes=2**30))
+    for limits in (ApplianceResize(memory_bytes=2**31), ApplianceResize(volume_bytes=2**30)):
+        info = await resources.resize("shop-db", limits)
+        assert (info.memory_bytes, info.volume_bytes) == (2**31, 2**30)
+    with pytest.raises(Invalid, match="cannot shrink"):
+        await resources.resize("shop-db", ApplianceResize(volume_bytes=2**30 - 1))
+
+
+async def test_requests_that_conflict_with_a_resource_are_refused(
+    controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    resources, app = controller.backend.resources, await client.create_app(NewApp(name="shop"))
+    postgres, source = NewResource(provider="postgres"), CopySource(resource="shop-db")
+    await resources.add(app, replace(postgres, name="shop-db"))
+    await resources.add(app, replace(postgres, name="shop-second", variable="SHOP_DB_URL"))
+    for new, error, message in (
+        (replace(postgres, name="shop-db", variable="OTHER_URL"), Conflict, "shop-db exists"),
+        (replace(postgres, is_dedicated=True), Conflict, "is set by resource shop-db"),
+        (replace(postgres, volume_bytes=2**30), Invalid, "whole server"),
+        (replace(postgres, source=replace(source, is_from_backup=True)), Conflict, "no backup yet"),
+        (NewResource(provider="redis", source=source), Invalid, "cannot be copied"),
+    ):
+        with pytest.raises(error, match=message):
+            await resources.add(app, new)
+    with pytest.raises(Conflict, match="SHOP_DB_URL of shop is already set"):
+        await resources.attach(app, "shop-second", NewAttachment(may_displace=True))
+    with pytest.raises(Conflict, match="still attached"):
+        await resources.purge("shop-db")
+
+
+async def test_purge_of_an_app_keeps_only_its_shared_resources(
+    controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    resources, app = controller.backend.resources, await client.create_app(NewApp(name="shop"))
+    for name in ("own", "removed", "shared"):
+        await resources.add(app, NewResource(provider="postgres", name=f"shop-{name}", variable=f"{name.upper()}_URL"))
+    await resources.detach(app, "shop-removed")
+    await resources.attach(await client.create_app(NewApp(name="other")), "shop-shared", NewAttachment())
+    await resources.purge_unshared(app.id)
+    assert [info.name for info in await resources.list_resources()] == ["shop-shared"]
