@@ -514,3 +514,24 @@ def test_values_that_could_inject_rules_are_rejected() -> None:
         PortMapping(job_id='x" } ; flush ruleset', port=1)
     with pytest.raises(ValueError):
         NatConfig(name="a b", bridge="x", subnet=IPv4Network("10.0.0.0/24"))
+
+
+def test_port_mapping_accepts_exactly_the_valid_ports_and_job_ids() -> None:
+    PortMapping(job_id="0", port=1)
+    mapping = PortMapping(job_id="a.-" * 21, port=65535)
+    for port in (0, 65536):
+        with pytest.raises(ValueError):
+            replace(mapping, port=port)
+    for job_id in ("", "-a", "a\n", "a" * 64):
+        with pytest.raises(ValueError):
+            replace(mapping, job_id=job_id)
+
+
+def test_nat_and_bridge_names_have_1_to_15_safe_characters() -> None:
+    replace(CONFIG, name="a", bridge="b")
+    replace(CONFIG, name="a_0" * 5, bridge="B0_.-" * 3)
+    for name in ("", "a" * 16, 'a"', "a\n"):
+        with pytest.raises(ValueError):
+            replace(CONFIG, name=name)
+        with pytest.raises(ValueError):
+            replace(CONFIG, bridge=name)

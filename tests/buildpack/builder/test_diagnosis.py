@@ -46,3 +46,38 @@ def test_hint_depends_on_output_of_the_failed_program_only(tmp_path: Path) -> No
         assert caught.value.hint == hint
     ctx.run(["printenv", "PWD"], "PWD is not set")
     assert not output.failure_lines
+
+
+@pytest.mark.parametrize(
+    ("silent", "status", "is_printed"), [(False, 0, True), (False, 3, True), (True, 0, False), (True, 3, True)]
+)
+def test_output_is_printed_unless_a_silent_program_succeeds(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], silent: bool, status: int, is_printed: bool
+) -> None:
+    command = ["/bin/sh", "-c", rf"printf 'out\377\r\n\n'; echo err >&2; exit {status}"]
+    captured, reported = list[str](), list[str]()
+    result = output.run(
+        command,
+        cwd=tmp_path,
+        environment={},
+        prefix="> ",
+        silent=silent,
+        captured_lines=captured,
+        on_line=reported.append,
+    )
+    assert (result, capsys.readouterr().out) == (status, "> out\ufffd\n>\n> err\n" if is_printed else "")
+    assert captured == reported == ["out\ufffd\n", "\n", "err\n"]
+
+
+def test_last_80_lines_of_a_failure_are_kept_until_the_next_program(tmp_path: Path) -> None:
+    output.run(["/bin/sh", "-c", "seq 81; false"], cwd=tmp_path, environment={})
+    assert list(output.failure_lines) == [f"{number}\n" for number in range(2, 82)]
+    with pytest.raises(BuildError, match=r"Failed to start \./missing"):
+        output.run(["./missing"], cwd=tmp_path, environment={})
+    assert not output.failure_lines
+
+
+def test_error_is_printed_with_its_hint_if_it_has_one(capsys: pytest.CaptureFixture[str]) -> None:
+    output.print_error(BuildError("one\ntwo"))
+    output.print_error(BuildError("three", "hint"))
+    assert capsys.readouterr().out == " !     one\n !     two\n !     three\n !     hint\n"

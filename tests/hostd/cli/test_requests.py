@@ -26,6 +26,7 @@ RESPONSES: dict[str, Any] = {
     "POST /volumes/data/resize": VOLUME,
     "GET /volumes/data/snapshots": [SNAPSHOT],
     "PUT /volumes/data/snapshots/old": SNAPSHOT,
+    "GET /snapshots": [SNAPSHOT],
     "GET /df": [DiskUsageEntry(kind="logs", count=3, size_bytes=2 * MIB, reclaimable_bytes=MIB)],
     "POST /gc": [RemovedObject(kind="log", name=name, size_bytes=MIB) for name in "xy"],
     "POST /tokens": JoinToken(url="", secret="", expires_at=0, command="curl | sh"),
@@ -48,6 +49,13 @@ COMMANDS = [
     ("volume remove data", "DELETE /volumes/data", "volume data removed"),
     ("volume resize data 64", f"POST /volumes/data/resize?size_bytes={64 * MIB}", "volume data resized to 64.0 MiB"),
     ("volume snapshots data", "GET /volumes/data/snapshots", "data|old|-"),
+    ("volume snapshots", "GET /snapshots", "data|old|-"),
+    (
+        "volume snapshot data old --freeze",
+        "PUT /volumes/data/snapshots/old?freeze=",
+        "snapshot old of volume data created (web frozen during the copy)",
+    ),
+    ("volume df", "GET /df?volumes=", "logs|2.0 MiB"),
     ("volume restore data old", "POST /volumes/data/snapshots/old/restore", "volume data restored from snapshot old"),
     ("volume remove-snapshot data old", "DELETE /volumes/data/snapshots/old", "snapshot old of volume data removed"),
     ("df", "GET /df", "logs|3|2.0 MiB|1.0 MiB"),
@@ -99,3 +107,20 @@ async def test_doctor_and_nodes_report_a_node_that_is_down(stand_in: StandInNode
         1,
         [("node-down", "a")],
     )
+
+
+async def test_volume_resize_accepts_exactly_the_sizes_in_its_hint(stand_in: StandInNode) -> None:
+    stand_in.api.responses = RESPONSES
+    results = [await stand_in.hostd(f"volume resize data {size_mib}") for size_mib in (15, 16, 16777216, 16777217)]
+    assert [result.status for result in results] == [64, 0, 0, 64]
+    assert "use 16 to 16777216 MiB" in results[0].stderr
+
+
+async def test_idle_volume_without_a_limit_is_listed_and_copied_without_freezing(stand_in: StandInNode) -> None:
+    stand_in.api.responses = {
+        "GET /volumes": [replace(VOLUME, app="shop", size_bytes=0, used_by=())],
+        "PUT /volumes/data/snapshots/old": replace(SNAPSHOT, frozen_job_ids=()),
+    }
+    assert last_line((await stand_in.hostd("volume ls")).stdout) == "data|shop|unlimited|-|/data"
+    assert (await stand_in.hostd("volume snapshot data old")).stdout == "snapshot old of volume data created\n"
+    assert stand_in.api.requests[-1] == "PUT /volumes/data/snapshots/old"
