@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests import tiers
+from tests.support.checkout import import_digest
 from tests.tiers import TIERS, TierPart, part_files, run_tier
 from vagrant.lab.sandbox import ROOT
 
@@ -42,6 +43,7 @@ def run_samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.C
     (tmp_path / "pytest.ini").write_text("[pytest]\naddopts = -p tests.support.results -p no:hypothesispytest\n")
     (tmp_path / "tests").mkdir()
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     monkeypatch.setattr(tiers, "ROOT", tmp_path)
     monkeypatch.setattr(tiers, "RESULTS_DIR", tmp_path / "results")
     monkeypatch.setattr(tiers, "content_digest", lambda *_: "unchanged")
@@ -79,6 +81,33 @@ def test_file_whose_worker_crashed_is_not_recorded_as_passed(tmp_path: Path, run
     (tmp_path / "tests/test_crash.py").write_text("import os\ndef test_crash(): os._exit(1)\n" + PASSING_TEST)
     assert not run_samples()[0]
     assert not [result for file in (tmp_path / "results").glob("*.jsonl") for result in tiers.latest_results(file)]
+
+
+def test_resumed_run_fails_if_its_worker_dies_during_collection(tmp_path: Path, run_samples: RunSampleTier) -> None:
+    (tmp_path / "tests/test_good.py").write_text(PASSING_TEST)
+    assert run_samples()[0]
+    (tmp_path / "tests/test_crash.py").write_text("import os\nos._exit(1)\n")
+    assert not run_samples()[0]
+
+
+def test_selection_through_the_environment_is_not_resumed(
+    tmp_path: Path, run_samples: RunSampleTier, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "tests/test_mixed.py").write_text(PASSING_TEST + "def test_bad(): assert False\n")
+    monkeypatch.setenv("PYTEST_ADDOPTS", "-k test_it")
+    assert run_samples()[0]
+    monkeypatch.delenv("PYTEST_ADDOPTS")
+    assert not run_samples()[0]
+
+
+def test_result_depends_only_on_the_documents_that_its_file_names(tmp_path: Path) -> None:
+    (tmp_path / "test_guide.py").write_text('GUIDE = "guide.md"\n')
+    (tmp_path / "guide.md").write_text("make up")
+    digest = import_digest(tmp_path, "test_guide.py")
+    (tmp_path / "other.md").write_text("make down")
+    assert import_digest(tmp_path, "test_guide.py") == digest
+    (tmp_path / "guide.md").write_text("make down")
+    assert import_digest(tmp_path, "test_guide.py") != digest
 
 
 def test_file_that_cannot_be_imported_fails_the_run(tmp_path: Path, run_samples: RunSampleTier) -> None:

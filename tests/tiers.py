@@ -28,7 +28,7 @@ from vagrant.lab.sandbox import ROOT
 
 RESULTS_DIR = ROOT / "build/test-results"
 SHARED_INPUTS = (".", ":!*.md", ":(exclude,glob)tests/**/test_*.py")
-"""The pathspecs of what any result depends on. A test file affects only itself and the files that import it."""
+"""The pathspecs of what any result depends on. A test file or document affects only the files that use it."""
 COVERAGE_FLOOR_PERCENT = 80
 COVERAGE_PART = "parallel"
 """The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
@@ -92,7 +92,7 @@ def part_files(tier: str, part: TierPart) -> list[str]:
 def run_part(tier: str, part: TierPart, pytest_options: Sequence[str]) -> tuple[list[FileResult], bool]:
     """Run a part. Return the latest result of each file, and whether pytest succeeded."""
     # Options can select a subset of a file's tests, so such a run neither resumes nor can be resumed.
-    is_resumable = tier == "test-all" and not pytest_options
+    is_resumable = tier == "test-all" and not pytest_options and not os.environ.get("PYTEST_ADDOPTS")
     results_file = RESULTS_DIR / f"{part.name}.jsonl"
     RESULTS_DIR.mkdir(parents=True, exist_ok=True)
     paths = part_files(tier, part)

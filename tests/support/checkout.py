@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import hashlib
+import re
 from pathlib import Path
 
 from vagrant.lab.sandbox import ROOT, sh
@@ -23,7 +24,10 @@ def content_digest(*pathspecs: str) -> str:
 
 
 def import_digest(root: Path, name: str) -> str:
-    """Return a short digest of a file in `root` and of every module in tests/ that it imports, directly or not."""
+    """Return a short digest of a file in `root` and of every module in tests/ that it imports, directly or not.
+
+    The digest includes the documents that these modules name, because some tests run a document's commands.
+    """
     sources: dict[str, bytes] = {}
     pending_names = [name]
     while pending_names:
@@ -32,6 +36,9 @@ def import_digest(root: Path, name: str) -> str:
             sources[name] = (root / name).read_bytes()
             modules = _imported_modules(sources[name])
             pending_names += [f"{module.replace('.', '/')}.py" for module in modules if module.startswith("tests.")]
+    for name in re.findall(r'"(\w[\w/-]*\.md)"', b"".join(sources.values()).decode()):
+        if (root / name).is_file():
+            sources[name] = (root / name).read_bytes()
     return hashlib.sha256(repr(sorted(sources.items())).encode()).hexdigest()[:12]
 
 

@@ -1,4 +1,4 @@
-"""A pytest plugin that interrupts a parallel run when no test has started for too long.
+"""A pytest plugin that fails a parallel run when a worker dies, or when no test has started for too long.
 
 A worker that is blocked in the kernel does not receive pytest-timeout's signal, so the controlling process has to
 detect it.
@@ -26,6 +26,7 @@ class Watchdog:
     def __init__(self, timeout_s: int) -> None:
         self._timeout_s = timeout_s
         self._running_tests: set[str] = set()
+        self._has_lost_worker = False
         signal.signal(signal.SIGALRM, self._abort)
         signal.alarm(max(timeout_s, COLLECTION_TIMEOUT_S))
 
@@ -39,6 +40,12 @@ class Watchdog:
     def pytest_runtest_logfinish(self, nodeid: str) -> None:
         self._running_tests.discard(nodeid)
 
+    def pytest_testnodedown(self, error: object) -> None:
+        self._has_lost_worker |= error is not None
+
     @pytest.hookimpl(tryfirst=True)
-    def pytest_sessionfinish(self) -> None:
+    def pytest_sessionfinish(self, session: pytest.Session) -> None:
         signal.alarm(0)
+        # pytest-xdist reports a dead worker as a failure only if the worker was running a test.
+        if self._has_lost_worker and session.exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
