@@ -82,6 +82,7 @@ async def test_generated_ca_is_trusted_only_after_the_trust_step(stand_in: Stand
     assert new_ca.certificate in ca_file.read_text()
 
 
+@pytest.mark.needs_root  # A placeholder has mode 000.
 async def test_volume_is_reserved_renamed_and_removed(stand_in: StandInNode) -> None:
     api = await ServedApi.start(stand_in)
     await api.client.reserve_volume("new")

@@ -177,6 +177,7 @@ async def test_service_runs_new_code_only_after_its_migration_has_succeeded(
         shared = {"image": image, "volumes": [{"type": "volume", "source": "data", "target": "/data"}]}  # one app
         compose_file(api=shared | {"depends_on": depends_on}, migrate=shared | {"command": ["migrate"]})
 
+    set_handler = signal.signal
     for name in ("signal", "set_wakeup_fd"):  # The command does not run in the main thread.
         monkeypatch.setattr(signal, name, lambda *_, **__: -1)
     write("app:1")
@@ -189,6 +190,7 @@ async def test_service_runs_new_code_only_after_its_migration_has_succeeded(
     host.task_status = 3
     assert "migrate exited with status 3" in (await flynn("compose", "up", "-y", code=1)).err
     assert (host.tasks, host.up_jobs()) == ([[], []], [])
+    monkeypatch.setattr(signal, "signal", set_handler)  # asyncio restores its handler before the fixtures end.
 
 
 async def test_dashboard_deploys_only_a_confirmed_plan_and_sets_variables_only_with_the_code(

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from controller.errors import EngineFailed
 from controller.resources import records
 from controller.resources.providers.base import COPY_STARTED, LocalMember
-from controller.resources.providers.postgres import client, settings
+from controller.resources.providers.postgres import client, failover, settings
 from controller.resources.providers.postgres.provider import PostgresProvider
 from controller.resources.types import Database
 from discovery.wire.errors import Conflict, Invalid
@@ -51,13 +51,15 @@ def member() -> Iterator[LocalMember]:
         patch.setattr(asyncio, "create_subprocess_exec", start)
         member = local_member(Path(name))
         member.ports = (port,)
-        for directory in (name, member.run_dir):
-            shutil.chown(directory, user or os.getuid())
+        hba_file = Path(name, "pg_hba.conf")
+        hba_file.write_text("\n".join(settings.HBA_RULES) + "\n")
+        # The directory is last, because its new owner could replace an entry with a symlink.
+        for path in (hba_file, member.run_dir, name):
+            shutil.chown(path, user or os.getuid())
         initdb = [f"{INSTALLED_BIN_DIR}/initdb", "--no-sync", "--no-locale", "-Upostgres", "data"]
         subprocess.run(initdb, check=True, capture_output=True, cwd=name, user=user)
-        Path(name, "data/pg_hba.conf").write_text("\n".join(settings.HBA_RULES) + "\n")
         postgres = [f"{INSTALLED_BIN_DIR}/postgres", "-Ddata", f"-p{port}", f"-k{member.run_dir}", "-h127.0.0.1", "-F"]
-        with subprocess.Popen(postgres, cwd=name, user=user) as server:
+        with subprocess.Popen([*postgres, f"--hba_file={hba_file}"], cwd=name, user=user) as server:
             try:
                 wait_until("PostgreSQL is ready", lambda: "ready" in Path(name, "data/postmaster.pid").read_text())
                 psql = [f"{INSTALLED_BIN_DIR}/psql", "-c", ADD_MISSING_ROLE_SQL]
@@ -76,6 +78,11 @@ async def ensure(member: LocalMember, database: Database) -> str:
 
 async def sql(url: str, statements: str) -> str:
     return await client.query(client.session_env(url), statements)
+
+
+async def test_primary_has_no_upstream_server(member: LocalMember) -> None:
+    """The fence retries this query on any error, so a wrong query would only show as a slow failover."""
+    assert await client.query(client.socket_env(member.run_dir, member.ports[0]), failover._UPSTREAM_SQL) == ""
 
 
 async def test_only_current_logins_reach_a_database_and_only_deletion_drops_it(member: LocalMember) -> None:

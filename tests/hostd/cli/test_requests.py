@@ -15,7 +15,7 @@ from tests.hostd.cli.test_doctor import cluster_report, store_view
 from tests.hostd.stand_in import StandInNode, make_job
 
 WEB_JOB = replace(make_job("web", env={"KEY": "secret"}), ip="10.0.0.2", ports=(80, 443))
-OOM_JOB = replace(make_job("hog", "crashed"), end_reason="oom", exit_status=137, created_at=clock.now_s() - 9000)
+OOM_JOB = replace(make_job("hog", "crashed"), end_reason="oom", exit_status=137, created_at=clock.now_s() - 2 * 86400)
 VOLUME = Volume(name="data", path="/data", used_by=("web",), size_bytes=64 * MIB)
 SNAPSHOT = VolumeSnapshot(volume="data", name="old", created_at=0, frozen_job_ids=("web",))
 RESPONSES: dict[str, Any] = {
@@ -39,8 +39,8 @@ def last_line(text: str) -> str:
 
 
 COMMANDS = [
-    ("ps -l app=shop", "GET /jobs?label=app%3Dshop&active", "hog|crashed (oom)|2h|-|-|137|/bin/true"),
-    ("ps --all", "GET /jobs", "hog|crashed (oom)|2h|-|-|137|/bin/true"),
+    ("ps -l app=shop", "GET /jobs?label=app%3Dshop&active", "hog|crashed (oom)|2d|-|-|137|/bin/true"),
+    ("ps --all", "GET /jobs", "hog|crashed (oom)|2d|-|-|137|/bin/true"),
     ("stop web", "POST /jobs/web/stop?wait=", "web stopped"),
     ("kill web", 'POST /jobs/web/signal {"number":9}', ""),
     ("prune", "GET /jobs, DELETE /jobs/hog", "hog removed"),
