@@ -215,7 +215,7 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
         routes = Routes(store)
         await routes.add(Route(id="good", kind="http", service="web", domain="a.test", created_at=1))
         with socket.socket() as port_holder:
-            port_holder.bind(("127.0.0.1", 0))
+            port_holder.bind(("127.0.0.1", free_port()))
             port_holder.listen()
             conflicting_route = Route(
                 id="in-use", kind="tcp", service="web", port=port_holder.getsockname()[1], created_at=2

@@ -21,6 +21,7 @@ from hostd.types import HealthCheck
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 IDLE_TIMEOUT_S = 5.0
@@ -46,8 +47,7 @@ class ActivatorJob:
 @pytest.fixture
 async def job(server: GitTestServer, cluster: GitTestCluster, tmp_path: Path) -> AsyncIterator[ActivatorJob]:
     """An activator that has passed its first health check."""
-    with activator.listen("127.0.0.1", 0) as listener:
-        port = listener.getsockname()[1]
+    port = free_port()
     environment = {
         **os.environ,
         "PORT": str(port),

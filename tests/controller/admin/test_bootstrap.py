@@ -31,6 +31,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_controller_with
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
 STEP_LINE_PATTERN = re.compile(r"\d\d:\d\d:\d\d\.\d{6} ([a-z-]+) ([a-z-]+)( .*)?")
@@ -300,7 +301,7 @@ def test_router_ports_are_read_from_the_manifest() -> None:
 
 def test_port_in_use_is_refused_with_the_name_of_its_process() -> None:
     with socket.socket() as listener:
-        listener.bind(("127.0.0.1", 0))
+        listener.bind(("127.0.0.1", free_port()))
         listener.listen()
         port = listener.getsockname()[1]
         with pytest.raises(HostPortTaken, match=rf"port {port} is in use by \S.* \(pid {os.getpid()}\)"):
