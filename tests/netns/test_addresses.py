@@ -133,3 +133,45 @@ def test_port_is_shared_only_if_all_owners_request_it() -> None:
         pool.reserve(80, "other")
     pool.release("new")
     pool.reserve(80, "other")
+
+
+def test_address_allocation_starts_at_the_offset_and_skips_reservations() -> None:
+    pool = AddressPool(SMALL_SUBNET, start=3)
+    pool.reserve(SMALL_SUBNET[6])
+    assert [pool.allocate() for _ in range(2)] == [SMALL_SUBNET[5], SMALL_SUBNET[2]]
+    assert AddressPool(IPv4Network("10.1.0.0/30")).allocate() == IPv4Address("10.1.0.2")
+
+
+def test_port_pool_accepts_exactly_the_valid_ports() -> None:
+    pool = PortPool(1, 65535)
+    assert pool.reserve(1, "a")
+    assert pool.reserve(65535, "a")
+    for low, high in ((0, 1), (2, 1), (1, 65536)):
+        with pytest.raises(ValueError):
+            PortPool(low, high)
+    with pytest.raises(ValueError):
+        pool.reserve(65536, "a")
+
+
+@pytest.mark.parametrize(("reserved", "expected"), [(5, 12), (10, 11), (14, 10), (20, 12)])
+def test_only_a_reservation_in_the_range_moves_the_next_port(reserved: int, expected: int) -> None:
+    pool = PortPool(10, 14)
+    pool.reserve(11, "a")
+    pool.reserve(reserved, "a")
+    pool.release("a")
+    assert pool.allocate("b") == expected
+
+
+def test_allocation_skips_owned_shared_and_busy_ports_and_prefers_the_oldest() -> None:
+    pool = PortPool(1, 2)
+    pool.reserve(1, "shared", is_shared=True)
+    pool.reserve(2, "owned")
+    for expected in (4, 5, 4, 5):
+        assert pool.allocate_from(range(1, 6), "a", is_free=lambda number: number != 3) == expected
+        with pytest.raises(PoolExhausted):
+            pool.allocate_from([expected], "b")
+        pool.release("a")
+    with pytest.raises(PoolExhausted):
+        pool.allocate("a")
+    pool.release("shared")
+    assert pool.allocate("a") == 1

@@ -7,13 +7,14 @@ import errno
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 
 import pytest
 
-from netns import sysctls
+from netns import nat_legacy, nat_nft, sysctls
 from netns.errors import KernelError, NatUnavailable
 from netns.links import mac_address, open_links
 from netns.nat import METADATA_NETWORKS, AddressPolicy, Nat, NatBackend, NatConfig, PortMapping
@@ -535,3 +536,87 @@ def test_nat_and_bridge_names_have_1_to_15_safe_characters() -> None:
             replace(CONFIG, name=name)
         with pytest.raises(ValueError):
             replace(CONFIG, bridge=name)
+
+
+async def test_mappings_are_distinct_by_protocol_and_leave_no_public_rule(nat: Nat) -> None:
+    assert (await nat.mappings(), await nat.members()) == ((), frozenset())
+    await nat.ensure_base_rules()
+    public = (port_mapping("a", 53, is_public=True), PortMapping(job_id="a", port=54, is_public=True))
+    udp = tuple(replace(mapping, protocol="udp", is_public=False) for mapping in public)
+    for tcp in (public, tuple(replace(mapping, is_public=False) for mapping in public), public):
+        await nat.publish(tcp)
+        await nat.publish(udp)
+        assert await nat.mappings() == tcp + udp
+        await nat.unpublish("a")
+        assert await nat.mappings() == ()
+    await nat.publish([PortMapping(job_id="old", port=80), PortMapping(job_id="old", port=81)])
+    await nat.publish([PortMapping(job_id="new", port=80)])
+    await nat.unpublish("old")
+    assert await nat.mappings() == (PortMapping(job_id="new", port=80),)
+    assert not nat_nft.is_active("test")
+    assert not nat_legacy.is_active("test")
+
+
+@pytest.mark.parametrize("backend", ["nft"], indirect=True)
+async def test_table_that_another_program_changed_is_repaired(nat: Nat) -> None:
+    run_command("nft add table ip testnat ; add set ip testnat members { type inet_service ; } ; add table ip other")
+    await nat.ensure_base_rules()
+    assert nat_nft.is_active("testnat")
+    await nat.publish([port_mapping("a", 53), PortMapping(job_id="a", port=54)])
+    run_command("nft flush set ip testnat host_ports")
+    await nat.unpublish("a")
+    assert await nat.mappings() == ()
+
+
+async def test_store_and_metadata_permissions_are_independent(
+    external_network: topology.ExternalNetwork, backend: NatBackend, jobs: BridgedJobs
+) -> None:
+    metadata_ip = "169.254.169.254"
+    with namespaces.enter(external_network.netns_fd):
+        topology.ip("addr", "add", f"{metadata_ip}/32", "dev", "out0")
+    with closing(open_nat(replace(CONFIG, store=(IPv4Address(GATEWAY_IP), 1111)), backend)) as nat:
+        await nat.ensure_base_rules()
+        await nat.set_policies(
+            [
+                AddressPolicy(address=CONFIG.subnet[2], allow_store_access=True),
+                AddressPolicy(address=CONFIG.subnet[3], allow_metadata_access=True),
+            ]
+        )
+    with topology.serve(1111):
+        topology.connect(GATEWAY_IP, 1111, jobs.netns_fd("a"), timeout_s=60).close()
+        with pytest.raises(ConnectionRefusedError):
+            topology.connect(GATEWAY_IP, 1111, jobs.netns_fd("b"), timeout_s=60)
+    with topology.serve(80, external_network.netns_fd, is_udp=True) as service:
+        service.settimeout(60)
+        for name in "ab":
+            with udp_socket(jobs.netns_fd(name)) as client:
+                client.sendto(name.encode(), (metadata_ip, 80))
+        assert service.recv(1) == b"b"
+
+
+async def test_member_ports_are_open_only_to_members(
+    external_network: topology.ExternalNetwork, backend: NatBackend
+) -> None:
+    with closing(open_nat(replace(CONFIG, member_ports=(1113,)), backend)) as nat:
+        await nat.ensure_base_rules()
+        await nat.set_members([IPv4Address(topology.MEMBER_IP)])
+    with topology.serve(1113) as listener, namespaces.enter(external_network.netns_fd), socket.socket() as outsider:
+        outsider.bind((topology.NON_MEMBER_IP, 0))
+        outsider.setblocking(False)
+        outsider.connect_ex((topology.NODE_IP, 1113))
+        topology.connect(topology.NODE_IP, 1113, timeout_s=60, source=topology.MEMBER_IP).close()
+        assert topology.accept_peer(listener) == topology.MEMBER_IP
+
+
+@pytest.mark.parametrize("backend", ["nft"], indirect=True)
+async def test_flush_deletes_only_stale_udp_flows_to_a_local_port(nat: Nat, jobs: BridgedJobs) -> None:
+    await nat.publish([replace(port_mapping("a", 5353), protocol="udp")])
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        for destination in ((topology.NODE_IP, 5353), (topology.NODE_IP, 5354), (topology.MEMBER_IP, 5353)):
+            client.sendto(b"x", destination)
+    async with open_links() as links:
+        assert [await links.flush_udp_flows(5353, keep) for keep in (CONFIG.subnet[2], CONFIG.subnet[3], None)] == [
+            0,
+            1,
+            0,
+        ]

@@ -55,3 +55,14 @@ async def test_virtual_address_is_forwarded_to_its_current_targets_only(
         assert [topology.accept_peer(listener) for listener in (first, second)] == [topology.NODE_IP] * 2
         with pytest.raises(ConnectionRefusedError):
             topology.connect(str(VIRTUAL_IP), 81)
+
+
+async def test_redirect_applies_only_to_its_protocol(external_network: topology.ExternalNetwork, netns_fd: int) -> None:
+    await redirect(netns_fd, {("udp", 55000): 8080, ("tcp", 55001): 8080})
+    with (
+        topology.serve(8080, is_udp=True) as server,
+        topology.serve(0, external_network.netns_fd, is_udp=True) as client,
+    ):
+        for port in (55001, 55000):
+            client.sendto(b"%d" % port, (topology.NODE_IP, port))
+        assert server.recv(10) == b"55000"
