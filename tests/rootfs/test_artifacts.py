@@ -242,3 +242,32 @@ async def test_https_requires_a_trusted_certificate(
         assert server.requests == []
         monkeypatch.setenv("SSL_CERT_FILE", str(file))
         assert (await ArtifactFetcher(store).fetch(url, DIGEST)).exists()
+
+
+def test_download_that_cannot_resume_is_a_temporary_failure(store: ImageStore) -> None:
+    async def ignore_range(server: BlobServer, request: Request) -> Response:
+        return await (server.send_complete if "Range" in request.headers else server.send_resumable)(request)
+
+    with pytest.raises(FetchFailed, match="HTTP 200"):
+        fetch_from_instances(store, ignore_range)
+
+
+def test_internal_server_error_does_not_mean_that_the_blob_is_missing(store: ImageStore) -> None:
+    async def fail(server: BlobServer, request: Request) -> Response:
+        return Response(status_code=500)
+
+    with pytest.raises(FetchFailed, match="HTTP 500"):
+        fetch_from_instances(store, fail)
+
+
+async def test_query_is_sent_and_the_announced_size_is_checked(server: BlobServer, store: ImageStore) -> None:
+    async def echo_query(request: Request) -> Response:
+        return Response(request.url.query)
+
+    server.handler = echo_query
+    with pytest.raises(BlobMismatch, match="ticket=1 has 8 bytes, expected 9"):
+        await ArtifactFetcher(store).fetch(f"{server.url}?ticket=1", DIGEST, 9)
+    with pytest.raises(NameInvalid):
+        await ArtifactFetcher(store).fetch("http://a.test:port/", DIGEST)
+    with pytest.raises(FetchFailed, match="no service resolver"):
+        await ArtifactFetcher(store).fetch("http://blobstore.discoverd/", DIGEST)

@@ -1,12 +1,26 @@
 """Tests for the mount plan: its steps, their order and the targets that it rejects."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from rootfs import mounts
 from rootfs.errors import NameInvalid
-from rootfs.mounts import MS_BIND, MS_RDONLY, Bind, KernelPaths, PlanStep, plan
+from rootfs.mounts import (
+    MS_BIND,
+    MS_NODEV,
+    MS_NOEXEC,
+    MS_NOSUID,
+    MS_RDONLY,
+    MS_REC,
+    MS_REMOUNT,
+    MS_STRICTATIME,
+    Bind,
+    KernelPaths,
+    PlanStep,
+    plan,
+)
 
 KERNEL_PATHS = KernelPaths(
     masked_files=("/proc/kcore",), masked_dirs=("/sys/firmware",), read_only=("/proc/sys",), has_mqueue=True
@@ -109,3 +123,64 @@ def test_probe_finds_the_paths_to_protect_on_this_kernel() -> None:
     kernel = mounts.probe_kernel_paths()
     assert "/proc/sys" in kernel.read_only
     assert not set(kernel.masked_files) & set(kernel.masked_dirs)
+
+
+RESTRICTED = MS_NOSUID | MS_NODEV | MS_NOEXEC
+
+
+def plan_with(**options: Any) -> list[PlanStep]:
+    return plan(lower=[Path("/l")], upper=Path("/u"), work=Path("/w"), kernel=KERNEL_PATHS, **options)
+
+
+@pytest.mark.parametrize(
+    ("cgroups", "cgroup_flags"),
+    [
+        ({}, {}),
+        ({"": "/job"}, {"/sys/fs/cgroup": MS_BIND}),
+        ({"cpu": "/job"}, {"/sys/fs/cgroup": MS_BIND | MS_REMOUNT, "/sys/fs/cgroup/cpu": MS_BIND}),
+    ],
+)
+def test_every_mount_ends_up_restricted(cgroups: dict[str, str], cgroup_flags: dict[str, int]) -> None:
+    steps = plan_with(cgroups=cgroups, binds=[Bind(source="/v", target="/data", is_read_only=False, flags=MS_NOEXEC)])
+    assert {step[2]: step[4] for step in steps if step[0] == "mount"} == {
+        "/": MS_NOSUID | MS_NODEV,
+        **dict.fromkeys(("/proc", "/dev/shm", "/dev/mqueue"), RESTRICTED),
+        "/dev": MS_NOSUID | MS_NOEXEC | MS_STRICTATIME,
+        "/dev/pts": MS_NOSUID | MS_NOEXEC,
+        "/sys": RESTRICTED | MS_RDONLY,
+        "/proc/sys": RESTRICTED | MS_RDONLY | MS_REMOUNT | MS_BIND,
+        "/data": RESTRICTED | MS_REMOUNT | MS_BIND,
+        **{path: flags | RESTRICTED | MS_RDONLY for path, flags in cgroup_flags.items()},
+    }
+
+
+def test_user_namespace_maps_host_paths_first_and_shifts_the_tty_group() -> None:
+    steps = plan_with(uid_base=1000, idmaps=["/l"], attached=[("/fd", "/u", True)], shm_bytes=7)
+    assert steps[:2] == [("idmap", "/l"), ("attach", "/fd", "/u", True)]
+    assert {"gid=1005", "size=7"} <= {option for step in steps for option in str(step[-1]).split(",")}
+    assert ("symlink", "/proc/self/fd/2", "/dev/stderr") in steps
+    assert plan_with(idmaps=["/l"]) == plan_with()
+
+
+def test_layers_are_passed_as_descriptors_if_their_paths_exceed_a_page() -> None:
+    longest = "/" + "a" * (4095 - len(str(build_plan(lower=("/", "/top"))[0][5])))
+    assert build_plan(lower=(longest, "/top"))[0][0] == "mount"
+    top, base, overlay = build_plan(lower=(f"{longest}a", "/top"))[:3]
+    assert (top[:2], base[:2]) == (("open", "/top"), ("open", f"{longest}a"))
+    assert str(overlay[5]).startswith(f"lowerdir=/proc/self/fd/{top[2]}:/proc/self/fd/{base[2]},upperdir=")
+
+
+def test_read_only_root_comes_last_and_keeps_tmp_writable() -> None:
+    read_only = MS_REMOUNT | MS_BIND | MS_RDONLY | MS_NOSUID | MS_NODEV
+    assert mounts.read_only_steps(["/", "/app", "/app"]) == [
+        ("mkdir", "/app", 0o755),
+        ("mount", None, "/app", None, MS_BIND | MS_REC, None),
+        ("mount", None, "/app", None, read_only, None),
+        ("mkdir", "/tmp", 0o1777),
+        ("mount", None, "/tmp", None, MS_BIND | MS_REC, None),
+        ("mount", None, "/", None, read_only, None),
+    ]
+    assert mounts.read_only_steps(["/a" * 512])
+    for path in ("/proc", "/a" * 512 + "a"):
+        with pytest.raises(NameInvalid):
+            mounts.read_only_steps([path])

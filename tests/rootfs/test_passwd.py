@@ -125,3 +125,38 @@ def test_lookup_in_many_layers_cannot_exhaust_descriptors(tmp_path: Path) -> Non
             read([tmp_path] * 127, "etc/passwd")
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+@pytest.mark.parametrize(
+    ("passwd", "group", "expected"),
+    [
+        (b"a:x:7:8:", b"", PasswdUser(uid=7, gid=0)),
+        (b"a:x:7:x::/a\nb:x:007:8::/b", b"g:x:x:b\nh:x:5\ni:x:6:b\r", PasswdUser(uid=7, gid=8, home="/b", groups=(6,))),
+        (b"a:x:7:8::/\0", b"", PasswdUser(uid=7, gid=8)),
+        (b"a:x:7:8::" + b"/" * 4096, b"", PasswdUser(uid=7, gid=8)),
+        (
+            b"a:x:7:99::",
+            b"".join(b"%d:x:%d:a\n" % (n, n) for n in range(70)),
+            PasswdUser(uid=7, gid=99, groups=tuple(range(64))),
+        ),
+    ],
+    ids=["short", "malformed", "NUL", "long home", "many groups"],
+)
+def test_unusable_account_data_is_ignored(tmp_path: Path, passwd: bytes, group: bytes, expected: PasswdUser) -> None:
+    paths = unpack_layers(tmp_path, tar_of(file("etc/passwd", passwd), file("etc/group", b"bare:x:99\n" + group)))
+    assert (find_user(paths, "7"), find_user(paths, "7:bare").gid) == (expected, 99)
+    for text in ("a b", "7:a b"):
+        with pytest.raises(NameInvalid, match="invalid user"):
+            find_user(paths, text)
+
+
+def test_lookup_limits_are_inclusive_and_a_directory_hides_a_lower_file(tmp_path: Path) -> None:
+    links = [link(str(number + 1), str(number)) for number in range(41)]
+    upper = tar_of(file("d/f"), link("d/up", "../d/f"), file(".wh.gone"))
+    paths = unpack_layers(tmp_path, tar_of(file("0", bytes(2**20)), file("d"), file("gone"), *links), upper)
+    assert (len(read(paths, "40")), read(paths, "a/" * 256)) == (2**20, b"")
+    assert find(paths, "d/up") == ResolvedPath("d/f", stat.S_IFREG, b"", paths[1])
+    assert find(paths, "gone") == ResolvedPath("gone")
+    for path in ("41", "a/" * 257):
+        with pytest.raises(NameInvalid, match="too many"):
+            find(paths, path)

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 import tarfile
+import zipfile
 from collections.abc import Callable
 from functools import partial
+from importlib import metadata
 from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,9 +18,10 @@ from typing import Any
 import pytest
 import zstandard
 
-from rootfs.build import recipes
+from rootfs.build import python_layers, recipes
 from rootfs.build.images import build_images
-from rootfs.errors import ImageBuildFailed, OutOfSpace
+from rootfs.errors import ImageBuildFailed, OutOfSpace, StoreBusy
+from rootfs.layers.stream import decompress
 from rootfs.oci.store import ImageStore
 from rootfs.types import DEBIAN_SUITE, StoredImage
 from tests.support.build_tools import FakeBuildTools
@@ -142,3 +147,62 @@ def test_failed_installation_stores_nothing(
     with pytest.raises(error, match="failed to install Debian packages"):
         build("base")
     assert (ImageStore(tmp_path / "store").images(), list(tmp_path.glob("cache/base-*"))) == ((), [])
+
+
+def test_extra_layers_are_rebuilt_only_when_their_inputs_change(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def rebuild(version: int, **options: Any) -> list[str]:
+        """Return the programs that a build runs. `compile` runs once for each layer with bytecode."""
+        wheel = f'requirement = "a=={version}", sha256 = [], files = {{a = "usr/lib/python3/dist-packages/a.py"}}'
+        recipe = (
+            f'description = ""\nextends = "base"\nlayers = ["tools", "assets", "deps", "code"]\nwheels = [{{{wheel}}}]'
+        )
+        (tmp_path / "recipes/system.toml").write_text(recipe)
+        layers = build("system", **options)["system"].layers[1:]
+        for layer, name in zip(
+            layers, ("dist-packages/a.py", "assets/a/b", "deps/iniconfig", "code/job.py"), strict=True
+        ):
+            assert name.encode() in decompress(BytesIO(ImageStore(tmp_path / "store").read_blob(layer.digest))).read()
+        return sorted(command.split()[0] for command in tools.take_commands())
+
+    def compile_bytecode(files: list[python_layers.LayerFile], tree: Path) -> list[python_layers.LayerFile]:
+        subprocess.run([compiler, (tree / "top").read_text()], check=True)
+        return files
+
+    bootstrap = f"{BOOTSTRAP_SCRIPT}mkdir usr/bin; ln -s python{python_layers.PYTHON_VERSION} usr/bin/python3"
+    tools.add("mmdebstrap", f"{bootstrap}; echo old >top", is_recorded=False)
+    compiler = tools.add("compile")
+    tools.add("npm", "mkdir -p node_modules/a; touch node_modules/a/b")
+    with zipfile.ZipFile(tmp_path / "a.whl", "w") as archive:
+        archive.writestr("a", "")
+    monkeypatch.setattr(sys, "executable", str(tools.add("pip", f'cp {tmp_path}/a.whl "${{4#--dest=}}"')))
+    monkeypatch.setattr(python_layers, "with_bytecode", compile_bytecode)  # The stand-in for Debian has no Python.
+    monkeypatch.setattr(python_layers, "deps", lambda: [metadata.distribution("iniconfig")])
+    monkeypatch.setattr(python_layers, "JOB_CODE_PATHS", ("job.py",))
+    (tmp_path / "job.py").touch()
+    assert rebuild(1) == ["compile"] * 3 + ["npm", "pip"]
+    assert rebuild(2) == ["compile", "pip"]
+    (tmp_path / "job.py").write_text("changed = True")
+    assert rebuild(2) == ["compile"]
+    tools.add("mmdebstrap", f"{bootstrap}; echo new >top", is_recorded=False)
+    build("base", ignore_cache=True)
+    assert rebuild(2) == ["compile"] * 3 + ["pip"]
+
+
+def test_on_demand_image_gets_a_base_and_its_previous_version_is_preserved(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path
+) -> None:
+    def collect(line: str) -> None:
+        lines.append(line)
+        with pytest.raises(StoreBusy):
+            store.remove_unused_blobs()
+
+    store, lines = ImageStore(tmp_path / "store"), list[str]()
+    _, old = build_images(store.path, tmp_path / "cache", tmp_path, ["database"], collect)
+    assert "1/2 database: installing packages..." in lines
+    tools.add("chroot", 'echo newer >"$1/top"')
+    with (tmp_path / "recipes/database.toml").open("a") as recipe:
+        recipe.write('\npost_install = "new"')
+    assert list(build("base", "database")) == ["base", "database"]
+    assert [image.layers for image in store.images() if "-" in image.name] == [old.layers]

@@ -1,6 +1,9 @@
 """Tests for writing layer tars: reproducibility, and conversion of overlayfs upper directories."""
 
+import hashlib
+import io
 import os
+import stat
 import subprocess
 import tarfile
 from pathlib import Path
@@ -103,3 +106,23 @@ def test_hard_links_stay_linked(tmp_path: Path) -> None:
     unpack(tmp_path / "out", tmp_path / "unpacked")
     assert (tmp_path / "unpacked/bin/perl6").read_text() == "old\n"
     assert (tmp_path / "unpacked/bin/x").stat().st_ino == (tmp_path / "unpacked/bin/y").stat().st_ino
+
+
+def test_tree_keeps_symlinks_and_omits_owner_names_and_fractions_of_seconds(tmp_path: Path) -> None:
+    (tmp_path / "tree/a/b").mkdir(parents=True)
+    (tmp_path / "tree/link").symlink_to("a")
+    os.mknod(tmp_path / "tree/socket", stat.S_IFSOCK)
+    os.utime(tmp_path / "tree/a", (1, 5.5))
+    layer = layer_tar.pack_tree(tmp_path / "tree", tmp_path / "out")
+    raw = decompress(io.BytesIO((tmp_path / "out").read_bytes())).read()
+    assert layer.diff_id == f"sha256:{hashlib.sha256(raw).hexdigest()}"
+    with tarfile.open(fileobj=io.BytesIO(raw)) as tar:
+        assert tar.getnames() == [".", "a", "a/b", "link"]
+        member = tar.getmember("a")
+        assert (member.mtime, member.uname, member.gname) == (5, "", "")
+
+
+def test_listed_files_get_their_parents_and_link_targets(tmp_path: Path) -> None:
+    layer_tar.pack_files([("a/b/link", "target", 0)], tmp_path / "out")
+    assert member_modes(tmp_path / "out") == {".": 0o755, "a": 0o755, "a/b": 0o755, "a/b/link": 0o777}
+    assert b"target" in decompress(io.BytesIO((tmp_path / "out").read_bytes())).read()

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rootfs.build import npm
+from rootfs.build import npm, python_layers
 from rootfs.errors import ImageBuildFailed
 from tests.hostd.stand_in import write_script
 from tests.support.npm import TOOLS_PROJECT_DIR, assets_dir
@@ -71,3 +71,10 @@ def test_cache_key_changes_with_each_project_file(tmp_path: Path, name: str) -> 
     assert npm.project_key(project_dir) == npm.project_key(npm.ASSETS_PROJECT_DIR)
     (project_dir / name).write_text("{}")
     assert npm.project_key(project_dir) != npm.project_key(npm.ASSETS_PROJECT_DIR)
+
+
+def test_host_without_npm_runs_the_downloaded_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = [("usr/local/lib/cli", b"#!/bin/sh\necho $1 >node_modules", 0o755), ("usr/local/bin/npm", "../lib/cli", 0)]
+    monkeypatch.setattr(python_layers, "wheel_files", lambda wheel, _: files if "node" in wheel.requirement else [])
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert npm.install(npm.ASSETS_PROJECT_DIR, tmp_path).read_text() == "ci\n"

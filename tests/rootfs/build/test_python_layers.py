@@ -4,6 +4,7 @@ import hashlib
 import marshal
 import sys
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
 import grimp
@@ -12,6 +13,7 @@ import pytest
 from rootfs.build import python_layers
 from rootfs.build.recipes import Wheel
 from rootfs.errors import ImageBuildFailed
+from tests.rootfs.ociimages import write_layout
 from tests.support.build_tools import FakeBuildTools
 
 REPOSITORY = Path(python_layers.__file__).resolve().parents[2]
@@ -122,3 +124,40 @@ def test_recipe_selects_files_of_a_wheel_that_pip_verifies(tmp_path: Path, monke
     tools.add("python", "echo offline >&2; exit 1")
     with pytest.raises(ImageBuildFailed, match="pip cannot download a==1:\n  offline"):
         python_layers.wheel_files(wheel, tmp_path)
+
+
+def installed_distribution(site: Path, name: str, *files: str) -> metadata.Distribution:
+    """Install empty files as a distribution, whose record also lists a missing file."""
+    info = {"METADATA": f"Name: {name}", "RECORD": "".join(f"{file},,\n" for file in (*files, "missing.py"))}
+    write_layout(site, {f"{name}.dist-info/{key}": text.encode() for key, text in info.items()})
+    write_layout(site, dict.fromkeys(files, b""))
+    return metadata.Distribution.at(site / f"{name}.dist-info")
+
+
+def test_distribution_contributes_only_its_own_runtime_files(tmp_path: Path) -> None:
+    distribution = installed_distribution(tmp_path / "site", "a", "a.py", "run", "a.c", "../script", f"{tmp_path}/b")
+    (tmp_path / "site/run").chmod(0o700)
+    assert python_layers.deps_files([distribution]) == [
+        ("opt/hostd/deps/a.py", b"", 0o644),
+        ("opt/hostd/deps/run", b"", 0o755),
+    ]
+    with pytest.raises(ImageBuildFailed, match="installed without its files"):
+        python_layers.deps_files([installed_distribution(tmp_path, "empty", "README")])
+
+
+def test_only_extension_modules_are_downloaded_for_another_python(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    local = [
+        installed_distribution(tmp_path, "MsgSpec", "a.py", "old.so"),
+        installed_distribution(tmp_path, "b", "b.py"),
+    ]
+    installed_distribution(tmp_path / "index", "msgspec", "new.so")
+    (tmp_path / "usr/bin").mkdir(parents=True)
+    (tmp_path / "usr/bin/python3").symlink_to("python3.99")
+    tools = FakeBuildTools(tmp_path)
+    script = f'for word; do case $word in --target=*) cp -r {tmp_path}/index/. "${{word#*=}}" ;; esac; done'
+    monkeypatch.setattr(sys, "executable", str(tools.add("python", f'{script}; grep -q ^msgspec== "$word"')))
+    files = python_layers.deps_files(python_layers.compatible_distributions(tmp_path, local, tmp_path))
+    assert [Path(name).name for name, _, _ in files] == ["new.so", "b.py"]
+    assert " --python-version=3.99 --platform=manylinux_2_17_" in tools.take_commands()[0]

@@ -62,3 +62,18 @@ def test_invalid_recipe_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / "a.toml").write_text(text)
     with pytest.raises(ImageBuildFailed, match="recipe"):
         recipes.load(tmp_path)
+
+
+def test_parent_must_exist_and_is_loaded_before_its_child(tmp_path: Path) -> None:
+    (tmp_path / "a.toml").write_text("description = ''\nextends = 'b'\nenv = {A = 'child'}")
+    with pytest.raises(ImageBuildFailed, match="recipe a extends 'b'"):
+        recipes.load(tmp_path)
+    (tmp_path / "b.toml").write_text("description = ''\nenv = {A = 'parent'}")
+    loaded = recipes.load(tmp_path)
+    assert (list(loaded), recipes.image_config(loaded, "a").env) == (["b", "a"], {"A": "child"})
+
+
+def test_wheel_needs_bytecode_if_any_of_its_files_is_importable() -> None:
+    for target, expected in (("usr/lib/python3/dist-packages/a/", True), ("usr/lib/a/", False)):
+        wheel = recipes.Wheel(requirement="a", sha256=(), files={"run": "usr/bin/run", "a/": target})
+        assert wheel.has_python_modules == expected

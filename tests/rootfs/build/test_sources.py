@@ -110,3 +110,20 @@ def test_another_release_uses_the_same_archives() -> None:
         (source.uri, source.suite.replace(host_suite, "forky")) for source in sources.debian_sources(host_suite)
     }
     assert any(suite == "forky" for _, suite in forky_sources)
+
+
+def test_duplicate_and_source_only_entries_are_skipped(apt_dir: Path) -> None:
+    (apt_dir / "sources.list.d/a.list").write_text(
+        "deb http://a.invalid bookworm main\n" * 2 + "deb http://b.invalid bookworm contrib # main"
+    )
+    (apt_dir / "sources.list.d/c.sources").write_text(
+        "Types: deb-src\nURIs: http://c.invalid\nSuites: bookworm\nComponents: main"
+    )
+    assert selected_sources(apt_dir) == [("http://a.invalid", "bookworm")]
+
+
+@pytest.mark.parametrize("text", ["ID=ubuntu\nVERSION_CODENAME=noble", "ID=debian\n\n"])
+def test_host_must_run_a_named_debian_release(tmp_path: Path, text: str) -> None:
+    (tmp_path / "os-release").write_text(text)
+    with pytest.raises(ImageBuildFailed, match="requires Debian"):
+        sources.codename(tmp_path / "os-release")

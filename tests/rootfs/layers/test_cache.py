@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from rootfs.errors import LayerInvalid, NameInvalid, OutOfSpace
-from rootfs.layers.cache import LayerCache
+from rootfs.errors import BlobMismatch, BlobMissing, LayerInvalid, NameInvalid, OutOfSpace
+from rootfs.layers.cache import LayerCache, lower_dirs
+from rootfs.layers.stream import UnpackLimits
 from tests.rootfs.tars import file, link, save_blob, tar_of
+from tests.support.build_tools import FakeBuildTools
 from tests.support.disks import mount_real_disk
 
 pytestmark = pytest.mark.needs_root
@@ -157,3 +159,53 @@ async def test_cancelled_caller_does_not_break_the_layer_for_others(layers: Laye
 async def test_invalid_digest_is_rejected(layers: LayerCache, tmp_path: Path) -> None:
     with pytest.raises(NameInvalid):
         await layers.ensure("sha256:../../../etc", blob_getter(tmp_path)[0])
+
+
+async def test_blob_must_exist_and_match_its_digest_and_limits(layers: LayerCache, tmp_path: Path) -> None:
+    path, digest = save_blob(tmp_path, tar_of(file("a"), file("b")))
+    with pytest.raises(BlobMissing):
+        await layers.ensure(digest, blob_getter(tmp_path / "missing")[0])
+    with pytest.raises(BlobMismatch):
+        await layers.ensure("sha256:" + "0" * 64, blob_getter(path)[0])
+    with pytest.raises(LayerInvalid):
+        await layers.ensure(digest, blob_getter(path)[0], UnpackLimits(entries_max=1))
+    assert cache_entry_names(layers) == []
+
+
+async def test_layer_whose_sync_failed_is_valid_only_until_a_reboot(
+    layers: LayerCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tools = FakeBuildTools(tmp_path)
+    tools.add("sync", "exit 1")
+    monkeypatch.setenv("PATH", tools.path)
+    path, digest = save_blob(tmp_path, tar_of(file("x")))
+    await layers.ensure(digest, blob_getter(path)[0])
+    layers.close()
+    assert tools.take_commands() == ["sync -f /layers"]
+    for boot_id, is_cached in (("this-boot", True), ("next-boot", False)):
+        cache = LayerCache(layers.path, boot_id=boot_id)
+        cache.open()
+        cache.close()
+        assert cache.has(digest) == cache.path_of(digest).exists() == is_cached
+
+
+async def test_use_is_recorded_once_and_removal_leaves_no_trace(layers: LayerCache) -> None:
+    digest = "sha256:" + "a" * 64
+    for _ in range(2):
+        layers.path_of(digest).mkdir()
+        (marker := layers.path_of(digest).with_suffix(".ready")).write_text("synced")
+        layers.open()
+        for is_first_use in (True, False):
+            os.utime(marker, (9, 5))
+            layers.touch(digest)
+            assert (layers.last_used_at(digest) > 5) == is_first_use
+        await layers.remove_unused(())
+        assert (layers.last_used_at(digest), cache_entry_names(layers)) == (0, [])
+
+
+def test_lower_directories_omit_duplicates_and_layers_below_an_opaque_root(tmp_path: Path) -> None:
+    hidden, opaque, repeated, other = paths = [tmp_path / name for name in "abcd"]
+    for path in paths:
+        path.mkdir()
+    os.setxattr(opaque, "trusted.overlay.opaque", b"y")
+    assert lower_dirs([hidden, opaque, repeated, other, repeated]) == [opaque, other, repeated]

@@ -369,3 +369,69 @@ def test_final_padding_may_be_missing_but_content_may_not(tmp_path: Path) -> Non
     blob.write_bytes(content[: end_offset_bytes - 1])
     with pytest.raises(LayerInvalid):
         unpack(blob, tmp_path / "truncated")
+
+
+@pytest.mark.parametrize(
+    ("allowed", "refused"),
+    [
+        *(({id: str(2**32 - 2)}, {id: str(2**32 - 1)}) for id in ("uid", "gid")),
+        *(({id: "0"}, {id: "-1"}) for id in ("uid", "gid")),
+        ({"mtime": str(-(2**34))}, {"mtime": str(-(2**34) - 1)}),
+        ({"path": "x" * 255}, {"path": "é" * 128}),
+        ({"path": "x/" * 1791 + "xx"}, {"path": "x/" * 1791 + "xé"}),
+        ({"path": "..x"}, {"path": "x\0y"}),
+        ({"linkpath": "x" * 4095}, {"linkpath": "x" * 4096}),
+        ({"linkpath": "x"}, {"linkpath": "x\0y"}),
+        ({"SCHILY.xattr.user.a": "x" * 3072}, {"SCHILY.xattr.user.a": "x" * 3073}),
+        ({"SCHILY.xattr.user." + "a" * 250: "x"}, {"SCHILY.xattr.user." + "a" * 251: "x"}),
+    ],
+)
+def test_validation_enforces_the_kernels_limits_exactly(
+    tmp_path: Path, allowed: dict[str, str], refused: dict[str, str]
+) -> None:
+    member, content = link("name", "target")
+    member.pax_headers = allowed
+    assert validate_layer(write_layer_blob(tmp_path, (member, content)), limits=UnpackLimits(entries_max=1)) == (0, 1)
+    member.pax_headers = refused
+    with pytest.raises(LayerInvalid):
+        validate_layer(write_layer_blob(tmp_path, (member, content)))
+
+
+@pytest.mark.parametrize(
+    ("members", "expected"),
+    [
+        ([file("a/.wh..wh.plnk/1")], {}),
+        ([directory("a"), file(".wh.a")], {"a": "opaque"}),
+        ([file("a/.wh.x"), file("a/x", b"x"), file(".wh.a")], {"a": "opaque", "a/x": "x"}),
+        ([link("a/l", "/"), file("a/l/x", b"x")], {"a": "dir", "a/l": "-> /", "x": "x"}),
+        ([link("a/b/l", "./.."), file("a/b/l/x", b"x")], {"a": "dir", "a/b": "dir", "a/b/l": "-> ..", "a/x": "x"}),
+    ],
+)
+def test_whiteouts_and_nested_symlinks_follow_overlayfs(
+    tmp_path: Path, target_dir: Path, members: list[tuple[tarfile.TarInfo, bytes]], expected: dict[str, str]
+) -> None:
+    unpack(write_layer_blob(tmp_path, *members), target_dir)
+    assert describe_tree(target_dir) == expected
+
+
+def test_fifo_keeps_its_attributes_despite_a_symlink_to_it(tmp_path: Path, target_dir: Path) -> None:
+    fifo, _ = file("pipe", mode=0o640, uid=7)
+    fifo.type, fifo.gid = tarfile.FIFOTYPE, 8
+    unpack(write_layer_blob(tmp_path, (fifo, b""), (fifo, b""), link("link", "pipe")), target_dir)
+    status = (target_dir / "pipe").stat()
+    assert (status.st_mode, status.st_uid, status.st_gid, status.st_mtime) == (stat.S_IFIFO | 0o640, 7, 8, fifo.mtime)
+    with pytest.raises(LayerInvalid, match="unknown type"):
+        validate_layer(write_layer_blob(tmp_path, device("x", b"Z")))
+
+
+def test_digests_cover_all_frames_and_trailing_data_up_to_the_exact_limit(tmp_path: Path) -> None:
+    raw = tar_of(file("x", b"x")) + bytes(2**21)
+    plain, diff_id = save_blob(tmp_path, raw)
+    assert validate_layer(plain, digest=diff_id) == (1, 1)
+    frames, digest = save_blob(tmp_path, compress(raw[:100], "zstd") + compress(raw[100:], "zstd"))
+    assert validate_layer(frames, digest=digest, diff_id=diff_id, limits=UnpackLimits.from_disk_space(len(raw))) == (
+        1,
+        1,
+    )
+    limits = UnpackLimits(max_bytes=100, ratio_max=10, ratio_exempt_bytes=20)
+    assert [limits.unpacked_max_bytes(size_bytes) for size_bytes in (1, 5, 11)] == [20, 50, 100]

@@ -13,11 +13,21 @@ import msgspec
 import pytest
 
 from rootfs.build import recipes
-from rootfs.errors import BlobMismatch, ImageExists, ImageInvalid, ImageMissing, LayerInvalid, NameInvalid, RootfsError
+from rootfs.errors import (
+    BlobMismatch,
+    ImageExists,
+    ImageInvalid,
+    ImageMissing,
+    LayerInvalid,
+    NameInvalid,
+    RootfsError,
+    StoreBusy,
+)
 from rootfs.layers.stream import UnpackLimits
-from rootfs.oci.importer import ImageLimits, import_images
+from rootfs.oci.documents import Descriptor
+from rootfs.oci.importer import ImageLimits, import_images, verify_content
 from rootfs.oci.store import ImageStore
-from rootfs.types import StoredImage, StoredImageConfig
+from rootfs.types import MEDIA_TAR, StoredImage, StoredImageConfig
 from tests.rootfs.ociimages import (
     ARCHITECTURE,
     LAYER_ONE,
@@ -38,7 +48,7 @@ from tests.rootfs.ociimages import (
     tar_with_links,
     write_layout,
 )
-from tests.rootfs.tars import file, link, tar_of
+from tests.rootfs.tars import compress, device, file, link, tar_of
 
 
 @pytest.fixture
@@ -491,3 +501,62 @@ def test_skopeo_output_is_imported(store: ImageStore, tmp_path: Path, destinatio
     (stored_image,) = import_images(store, tmp_path / "x.tar")
     assert stored_image.name == ("x" if destination_template.startswith("oci:") else "app-7")
     assert_complete(store, stored_image)
+
+
+def _saved(layers: ImageFiles, *contents: bytes, config_name: str = "config") -> ImageFiles:
+    """Return an untagged `docker save` image whose config lists the digests of `contents`."""
+    entries = [{"Config": config_name, "Layers": list(layers)}]
+    return {"manifest.json": encode_json(entries), config_name: encode_json(image_config(*contents)), **layers}
+
+
+def test_untagged_image_is_named_after_its_file_and_protected_from_garbage_collection(
+    store: ImageStore, tmp_path: Path
+) -> None:
+    def collect(line: str) -> None:
+        lines.append(line)
+        with pytest.raises(StoreBusy):
+            store.remove_unused_blobs()
+
+    layer, lines = tar_of(file("x", b"12")), list[str]()
+    blobs = [compress(layer, kind) for kind in ("plain", "gzip", "zstd")]
+    files = _saved({sha256_digest(blob)[7:]: blob for blob in blobs}, layer, layer, layer)
+    (path := tmp_path / "Shop.tar.gz").write_bytes(archive(files | {"oci-layout": b""}, "gzip"))
+    (stored,) = import_images(store, path, limits=ImageLimits(max_bytes=6, entries_max=3), progress=collect)
+    assert (stored.name, len(lines)) == ("shop", 3)
+    assert [entry.media_type.removeprefix(MEDIA_TAR) for entry in stored.layers] == ["", "+gzip", "+zstd"]
+
+
+def test_inconsistent_archive_is_rejected_even_if_its_layer_is_already_stored(
+    store: ImageStore, tmp_path: Path
+) -> None:
+    store.add_blob(LAYER_ONE)
+    for reason, content in {
+        "the same name": archive(docker_save(("a/app", "b/app"))),
+        "config 0+ has digest": archive(_saved({"a": LAYER_ONE}, LAYER_ONE, config_name="0" * 64)),
+        "layer 0+ has digest": archive(_saved({"0" * 64: LAYER_ONE}, LAYER_ONE)),
+        "two different diff_ids": archive(_saved({"a": LAYER_ONE, "b": LAYER_ONE}, LAYER_ONE, LAYER_TWO)),
+        "bytes, expected 1": archive(_custom_layout(size=1)),
+        "not a regular file": tar_of(device("null")),
+        "has more than 4194304 bytes": archive({"manifest.json": b"[]".ljust(2**22 + 1)}),
+        "has no image": archive({"manifest.json": b"[]".ljust(2**22)}),
+    }.items():
+        with pytest.raises(RootfsError, match=reason):
+            import_archive(store, tmp_path, content)
+    with pytest.raises(ImageInvalid, match="neither a file nor a directory"):
+        import_images(store, Path(os.devnull))
+    for content, size_bytes in ((b"b", 1), (b"a", 2)):
+        with pytest.raises(BlobMismatch):
+            verify_content(content, Descriptor(digest=sha256_digest(b"a"), size=size_bytes))
+
+
+@pytest.mark.parametrize(
+    ("full_name", "tags", "expected"),
+    [("team/shop", ["1"], ["shop"]), ("shop:1", ["1"], ["shop-1"]), ("", ["a", "b"], ["a", "b"])],
+)
+def test_images_of_a_layout_are_named_by_their_annotations(
+    store: ImageStore, tmp_path: Path, full_name: str, tags: list[str], expected: list[str]
+) -> None:
+    files: ImageFiles = {}
+    annotations = [{"io.containerd.image.name": full_name, "org.opencontainers.image.ref.name": tag} for tag in tags]
+    layout = oci_layout(*(manifest(files) | {"annotations": entry} for entry in annotations), files=files)
+    assert [stored.name for stored in import_archive(store, tmp_path, archive(layout))] == expected

@@ -20,11 +20,13 @@ from rootfs.errors import (
     ImageMissing,
     LayerInvalid,
     NameInvalid,
+    OutOfSpace,
     RootfsError,
 )
 from rootfs.oci.credentials import CredentialsFile, RegistryCredentials
 from rootfs.oci.pull import check_login, pull
 from rootfs.oci.reference import is_loopback, local_name, parse
+from rootfs.oci.skopeo import Skopeo
 from rootfs.oci.store import ImageStore
 from rootfs.types import StoredImage
 from tests.rootfs.ociimages import (
@@ -53,6 +55,7 @@ from tests.rootfs.registries import (
     real_registry,
 )
 from tests.rootfs.tars import file, tar_of
+from tests.support.build_tools import FakeBuildTools
 from tests.support.waiting import wait_until
 
 RANDOM_CONTENT = os.urandom(3_000_000)
@@ -400,3 +403,54 @@ def test_short_name_needs_a_default_registry() -> None:
 )
 def test_loopback_registries_are_recognized(registry: str, expected: bool) -> None:
     assert is_loopback(registry) == expected
+
+
+def test_first_component_is_a_registry_only_before_a_slash_and_names_are_limited() -> None:
+    references = [parse(text, "d.test") for text in ("my.app:1", "a" * 255, "host:1/a")]
+    assert [(entry.registry, entry.has_explicit_registry) for entry in references] == [
+        ("d.test", False),
+        ("d.test", False),
+        ("host:1", True),
+    ]
+    for text, reason in (("a" * 256, "invalid image name"), ("a" * 1025, "longer than"), ("https://a/b", "not a URL")):
+        with pytest.raises(NameInvalid, match=reason):
+            parse(text, "d.test")
+
+
+def test_login_needs_a_user_and_a_secure_connection(tmp_path: Path) -> None:
+    credentials_file, credentials = CredentialsFile(tmp_path / "new/auth.json"), RegistryCredentials("me", "secret")
+    credentials_file.set("a.test", credentials)
+    with pytest.raises(NameInvalid):
+        credentials_file.set("a.test", RegistryCredentials("", "secret"))
+    with pytest.raises(AccessDenied, match="clear text"):
+        check_login("a.test", credentials, is_insecure=True)
+
+
+def test_password_for_a_remote_registry_is_passed_on_stdin_with_tls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tools = FakeBuildTools(tmp_path)
+    tools.add("skopeo", '[ "$(cat)" = sesame ]')
+    monkeypatch.setenv("PATH", tools.path)
+    check_login("a.test", RegistryCredentials("me", "sesame"), is_insecure=False)
+    assert tools.take_commands()[0].endswith("auth.json --username=me --password-stdin -- a.test")
+
+
+@pytest.mark.parametrize(
+    ("stderr", "error", "message", "hint"),
+    [
+        ("", FetchFailed, "skopeo exited with status 3", ""),
+        ('noise\nlevel=fatal msg="get \\"/a?signature=1\\" failed"', FetchFailed, 'get "/a" failed', ""),
+        ("No space left", OutOfSpace, "No space left", "disk space"),
+        ("toomanyrequests", FetchFailed, "toomanyrequests", "`login a.test -u USER`"),
+    ],
+)
+def test_skopeos_last_message_selects_the_error(
+    tmp_path: Path, stderr: str, error: type[RootfsError], message: str, hint: str
+) -> None:
+    tools = FakeBuildTools(tmp_path)
+    tools.add("skopeo", f"printf %s '{stderr}' >&2; exit 3")
+    with pytest.raises(error) as caught:
+        Skopeo(environment={"PATH": tools.path}, login_command="login", tls_hint="").manifest(parse("a.test/b:1"))
+    assert str(caught.value) == f"cannot pull a.test/b:1: {message}"
+    assert hint in caught.value.hint

@@ -1,13 +1,17 @@
 """Tests for the image store: stored blobs are complete, and rejected ones leave nothing behind."""
 
 import hashlib
+import os
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from rootfs.errors import BlobMismatch, BlobMissing, ImageMissing, NameInvalid, StoreBusy
+from rootfs.errors import BlobMismatch, BlobMissing, ImageExists, ImageMissing, NameInvalid, StoreBusy
+from rootfs.files import write_durably
 from rootfs.oci.store import ImageStore
 from rootfs.types import MEDIA_TAR, StoredImageConfig, StoredLayer
 from tests.rootfs.tars import file, save_blob, tar_of
@@ -171,3 +175,63 @@ def test_partial_downloads_are_collected(store: ImageStore) -> None:
     (store.path / "partial/pull").mkdir(parents=True)
     (store.path / "partial/pull/blob").write_bytes(b"half")
     assert store.remove_unused_blobs() == 4
+
+
+def test_file_must_match_both_its_digest_and_its_size(store: ImageStore, tmp_path: Path) -> None:
+    path, _ = save_blob(tmp_path, b"layer")
+    for content, size_bytes in ((b"other", 5), (b"layer", 4)):
+        with pytest.raises(BlobMismatch):
+            store.commit_file(path, digest(content), size_bytes)
+        with pytest.raises(BlobMismatch):
+            store.add_blob(path, digest(content), size_bytes)
+    store.remove_blob(store.add_blob(path))
+    with pytest.raises(BlobMissing):
+        store.read_blob(digest(b"layer"))
+
+
+def test_file_on_another_file_system_is_copied(store: ImageStore) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        assert store.read_blob(store.add_blob(*save_blob(Path(directory), b"layer"))) == b"layer"
+
+
+def test_files_are_synced_before_their_directory(store: ImageStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.create()
+    synced: list[os.stat_result] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd)))
+    blob = store.blob(store.add_blob(b"blob"))
+    write_durably(note := store.path / "note", b"new", mode=0o640)
+    store.add_blob(note)
+    expected = [path.stat().st_ino for path in (blob, store.blobs, note, store.path, store.blobs)]
+    assert [status.st_ino for status in synced] == expected
+    assert (synced[0].st_size, synced[2].st_size, note.stat().st_mode & 0o777) == (4, 3, 0o640)
+    with pytest.raises(IsADirectoryError):
+        write_durably(store.blobs, b"")
+    assert list(store.blobs.parent.iterdir()) == [store.blobs]
+
+
+def test_garbage_collection_spares_recent_blobs_and_a_dry_run_removes_nothing(store: ImageStore) -> None:
+    blob = store.blob(store.add_blob(b"blob"))
+    os.utime(blob, (0, 0))  # A hard link to an old file is still a recent addition.
+    with store.download_directory() as directory:
+        (directory / "half").write_bytes(b"12")
+        assert store.remove_unused_blobs(is_dry_run=True) == 6
+        assert store.remove_unused_blobs(unused_for_s=3600) == 2
+        assert not directory.exists()
+    assert store.has_blob(digest(b"blob"))
+    assert blob.stat().st_mtime > 0
+
+
+def test_image_is_updated_from_its_own_reference_and_needs_all_its_blobs(store: ImageStore) -> None:
+    layer = msgspec.structs.replace(add_layer(store, b"base"), diff_id=digest(b"unpacked"))
+    old, new = [store.set_image(name, [layer], StoredImageConfig(user=name, entrypoint=("e",))) for name in "za"]
+    for image in (old, new):
+        added = store.add_image("app", store.read_blob(image.digest), reference="r.test/app")
+        assert added == msgspec.structs.replace(image, name="app", reference="r.test/app")
+    with pytest.raises(ImageExists):
+        store.add_image("app", store.read_blob(old.digest))
+    assert [image.name for image in store.images()] == ["a", "app", "z"]
+    store.remove_image("app")
+    assert store.images() == (new, old)
+    store.remove_blob(layer.digest)
+    with pytest.raises(BlobMissing):
+        store.add_image("app", store.read_blob(new.digest))
