@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
 
 from discovery import client
+from discovery.client import Store
 from discovery.daemon import Daemon
 from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.store.operations import Compact, DeleteRequest, PutRequest
@@ -16,6 +18,8 @@ from discovery.types import Delete, Instance, Put, WatchEvent
 from discovery.wire.errors import Invalid, Unavailable
 from tests.discovery.client import ExtendedServices, ExtendedStore, Get
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
+from tests.support.memory_store import memory_discovery
+from tests.support.virtual_time import VirtualTimeLoop
 
 
 async def collect_events(events: AsyncIterator[WatchEvent], received: list[WatchEvent], wakeup: asyncio.Event) -> None:
@@ -232,3 +236,43 @@ async def test_reads_are_retried_but_writes_are_not(tmp_path: Path) -> None:
     async with ExtendedStore(f"unix://{socket}", timeout_s=0.3) as store:
         with pytest.raises(Unavailable):
             await store.get("a")
+
+
+def test_conditional_writes_attach_their_lease(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
+            lease = await store.lease_grant(60)
+            await store.create("a", bytes(client.VALUE_MAX_BYTES), lease=lease)
+            await store.replace("b", b"", mod_revision=await store.put("b", b""), lease=lease)
+            await store.lease_revoke(lease)
+            assert (await store.range("")).items == []
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+async def test_watch_from_a_revision_that_the_store_has_not_reached_fails(address: str) -> None:
+    async with Store(address) as store, asyncio.timeout(TIMEOUT_S):
+        revision = await store.put("a", b"")
+        async with aclosing(store.watch("a", from_revision=revision + 2)) as events:
+            assert await anext(events) == WatchEvent(is_current=True, revision=revision + 1)
+            with pytest.raises(Compacted):
+                await anext(events)
+
+
+async def test_watch_of_an_invalid_service_name_is_not_retried(address: str) -> None:
+    async with client.Services(address) as services, asyncio.timeout(TIMEOUT_S):
+        with pytest.raises(Invalid):
+            await anext(services.watch("not a name"))
+
+
+async def test_deletion_is_reported_once_across_repeated_compactions(address: str, daemon: Daemon) -> None:
+    async with Store(address) as store, aclosing(store.watch("w/")) as events, asyncio.timeout(TIMEOUT_S):
+        for key in ("w/a", "w/b", "w/c"):
+            await store.put(key, b"")
+        assert [(await anext(events)).key for _ in range(4)] == ["w/a", "w/b", "w/c", ""]
+        for key in ("w/b", "w/c"):
+            await store.delete(key)
+            revision = await store.put("other", b"")
+            await daemon.member.propose(Compact(revision=revision))
+            assert await anext(events) == WatchEvent(key=key, revision=revision)

@@ -17,7 +17,11 @@ from discovery.client import Store
 from discovery.daemon import SETTINGS, run
 from discovery.wire.errors import Internal, Invalid, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.tls.contexts import client_context
+from hostd.node.ca import CertificateAuthority
 from tests.discovery.conftest import TIMEOUT_S, DaemonProcess
+from tests.discovery.members import write_member_certificate
+from tests.support.ports import free_port
 
 
 class ConcurrentWriters:
@@ -230,3 +234,31 @@ async def test_inconsistent_settings_are_refused_before_any_file_is_created(
             run({setting.name: setting.default for setting in SETTINGS} | paths | options), TIMEOUT_S
         )
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("is_agent", [False, True])
+async def test_api_is_served_over_tls_if_configured(address: str, tmp_path: Path, is_agent: bool) -> None:
+    ca, listen = CertificateAuthority.create(), f"127.0.0.1:{free_port()}"
+    ca_file, _ = write_member_certificate(ca, tmp_path, "a")
+    server_file, client_file = tmp_path / "server.pem", tmp_path / "client.pem"
+    server_file.write_bytes(ca.issue_server(["127.0.0.1"]))
+    client_file.write_bytes(ca.issue_client("client", role="controller"))
+    process = DaemonProcess(tmp_path / "p", ["--members", address] if is_agent else [])
+    process.flags += [f"--api-listen={listen}", f"--api-ca={ca_file}", f"--api-cert={server_file}"]
+    process.directory.mkdir()
+    tls = client_context(str(client_file), str(client_file), ca_file.read_text())
+    process.start(is_expected_up=False)
+    try:
+        async with Store(f"https://{listen}", tls=tls, timeout_s=120) as store:
+            assert await store.get("missing") is None
+        assert await asyncio.to_thread(process.stop) == 0
+    finally:
+        process.kill()
+
+
+def test_incomplete_api_settings_stop_the_daemon_with_a_usage_error(process: DaemonProcess) -> None:
+    process.flags = ["--api-listen=127.0.0.1:0", "--api-ca=ca"]
+    process.start(is_expected_up=False)
+    assert process.child is not None
+    assert process.child.wait(120) == Invalid.exit_code
+    assert "api_listen requires api_ca and api_cert" in process.log

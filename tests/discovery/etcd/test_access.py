@@ -16,7 +16,7 @@ import pytest
 
 from discovery.daemon import Daemon
 from discovery.etcd import tls_listener
-from discovery.etcd.access import CONTROLLER_ROLE, NO_ACCESS, READ_ONLY_ROLE, role_of
+from discovery.etcd.access import CONTROLLER_ROLE, NO_ACCESS, READ_ONLY_ROLE, Role, role_of
 from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
@@ -402,3 +402,22 @@ async def test_only_the_controller_may_download_snapshots_or_change_members(api:
         for (method, path), status in zip(requests, expected, strict=True):
             async with session.request(method, path) as response:
                 assert response.status == status, (role, path)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        PutRequest(key=b"r"),
+        DeleteRequest(key=b"r"),
+        DeleteRequest(key=b"w", range_end=b"y"),
+        PutRequest(key=b"w", prev_kv=True),
+        DeleteRequest(key=b"w", prev_kv=True),
+        TxnRequest(compare=(CompareClause(key=b"r", range_end=b"t", target="MOD", result="EQUAL"),)),
+    ],
+)
+def test_forbidden_access_is_refused_in_either_branch_of_a_transaction(operation: TxnOp) -> None:
+    role = Role("job", read_prefixes=(b"r",), write_prefixes=(b"v", b"w"))
+    role.check_operation(TxnRequest(success=(PutRequest(key=b"v"), DeleteRequest(key=b"w", range_end=b"x"))))
+    for txn in (TxnRequest(success=(operation,)), TxnRequest(failure=(operation,))):
+        with pytest.raises(RequestRefused):
+            role.check_operation(txn)

@@ -6,6 +6,8 @@ import asyncio
 import base64
 import json
 import threading
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 
 import etcd3gw
@@ -13,8 +15,11 @@ import pytest
 
 from discovery import client
 from discovery.daemon import Daemon
-from discovery.types import Put
+from discovery.etcd.gateway import encode_error, numeric_id
+from discovery.types import Instance, Put, Service
+from discovery.wire.errors import DeadlineExceeded, Internal, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http import server
+from discovery.wire.http.client import HttpClient
 from tests.discovery.conftest import TIMEOUT_S
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
@@ -262,3 +267,73 @@ async def test_store_client_and_raw_requests_share_one_keyspace(address: str, ra
         await store.txn([client.compare_missing("ä")], [Put("ä", b"\x00\xff")])
     (record,) = (await raw_client("/v3/kv/range", {"key": b64("ä")}))["kvs"]
     assert base64.b64decode(record["value"]) == b"\x00\xff"
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "code"),
+    [(DeadlineExceeded("m"), 504, 4), (Unavailable("m"), 503, 14), (Internal("m"), 500, 13)],
+)
+def test_error_code_distinguishes_an_unknown_outcome_from_a_refusal(
+    error: ServiceError, status: int, code: int
+) -> None:
+    actual_status, body = encode_error(error)
+    assert (actual_status, json.loads(body)["code"]) == (status, code)
+
+
+async def test_member_that_is_starting_is_unhealthy_and_serves_no_data(tmp_path: Path) -> None:
+    daemon = Daemon.create(tmp_path / "state", "test")
+    with closing(daemon.member):
+        async with server.listen_unix(daemon.application(), tmp_path / "s"), HttpClient(f"unix://{tmp_path}/s") as http:
+            assert (daemon.is_ready(), daemon.status().role) == (False, "follower")
+            assert json.loads(await http.request("GET", "/health")) == {"health": "false"}
+            status = json.loads(await http.request("POST", "/v3/maintenance/status", body={}))
+            assert (status["errors"], status.get("leader")) == (["etcdserver: no leader"], None)
+            for method, path, body in (
+                ("GET", "/snapshot", None),
+                ("POST", "/v3/watch", {"create_request": {"key": b"a"}}),
+                ("POST", "/v3/kv/range", {"key": b"a", "serializable": True}),
+            ):
+                with pytest.raises(Unavailable, match="the store is starting"):
+                    await http.request(method, path, body=body)
+
+
+async def test_impossible_cluster_operations_are_refused(raw_client: RawClient) -> None:
+    member = {"ID": numeric_id("test")}
+    cases: list[tuple[str, object, int, str]] = [
+        ("cluster/member/add", {}, 400, "URLs are invalid"),
+        ("cluster/member/add", {"peerURLs": ["https://a:1", "b"]}, 400, "URLs are invalid"),
+        ("cluster/member/add", {"peerURLs": ["https://a:1"]}, 412, "standalone"),
+        ("cluster/member/promote", member, 412, "only promote a learner"),
+        ("cluster/member/update", member, 501, "cannot change"),
+        ("cluster/member/update", {"ID": 1}, 404, "member not found"),
+        ("maintenance/alarm", {"action": "ACTIVATE"}, 501, "not supported"),
+        ("maintenance/alarm", {"action": 1}, 501, "not supported"),
+    ]
+    for path, body, expected_status, message in cases:
+        status, reply = await raw_client.post(f"/v3/{path}", body)
+        assert (status, message in reply["message"]) == (expected_status, True), (path, reply)
+
+
+async def test_keepalive_stream_is_answered_up_to_its_first_invalid_message(daemon: Daemon) -> None:
+    await daemon.leases.grant(600, 7)
+    status, body = await daemon.gateway.handle("/v3/lease/keepalive", b'{"ID": 7}{"ID": 8}{"ID"')
+    results = [json.loads(line)["result"] for line in body.splitlines()]
+    assert (status, [(result["ID"], result.get("TTL")) for result in results]) == (200, [("7", "600"), ("8", None)])
+    assert (await daemon.gateway.handle("/v3/lease/keepalive", b'{"ID"'))[0] == 400
+
+
+async def test_registry_requires_the_path_and_the_body_to_agree(address: str) -> None:
+    instance, service = (
+        Instance(id="a", service="web", host="10.0.0.1", port=1),
+        Service(name="web", leader_type="manual"),
+    )
+    async with HttpClient(address) as http:
+        for path, body in (("db", service), ("db/instances/a", instance), ("web/instances/b", instance)):
+            with pytest.raises(Invalid):
+                await http.request("PUT", f"/services/{path}", body=body)
+        await http.request("PUT", "/services/web", body=service)
+        stored = await http.request("PUT", "/services/web/instances/a", body=instance, into=Instance)
+        assert await http.request("GET", "/services/web", into=Service) == service
+        assert await http.request("GET", "/instances", into=list[Instance]) == [stored]
+        with pytest.raises(NotFound):
+            await http.request("GET", "/services/web/leader")

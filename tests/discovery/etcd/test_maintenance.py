@@ -17,9 +17,9 @@ from discovery.proxy import mirror
 from discovery.raft import offline
 from discovery.raft.member import Member
 from discovery.raft.storage.disk import DISK, DiskIO
-from discovery.store.operations import RangeRequest
+from discovery.store.operations import Compact, PutRequest, RangeRequest
 from discovery.types import Instance, StoreStatus
-from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
 from tests.discovery.members import FAST_RAFT_TIMEOUTS, InProcessCluster, start_members
@@ -195,3 +195,30 @@ async def test_agent_follows_the_store_across_leader_changes(tmp_path: Path, mon
             await async_wait_until(
                 "the instance is removed from the catalog", lambda: not agent.catalog.instances("web")
             )
+
+
+async def test_each_metric_reports_its_own_quantity(daemon: Daemon, address: str) -> None:
+    for number in range(3):
+        await daemon.services.register(Instance(id=f"i{number}", service=f"s{number % 2}", host="10.0.0.1", port=1), 0)
+    for number in range(4):
+        await daemon.leases.grant(600, number + 1)
+        await daemon.member.propose(PutRequest(key=b"k"))
+    await daemon.member.propose(Compact(revision=5))
+    async with HttpClient(address) as http:
+        lines = (await http.request("GET", "/metrics")).decode().splitlines()
+    values = dict(line.split() for line in lines if not line.startswith("#"))
+    member, state = daemon.member, daemon.member.state
+    expected = {"is_leader": 1, "has_leader": 1, "members": 1, "leader_changes_total": 1, "proposals_pending": 0}
+    expected |= {"watches": 0, "services": 2, "instances": 3, "leases": 4, "compacted_revision": 5}
+    expected |= {"term": member.term, "applied_index": member.applied_index, "disk_bytes": member.disk_bytes()}
+    expected |= {"revision": state.revision, "keys": state.key_count}
+    expected |= {"history_events": state.history_event_count, "history_bytes": state.history_bytes}
+    assert {name: float(values[f"discovery_{name}"]) for name in expected} == expected
+    assert (daemon.is_ready(), [peer.is_leader for peer in daemon.status().members]) == (True, [True])
+
+
+async def test_new_member_needs_a_host_and_a_port(address: str) -> None:
+    async with HttpClient(address) as http:
+        for text in ("host", ":1", "host:port"):
+            with pytest.raises(Invalid):
+                await http.request("POST", "/members/b/promote", query={"address": text})

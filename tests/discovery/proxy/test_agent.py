@@ -21,7 +21,7 @@ from discovery.client import compare_missing
 from discovery.daemon import Daemon
 from discovery.errors import Compacted, LeaseNotFound, ServiceNotFound, TransactionFailed
 from discovery.etcd import replies, requests, tls_listener
-from discovery.etcd.access import Role
+from discovery.etcd.access import CONTROLLER_ROLE, HOST_ROLE, READ_ONLY_ROLE, Role
 from discovery.proxy import encode, mirror
 from discovery.proxy.agent import Agent
 from discovery.proxy.upstream import Upstream
@@ -551,3 +551,10 @@ async def test_daemon_in_agent_mode_serves_dns_and_snapshots_but_not_membership_
         with pytest.raises(Invalid, match="an agent cannot"):
             await client.request("POST", "/members/a/remove")
         task.cancel()
+
+
+async def test_agent_forwards_maintenance_reads_only_for_hosts_and_the_controller(agent: Agent) -> None:
+    for role, status in ((CONTROLLER_ROLE, 200), (HOST_ROLE, 200), (READ_ONLY_ROLE, 403)):
+        assert (await agent.gateway.handle("/v3beta/maintenance/hash", b"", role))[0] == status
+    for verb in ("add", "remove", "update", "promote"):
+        assert (await agent.gateway.handle(f"/v3/cluster/member/{verb}", b"", HOST_ROLE))[0] == 403

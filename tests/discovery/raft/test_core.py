@@ -9,13 +9,15 @@ import contextlib
 import itertools
 import pickle
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from discovery.raft import core as raft_core
 from discovery.raft.core import LogConflict
-from discovery.raft.membership.config import Membership
+from discovery.raft.membership import config as membership
+from discovery.raft.membership.config import Membership, Peer
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
 from discovery.wire import clock as clock_module
 from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
@@ -548,3 +550,203 @@ def test_promotion_from_an_earlier_term_is_not_reverted(tmp_path: Path, clock: F
     assert not is_leader(reopened_node)
     assert not reopened_node.core.is_sole_voter
     reopened_node.wal.close()
+
+
+# Rules of the paper and the thesis, case by case
+
+
+def acknowledge_log(leader: CoreNode, *ids: str) -> None:
+    for id in ids:
+        leader.receive(id, AppendEntriesReply(leader.core.term, True, leader.core.last_index))
+    leader.step()
+
+
+def voters_of(ids: str) -> Membership:
+    return Membership(7, tuple(Peer(id, f"{id}:1", 1, True) for id in ids))
+
+
+@pytest.mark.parametrize(
+    ("vote_request", "reply"),
+    [
+        (VoteRequest(4, 3, 3), VoteReply(4, True)),
+        (VoteRequest(4, 2, 3), VoteReply(4, False)),
+        (VoteRequest(4, 9, 2), VoteReply(4, False)),
+        (VoteRequest(5, 2, 4), VoteReply(5, True)),
+        (VoteRequest(2, 3, 3), VoteReply(3, False)),
+        (VoteRequest(4, 3, 3, True), VoteReply(4, True, True)),
+        (VoteRequest(4, 2, 3, True), VoteReply(3, False, True)),
+        (VoteRequest(3, 3, 3, True), VoteReply(3, False, True)),
+    ],
+)
+def test_vote_needs_a_current_term_and_log(node: CoreNode, vote_request: VoteRequest, reply: VoteReply) -> None:
+    node.append("b", 3, (1, 0), b"x", b"y")
+    node.clock.now_s += 2
+    node.receive("c", vote_request, incarnation=2)
+    node.receive("c", vote_request)
+    assert node.take_sent(VoteReply) == [reply]
+    node.step()
+    has_voted = reply.is_granted and not reply.is_pre_vote
+    assert bool(node.take_sent(VoteRequest)) != has_voted, "only a real vote postpones the voter's own campaign"
+
+
+def test_leader_refuses_pre_votes_and_stops_at_a_second_leader_in_its_term(node: CoreNode) -> None:
+    node.become_leader()
+    node.receive("b", VoteRequest(2, 9, 9, True))
+    assert node.take_sent(VoteReply) == [VoteReply(1, False, True)]
+    with pytest.raises(LogConflict):
+        node.append("b", 1, (1, 0))
+
+
+@pytest.mark.parametrize("reply", [VoteReply(5, False), AppendEntriesReply(5, False, 0)])
+def test_reply_with_a_higher_term_deposes_the_leader_and_fails_its_reads(node: CoreNode, reply: object) -> None:
+    indexes: list[int | None] = []
+    node.become_leader()
+    acknowledge_log(node, "b")
+    node.core.request_read_index(indexes.append)
+    node.step()
+    node.take_sent(AppendEntries)
+    node.receive("c", reply)
+    node.core.request_read_index(indexes.append)
+    assert (node.core.is_leader, node.core.leader_id, node.wal.term, indexes) == (False, "", 5, [None, None])
+    assert (node.core.transfer_leadership(), node.core.is_membership_settled, node.sent_messages) == ("", False, [])
+
+
+def test_votes_count_only_within_one_campaign(tmp_path: Path, clock: FakeClock) -> None:
+    member = CoreNode(tmp_path, "a", ["b", "c", "d"], clock)
+    with closing(member.wal):
+        member.campaign()
+        member.receive("b", VoteReply(1, True))
+        clock.now_s += 2
+        member.step()
+        for id, term in (("b", 1), ("c", 2)):
+            member.receive(id, VoteReply(2, True, True))
+            member.step()
+            assert member.core.term == term
+        member.receive("c", VoteReply(2, True))
+        member.receive("d", VoteReply(1, True))
+        assert not is_leader(member)
+        member.append("b", 2, (1, 0))
+        member.receive("d", VoteReply(2, True))
+        assert member.core.leader_id == "b"
+
+
+@pytest.mark.parametrize("local_peer", [Peer("a", "a:1", 1, False), Peer("a", "a:1", 2, True)])
+def test_learner_or_replaced_incarnation_never_campaigns(node: CoreNode, local_peer: Peer) -> None:
+    changed = voters_of("bc").with_peer(local_peer)
+    node.receive("b", AppendEntries(1, 1, 0, 0, [(1, b"\x02" + membership.encode(changed))]))
+    node.receive("b", TimeoutNow(1))
+    node.clock.now_s += 5
+    node.step()
+    assert (node.core.term, node.take_sent(VoteRequest)) == (1, [])
+    assert [node.core.membership_at(index) for index in (1, 2)] == [voters_of("abc"), changed]
+
+
+@pytest.mark.parametrize(("sent_term", "heartbeat_term", "term"), [(2, 2, 3), (1, 2, 2), (2, 5, 5)])
+def test_transfer_survives_heartbeats_but_not_a_change_of_term(
+    node: CoreNode, sent_term: int, heartbeat_term: int, term: int
+) -> None:
+    node.append("b", 2, (1, 0))
+    node.receive("b", TimeoutNow(sent_term))
+    node.append("b", heartbeat_term, (1, 0))
+    node.step()
+    assert node.core.term == term
+
+
+def test_member_with_a_full_disk_campaigns_after_all_others(node: CoreNode) -> None:
+    node.core.is_low_on_disk = True
+    node.append("b", 1, (1, 0))
+    for request_count, leader_id in ((0, "b"), (2, "")):
+        node.clock.now_s += 1.1
+        node.step()
+        assert (len(node.take_sent(VoteRequest)), node.core.leader_id) == (request_count, leader_id)
+
+
+def test_successor_must_be_connected_responsive_and_up_to_date(node: CoreNode) -> None:
+    core = node.core
+    node.become_leader()
+    assert (core.ready_peers(100), core.transfer_leadership()) == (set(), "")
+    acknowledge_log(node, "b", "c")
+    core.proposals.append(b"\x00x")
+    node.step()
+    core.is_transferring_leadership = True
+    core.proposals.append(b"\x00held")
+    acknowledge_log(node, "c")
+    assert (core.ready_peers(0), core.ready_peers(1), core.transfer_leadership()) == ({"c"}, {"b", "c"}, "c")
+    assert node.sent_messages[-1] == ("c", TimeoutNow(1))
+    core.on_peer_disconnected("c")
+    assert (core.ready_peers(1), core.transfer_leadership()) == ({"b"}, "")
+    core.on_peer_connected("c", 2)
+    assert core.ready_peers(1) == {"b"}
+    core.on_peer_connected("c", 1)
+    node.clock.now_s += 1
+    assert (core.ready_peers(1), core.transfer_leadership(), core.lost_peers()) == (set(), "", set())
+    node.clock.now_s += 30
+    acknowledge_log(node, "b")
+    assert core.lost_peers() == {"c"}
+    assert [ids for ids in ("a", "ab", "ac", "bc", "abc") if core.has_quorum(voters_of(ids))] == ["a", "ab", "abc"]
+
+
+def test_each_read_round_needs_new_acknowledgements_from_voters(node: CoreNode) -> None:
+    node.become_leader()
+    acknowledge_log(node, "b")
+    assert node.core.propose_membership(voters_of("abc").with_demotion("c")) == 3
+    node.step()
+    acknowledge_log(node, "b")
+    for _ in range(2):
+        indexes: list[int | None] = []
+        node.core.request_read_index(indexes.append)
+        node.step()
+        reply = AppendEntriesReply(1, True, 3, node.take_sent(AppendEntries)[-1].round)
+        for id, count in (("c", 0), ("b", 1)):
+            node.receive(id, reply)
+            node.step()
+            assert indexes == [3] * count
+
+
+@pytest.mark.parametrize(("commit", "next_index"), [(0, 3), (3, 4)])
+def test_mismatch_skips_back_over_the_uncommitted_part_of_a_term(node: CoreNode, commit: int, next_index: int) -> None:
+    node.append("b", 1, (1, 0), b"w")
+    node.append("b", 2, (2, 1), b"x", b"y", b"z", commit=commit)
+    node.append("c", 4, (5, 3), b"new", commit=6)
+    assert node.core.outbox[-1] == ("c", AppendEntriesReply(4, False, next_index))
+    assert (node.core.last_index, node.core.commit_index) == (5, max(commit, 1))
+
+
+def test_entries_that_overlap_the_snapshot_are_skipped(node: CoreNode) -> None:
+    node.wal.reset(4, 1)
+    node.core.on_snapshot_installed(4, voters_of("abc"))
+    node.append("b", 1, (0, 0))
+    node.append("b", 1, (2, 1), b"3", commit=5)
+    assert not bool(node.core.is_caught_up)
+    node.append("b", 1, (2, 1), b"3", b"4", b"5", b"6", commit=5)
+    with pytest.raises(LogConflict):
+        node.append("c", 2, (4, 1), b"other", commit=5)
+    assert node.core.next_step_s() == 0
+    node.step()
+    assert node.take_sent(AppendEntriesReply) == [AppendEntriesReply(1, True, index) for index in (0, 3, 6)]
+    assert (node.log, node.applied_commands, node.core.is_caught_up) == ([(1, b"5"), (1, b"6")], [b"5"], True)
+
+
+def test_entry_that_a_follower_lost_is_sent_again_after_a_probe(node: CoreNode) -> None:
+    node.become_leader()
+    acknowledge_log(node, "b")
+    node.take_sent(AppendEntries)
+    node.receive("b", AppendEntriesReply(1, False, 2))
+    node.receive("b", AppendEntriesReply(1, True, 1))
+    node.step()
+    assert node.take_sent(AppendEntries) == [AppendEntries(1, 1, 0, 2, []), AppendEntries(1, 1, 0, 2, [(1, b"\x01")])]
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_commit_is_announced_once_and_before_the_next_heartbeat(node: CoreNode, is_urgent: bool) -> None:
+    node.become_leader()
+    heartbeat_s = node.clock.now_s + 0.1
+    node.take_sent(AppendEntries)
+    node.core.is_commit_urgent = is_urgent
+    acknowledge_log(node, "b")
+    if not is_urgent:
+        assert not node.take_sent(AppendEntries)
+        node.clock.now_s = node.core.next_step_s()
+    node.step()
+    assert [message.commit for message in node.take_sent(AppendEntries)] == [2, 2]
+    assert (node.core.next_step_s(), node.core.is_commit_urgent) == (heartbeat_s, False)

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
 import pytest
 
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
-from discovery.store.operations import ApplyResult, Lease, LeaseRevoke, PutRequest
-from discovery.wire.errors import ServiceError
+from discovery.store.operations import ApplyResult, Lease, LeaseRevoke, Operation, PutRequest
+from discovery.wire.errors import ServiceError, Unavailable
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.members import InProcessCluster, members
+from tests.support.memory_store import MemoryMember
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
 
@@ -163,3 +167,46 @@ async def test_lease_can_be_renewed_after_an_abandoned_revocation(tmp_path: Path
                 await blocked.wait()
                 revocation.cancel()
         assert await daemon.leases.keep_alive(lease.id) == 60
+
+
+class UnreliableMember(MemoryMember):
+    has_quorum = True
+    confirmation_delay_s = 0
+
+    async def confirm_leadership(self) -> None:
+        await asyncio.sleep(self.confirmation_delay_s)
+
+    async def propose(self, operation: Operation, *, leader_term: int = 0) -> ApplyResult:
+        if not self.has_quorum:
+            raise Unavailable("no quorum")
+        return await super().propose(operation)
+
+
+def test_ttl_restarts_with_each_term_and_expiry_is_retried() -> None:
+    async def scenario() -> None:
+        member = UnreliableMember([])
+        leases = Leases(cast(Member, member))
+        async with asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(leases.run())
+            await leases.grant(10, 1)
+            await leases.grant(100, 2)
+            for term, remaining_s in ((1, 7), (1, 5), (2, 7)):
+                member.on_leader.notify(replace(member.status(), term=term))
+                await asyncio.sleep(2.2)
+                assert await leases.remaining_s([1, 3]) == [remaining_s, -1]
+            member.on_leader.notify(replace(member.status(), is_leader=False))
+            await asyncio.sleep(30)
+            member.on_leader.notify(replace(member.status(), term=3))
+            await asyncio.sleep(9)
+            member.confirmation_delay_s = 2
+            assert await leases.keep_alive(1) == 10, "the lease must not expire while the leader is being confirmed"
+            member.confirmation_delay_s, member.has_quorum = 0, False
+            await asyncio.sleep(15)
+            assert await leases.remaining_s([1]) == [0]
+            member.has_quorum = True
+            await asyncio.sleep(2)
+            assert [lease.id for lease in member.state.leases()] == [2]
+            task.cancel()
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))

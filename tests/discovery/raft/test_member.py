@@ -429,3 +429,19 @@ async def test_snapshot_is_not_installed_during_a_sync(tmp_path: Path) -> None:
 async def _propose_ignoring_errors(member: Member) -> None:
     with contextlib.suppress(ServiceError):
         await member.propose(put("superseded"))
+
+
+async def test_waiters_resume_at_their_index_and_fail_when_the_member_stops(tmp_path: Path) -> None:
+    async with running_daemon(tmp_path) as daemon, asyncio.timeout(60):
+        member = daemon.member
+        await member.wait_applied(member.applied_index)
+        waiters = [asyncio.ensure_future(member.wait_applied(member.applied_index + n)) for n in (1, 2, 1, 2)]
+        await asyncio.sleep(0)
+        for abandoned in waiters[2:]:
+            abandoned.cancel()
+        await member.propose(PutRequest(key=b"k"))
+        await waiters[0]
+    assert (member.is_leader, member.status().leader_id) == (False, "")
+    for attempt in (waiters[1], member.wait_applied(0), member.catch_up(), member.confirm_leadership()):
+        with pytest.raises(Unavailable, match="has stopped"):
+            await asyncio.wait_for(attempt, 60)

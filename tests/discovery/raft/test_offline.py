@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -16,8 +17,9 @@ from discovery.raft import offline
 from discovery.raft.membership import config as membership
 from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
+from discovery.raft.storage.wal import WriteAheadLog
 from discovery.store import codec
-from discovery.store.operations import RangeRequest, StateSnapshot
+from discovery.store.operations import LeaseGrant, Operation, PutRequest, RangeRequest, StateSnapshot, StoreCommand
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http.sync_client import SyncHttpClient
@@ -261,3 +263,29 @@ def test_program_gives_a_restored_or_forced_member_a_new_cluster(
     assert len({7, restored_id, cluster_id(3 + 2 * offline.REVISION_BUMP)}) == 3
     assert directory.stat().st_mode & 0o077 == 0
     assert offline.apply_pending(directory).endswith("state.before-3")
+
+
+def test_forced_cluster_keeps_the_whole_log_except_leased_keys(tmp_path: Path) -> None:
+    directory = tmp_path / "state"
+    directory.mkdir()
+    operations: list[Operation] = [LeaseGrant(id=1, ttl_s=9), PutRequest(key=b"leased", lease=1), PutRequest(key=b"k")]
+    peers = (membership.Peer("a", "a:1", 1, True), membership.Peer("b", "b:1", 1))
+    with closing(WriteAheadLog(directory)) as wal:
+        wal.append(b"\x02" + membership.encode(membership.Membership(7, peers)), 1, 1)
+        for id, operation in enumerate(operations, 2):
+            wal.append(b"\x00" + codec.encode_command(StoreCommand(id=id, time_ms=0, operation=operation)), id, 1)
+        wal.set_term(6, None)
+    for error_class in (Conflict, NotFound):
+        for force in (offline.request_force, offline.force_new_cluster):
+            with pytest.raises(error_class):
+                force(directory)
+        membership.save_identity(directory, membership.Identity("b", 1, 7, lost_cluster_id=7))
+    membership.save_identity(directory, membership.Identity("b", 1, 7))
+    offline.request_force(directory)
+    assert [bool(offline.apply_pending(directory)) for _ in range(2)] == [True, False]
+    (machine, index, term), identity = offline.load_store(directory), membership.read_identity(directory)
+    assert (index, term, machine.dedup.is_duplicate(4)) == (4, 6, True)
+    assert offline.summarize_state(machine.state) == {"revision": offline.REVISION_BUMP + 3, "keys": 1, "leases": 0}
+    assert (machine.state.value(b"k"), machine.state.compacted_revision) == (b"", machine.state.revision)
+    sole_voter = membership.Peer("b", "b:1", identity.incarnation, True)
+    assert machine.membership == membership.Membership(identity.cluster_id, (sole_voter,))

@@ -7,7 +7,7 @@ import os
 import random
 import socket
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -404,3 +404,53 @@ def test_cancelled_server_leaks_no_socket(tmp_path: Path, has_client: bool) -> N
 
     with ExitStack() as clients:
         assert find_leaks(scenario, 6) == []
+
+
+async def test_server_that_is_not_ready_fails_queries_and_never_answers_responses(tmp_path: Path) -> None:
+    query, port, ready = dns.message.make_query("web.discoverd", "A").to_wire(), free_port(), asyncio.Event()
+    server = DnsServer(Catalog(KeyValueState()), Resolvers(tmp_path / "none", SERVER_ADDRESS), lambda: False)
+    ignored = [bytes(11), bytes(2) + b"\x80" + bytes(20), query[:2] + b"\x81" + query[3:]]
+    codes = {
+        query: dns.rcode.SERVFAIL,
+        query[:2] + b"\x10" + query[3:]: dns.rcode.NOTIMP,
+        query[:-1]: dns.rcode.FORMERR,
+        bytes(12): dns.rcode.FORMERR,
+    }
+    async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.run(SERVER_ADDRESS, port, ready))
+        await ready.wait()
+        with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sock:
+            for raw, code in codes.items():
+                for datagram in (*ignored, raw):
+                    sock.sendto(datagram, (SERVER_ADDRESS, port))
+                reply = await asyncio.get_running_loop().sock_recv(sock, 512)
+                assert (reply[:2], dns.message.from_wire(reply).rcode()) == (raw[:2], code)
+        for raw in ignored:
+            reader, writer = await asyncio.open_connection(SERVER_ADDRESS, port)
+            with closing(writer):
+                writer.write(len(raw).to_bytes(2) + raw)
+                assert await reader.read(1) == b""
+        task.cancel()
+
+
+async def test_only_omitted_answers_set_the_truncation_flag(daemon: Daemon) -> None:
+    responder = answers.ZoneResponder(daemon.catalog)
+    for count in range(1, 19):
+        await daemon.services.register(Instance(id=f"i{count}", service="web", host=f"fd00::{count}", port=1), 0)
+        for kind, total in (("AAAA", count), ("SRV", count), ("ANY", 2 * count)):
+            query = dns.message.make_query("web.discoverd", kind, use_edns=0, payload=100)
+            wire = responder.answer(query.to_wire(), query, is_udp=True)
+            response = dns.message.from_wire(wire)
+            assert len(wire) <= 512
+            assert len(answer_texts(response)) >= min(total, 8)
+            assert bool(response.flags & dns.flags.TC) == (len(answer_texts(response)) < total)
+
+
+async def test_repeated_query_is_served_from_the_cache_in_varying_order(port: int, daemon: Daemon) -> None:
+    responder = answers.ZoneResponder(daemon.catalog)
+    for name, order_count in (("WEB", 2), ("nosuch", 1)):
+        query = dns.message.make_query(f"{name}.Discoverd", "A")
+        raw = query.to_wire()
+        fresh = responder.answer(raw, query, is_udp=True)
+        cached = {responder.cached_answer(raw, is_udp=True) for _ in range(200)}
+        assert (fresh in cached, None in cached, len(cached)) == (True, False, order_count)

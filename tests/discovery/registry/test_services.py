@@ -4,16 +4,22 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
+from typing import cast
 
+import msgspec
 import pytest
 
 from discovery.daemon import Daemon
 from discovery.errors import LeaseNotFound, ServiceNotFound
-from discovery.registry.services import Catalog
+from discovery.raft.member import Member
+from discovery.registry.services import Catalog, ServiceRegistry
+from discovery.store.operations import PutRequest
+from discovery.store.state import KeyValueState
 from discovery.types import Instance, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from tests.discovery.client import ExtendedServices, ExtendedStore
 from tests.discovery.conftest import TIMEOUT_S
+from tests.support.memory_store import MemoryMember
 from tests.support.waiting import async_wait_until
 
 
@@ -214,3 +220,34 @@ async def test_leader_watch_yields_every_leader_change(address: str, daemon: Dae
                 assert leader.id == "x"
                 break
     await async_wait_until("all watches are closed", lambda: not daemon.watches.count, TIMEOUT_S)
+
+
+def test_catalog_ignores_forged_instances_and_forgets_what_a_snapshot_lacks() -> None:
+    state, changed_names = KeyValueState(), set[str]()
+    stored = {"a": instance("a"), "b": instance("b", service="db"), "c": instance("c", host="fe80::1%eth0")}
+    for id, value in stored.items():
+        state.apply(PutRequest(key=f"/discoverd/instances/web/{id}".encode(), value=msgspec.json.encode(value)))
+    for name in (b"z", b"db"):
+        state.apply(PutRequest(key=b"/discoverd/services/" + name, value=b"{}"))
+    catalog = Catalog(state)
+    assert (catalog.counts(), [listed.id for listed in catalog.instances("web")]) == ((2, 1), ["a"])
+    catalog.on_changed(changed_names.add)
+    state.replace_with(KeyValueState())
+    catalog.on_reset(0)
+    assert (catalog.counts(), catalog.instances("web"), changed_names) == ((0, 0), (), {"web", "db", "z"})
+
+
+async def test_refused_or_removed_service_leaves_no_key() -> None:
+    daemon = Daemon.from_member(cast(Member, MemoryMember([])))
+    registry = ServiceRegistry(daemon.member, daemon.catalog, daemon.watches)
+    for service in (Service(name="a/b"), Service(name="web", leader_type="newest")):
+        with pytest.raises(Invalid):
+            await registry.create(service)
+    await registry.create(Service(name="web", leader_type="manual"))
+    await registry.register(instance("a"), 0)
+    await registry.set_leader("web", "a")
+    await registry.set_meta("web", ServiceMeta())
+    await registry.remove("web")
+    with pytest.raises(ServiceNotFound):
+        await registry.set_meta("web", ServiceMeta())
+    assert daemon.member.state.key_count == 0

@@ -50,3 +50,16 @@ def test_compaction_fails_a_lagging_watch_but_not_an_idle_one() -> None:
         assert len(idle_watch.next_batch()) == 1
         with pytest.raises(RequestRefused, match="compacted"):
             lagging_watch.next_batch()
+
+
+def test_watch_from_a_future_revision_skips_earlier_events_and_outlasts_its_neighbor() -> None:
+    state = KeyValueState()
+    watches = WatchRegistry(state)
+    with watches.open(b"a", b"", 3) as watch:
+        watches.remove(watches.add(b"a", b"", 2))
+        for _ in range(2):
+            put_keys(state, watches, b"a")
+        assert [event.record.mod_revision for event in watch.next_batch()] == [3]
+        state.apply(PutRequest(key=b"a"))
+        watches.on_reset(3)
+        assert [event.record.mod_revision for event in watch.next_batch()] == [4]

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
+from pathlib import Path
+
 import click
 import pytest
 
-from discovery.wire.cli import CliGroup, CommandFailed, WholeNumber, markdown_reference, run_cli
-from discovery.wire.errors import NotFound
+from discovery.wire.cli import CliGroup, CommandFailed, WholeNumber, WriteFailed, markdown_reference, parse_url, run_cli
+from discovery.wire.errors import Invalid, NotFound
 
 
 def failing_program(error: BaseException) -> CliGroup:
@@ -106,3 +109,43 @@ def test_number_outside_its_range_is_rejected_with_the_allowed_range(
     command = click.Command("tool", params=[click.Option(["-n"], type=WholeNumber(1, maximum))])
     assert run_cli(command, ["-n", text]) == (64 if problem else 0)
     assert problem in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("args", "status", "text"),
+    [
+        (["itms"], 64, "did you mean `tool items`?"),
+        (["zzz"], 64, "`tool --help` lists the commands"),
+        (["items", "zzz"], 64, "available commands: list"),
+        (["items", "--bad"], 64, "hint: usage: tool items list"),
+        (["items", "-h"], 0, "Commands:"),
+        ([], 64, "Commands:"),
+    ],
+)
+def test_usage_help_refers_to_the_nearest_command(
+    capsys: pytest.CaptureFixture[str], args: list[str], status: int, text: str
+) -> None:
+    assert run_cli(CliGroup("tool", commands={"items": failing_program(RuntimeError())}), args) == status
+    output = capsys.readouterr()
+    assert text in (output.err if status else output.out)
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "text"),
+    [
+        (OSError(errno.ENOSPC, "full"), 74, "tool: full\n  hint: free space"),
+        (WriteFailed(Path("/a/b"), OSError(errno.EIO, "broken")), 74, "write /a/b: broken\n  hint: check that /a is"),
+        (UnicodeEncodeError("utf-8", "x", 0, 1, ""), 64, "not valid UTF-8"),
+    ],
+)
+def test_local_failure_names_its_cause(
+    capsys: pytest.CaptureFixture[str], error: Exception, status: int, text: str
+) -> None:
+    assert run_cli(failing_program(error), []) == status
+    assert text in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("url", ["https://a:port", "https://a..b", "https://[::1"])
+def test_url_with_a_malformed_host_or_port_is_invalid(url: str) -> None:
+    with pytest.raises(Invalid):
+        parse_url(url, hint="")

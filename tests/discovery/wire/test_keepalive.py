@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import socket
+import struct
 import subprocess
 import sys
+from types import SimpleNamespace
+from typing import cast
 
 import pytest
 
 from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.keepalive import is_peer_dead
 
 POWER_FAILURE_SCRIPT = """
 import asyncio, subprocess
@@ -52,3 +56,26 @@ def test_caller_chooses_whether_retransmission_is_limited() -> None:
         with client.connect() as limited, client.connect(limits_retransmission=False) as unlimited:
             timeouts_ms = [s.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) for s in (limited, unlimited)]
     assert timeouts_ms == [10_000, 0]
+
+
+@pytest.mark.parametrize(
+    ("retransmits", "probes", "window_bytes", "ages_ms", "is_dead"),
+    [
+        (1, 0, 1, (10_000, 10_000), True),
+        (0, 3, 0, (10_000, 10_000), True),
+        (1, 2, 0, (10_000, 10_000), False),
+        (0, 0, 1, (10_000, 10_000), False),
+        (1, 3, 1, (9_999, 10_000), False),
+        (1, 3, 1, (10_000, 9_999), False),
+    ],
+)
+def test_peer_is_dead_only_if_it_is_silent_and_owes_an_acknowledgement(
+    retransmits: int, probes: int, window_bytes: int, ages_ms: tuple[int, int], is_dead: bool
+) -> None:
+    """A real socket needs 10 s to reach these states. The offsets are those of `struct tcp_info`."""
+    info = bytearray(232)
+    struct.pack_into("BB", info, 2, retransmits, probes)
+    struct.pack_into("II", info, 52, *ages_ms)
+    struct.pack_into("I", info, 228, window_bytes)
+    sock = cast(socket.socket, SimpleNamespace(family=socket.AF_INET, getsockopt=lambda *_: info))
+    assert is_peer_dead(sock) is is_dead

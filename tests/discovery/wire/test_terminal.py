@@ -16,7 +16,12 @@ import termios
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -24,9 +29,10 @@ from urllib.parse import urlencode
 import pytest
 
 from discovery.wire.attach import frames
-from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.http import server as http_server
 from discovery.wire.http.sync_client import certificate_pin
+from discovery.wire.terminal import parse_detach_keys, window_size
 from discovery.wire.tls.certificates import create_self_signed
 from tests.support.sockets import drop_incoming_packets
 from tests.support.waiting import wait_until
@@ -541,3 +547,18 @@ def test_closed_terminal_sends_sighup_to_the_job(
     os.kill(terminal.pid, signal.SIGHUP)
     assert terminal.wait() == 129
     assert frames.SignalFrame(signal.SIGHUP) in server[0].frames
+
+
+def test_detach_keys_are_control_or_single_ascii_characters() -> None:
+    assert [parse_detach_keys(text) for text in ("", "ctrl-p,q,ctrl-]")] == [b"", b"\x10q\x1d"]
+    for text in ("ab", "é", "ctrl-1", "ctrl-pq", "a,"):
+        with pytest.raises(Invalid):
+            parse_detach_keys(text)
+
+
+def test_unknown_window_size_is_24_by_80() -> None:
+    with ExitStack() as stack:
+        descriptors = pty.openpty()
+        for descriptor in descriptors:
+            stack.callback(os.close, descriptor)
+        assert window_size(descriptors[1]) == window_size(-1) == (24, 80)

@@ -6,6 +6,7 @@ import contextlib
 import os
 import random
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -311,3 +312,44 @@ def test_reserve_absorbs_writes_when_the_disk_suddenly_fills(tmp_path: Path) -> 
         assert (tmp_path / "reserve").exists()
     finally:
         subprocess.run(["umount", "-l", str(tmp_path)], check=True)
+
+
+def test_batch_is_limited_in_size_but_never_empty(tmp_path: Path) -> None:
+    with closing(WriteAheadLog(tmp_path)) as wal:
+        for index in range(1, 5):
+            wal.append(bytes(1000), index, index + 10)
+        terms = [[term for term, _ in wal.batch_from(2, max_bytes)[0]] for max_bytes in (1, 2500, 9000)]
+    assert terms == [[12], [12, 13], [12, 13, 14]]
+
+
+def test_entries_that_replaced_a_conflict_at_the_snapshot_index_are_recovered(tmp_path: Path) -> None:
+    write_entries(tmp_path, 4)
+    with closing(WriteAheadLog(tmp_path)) as wal:
+        wal.truncate_from(3)
+        wal.append(b"x", 3, 2)
+        wal.append(b"y", 4, 2)
+        wal.sync_now()
+    with closing(WriteAheadLog(tmp_path, snapshot_index=3, snapshot_term=2)) as wal:
+        assert (wal.term, wal.vote, wal.uncompacted_bytes > 0) == (2, None, True)
+        wal.rotate()
+        wal.compact(3)
+    assert read_entries(tmp_path, 3, 2)[1:] == [(b"y", 4, 2)]
+
+
+def test_entries_appended_after_a_conflicting_snapshot_are_recovered(tmp_path: Path) -> None:
+    write_entries(tmp_path, 4)
+    with closing(WriteAheadLog(tmp_path, snapshot_index=3, snapshot_term=2)) as wal:
+        wal.append(b"y", 4, 2)
+        wal.sync_now()
+    (tmp_path / "journal-00000000000000ff").touch()
+    assert wal_module.exists(tmp_path)
+    assert read_entries(tmp_path, 3, 2)[1:] == [(b"y", 4, 2)]
+
+
+def test_gap_between_entries_is_corruption(tmp_path: Path) -> None:
+    with closing(WriteAheadLog(tmp_path)) as wal:
+        wal.append(b"x", 1, 1)
+        wal.append(b"y", 3, 1)
+        wal.sync_now()
+    with pytest.raises(CorruptFile):
+        read_entries(tmp_path)

@@ -306,3 +306,54 @@ def test_transport_cancelled_while_connecting_stops_cleanly(tmp_path: Path, stop
         await cancel_after(tasks.popitem()[1], 0)
 
     assert find_leaks(scenario, 14) == []
+
+
+@pytest.mark.parametrize("address", [":1", "a:x", "a:0", "a:65536"])
+def test_address_needs_a_host_and_a_valid_port(address: str) -> None:
+    assert connections.split_address("[::1]:65535") == ("::1", 65535)
+    with pytest.raises(ValueError, match="expected HOST:PORT"):
+        connections.split_address(address)
+
+
+async def test_newer_connection_replaces_the_older_and_is_closed_when_its_node_is_removed(tmp_path: Path) -> None:
+    ca, addresses = CertificateAuthority.create(), {"a": f"127.0.0.1:{free_ports(1)[0]}"}
+    ca_file, bundle = write_member_certificate(ca, tmp_path, "b")
+    entries = AppendEntries(9, 1, 1, 1, [])
+    async with running_transport(tmp_path, ca, "a", addresses) as (peers, handler):
+        with contextlib.ExitStack() as stack:
+            readers: list[asyncio.StreamReader] = []
+            for _ in range(2):
+                reader, writer = await dial(addresses["a"], client_context(bundle, ca_file))
+                stack.callback(writer.close)
+                readers.append(reader)
+                writer.write(
+                    messages.encode(handler.hello) + messages.encode(messages.PeerPing()) + messages.encode(entries)
+                )
+                await async_wait_until("the message arrives", lambda: len(handler.received) >= len(readers))
+            assert await is_disconnected(readers[0])
+            peers.refuse({""})  # This certificate names no node.
+            assert await is_disconnected(readers[1])
+        assert (handler.received, handler.connected, handler.disconnected) == ([("b", entries)] * 2, [], [])
+
+
+async def test_other_member_at_the_dialled_address_is_refused(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    ca, addresses = CertificateAuthority.create(), two_addresses()
+    async with (
+        running_transport(tmp_path, ca, "c", {"c": addresses["b"]}),
+        running_transport(tmp_path, ca, "a", addresses) as (peers, handler),
+    ):
+        await async_wait_until("the refusal is logged", lambda: "its certificate is for c" in caplog.text)
+        assert (handler.connected, peers.send("b", messages.PeerPing())) == ([], False)
+
+
+@pytest.mark.parametrize(("cluster_id", "listed"), [(7, {}), (7, {"a": "127.0.0.1:1"}), (0, {"a": "127.0.0.1:1"})])
+async def test_member_is_dialled_back_at_the_address_that_it_announces(
+    tmp_path: Path, cluster_id: int, listed: dict[str, str]
+) -> None:
+    ca, addresses = CertificateAuthority.create(), two_addresses()
+    async with (
+        running_transport(tmp_path, ca, "b", {"b": addresses["b"]} | listed) as (_, handler_b),
+        running_transport(tmp_path, ca, "a", addresses) as (_, handler_a),
+    ):
+        handler_a.hello = PeerHello(PROTOCOL_VERSION, cluster_id, 1, addresses["a"])
+        await async_wait_until("b is connected to a", lambda: "a" in handler_b.connected)

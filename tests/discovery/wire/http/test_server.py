@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -12,10 +13,12 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
-from discovery.wire.errors import Conflict
+from discovery.wire.attach import frames
+from discovery.wire.errors import Conflict, Internal, Invalid, NotFound
 from discovery.wire.http import protocol, server
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.web import HttpSession, StreamedResponse, serving
 
 TIMEOUT_S = 30.0
@@ -161,3 +164,87 @@ async def test_accepted_connections_have_tcp_nodelay() -> None:
 
     async with serving(report_nodelay) as port, HttpClient(f"http://127.0.0.1:{port}") as client:
         assert await client.request("GET", "/", into=int) == 1
+
+
+async def echo_query(ctx: RequestContext) -> object:
+    await server.read_body(ctx.raw, max_bytes=4)
+    return [ctx.path["name"], ctx.query_int("n", 3, low=1, high=5), ctx.query_flag("flag")]
+
+
+def test_parameters_and_bodies_are_accepted_up_to_their_limits(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        app = server.application(
+            "t",
+            "1",
+            [Endpoint("PUT", "/{name}", echo_query, ""), Endpoint("PUT", "/a/bug", echo_query, "")],
+            api_version=1,
+        )
+        accepted = {
+            "/v1/a%2Fb?n=1&flag": ["a/b", 1, True],
+            "/v1x?n=5&flag=YES": ["v1x", 5, True],
+            "/a?n=&flag=0": ["a", 3, False],
+            "/a": ["a", 3, False],
+        }
+        refused = {"/a?n=0": Invalid, "/a?n=6": Invalid, "/a?n=x": Invalid, "/a/": NotFound, "/a/bug": Internal}
+        async with server.listen_unix(app, tmp_path / "s"), HttpClient(f"unix://{tmp_path}/s") as client:
+            assert (tmp_path / "s").stat().st_mode & 0o077 == 0
+            assert {path: json.loads(await client.request("PUT", path, data=b"1234")) for path in accepted} == accepted
+            for path, error_class in refused.items():
+                with pytest.raises(error_class):
+                    await client.request("PUT", path)
+            for method, data in (("GET", b""), ("PUT", b"12345")):
+                with pytest.raises(Invalid):
+                    await client.request(method, "/a", data=data)
+        assert not (tmp_path / "s").exists()
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_password_is_taken_only_from_well_formed_basic_credentials() -> None:
+    assert server.password_of("bAsic  dTphOmI=") == "a:b"
+    for header in ("Bearer dTphOmI=", "Basic dTph!OmI=", "Basic dQ==", "Basic Ov8=", ""):
+        assert server.password_of(header) is None, header
+
+
+def test_missing_or_malformed_websocket_message_gets_an_error_frame(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async def attach(ctx: RequestContext) -> Response:
+            async with server.open_websocket(ctx) as websocket:
+                await server.receive_first_message(websocket, int)
+                await anext(server.iter_messages(websocket))
+            return server.RESPONSE_SENT
+
+        app = server.application("t", "1", [Endpoint("GET", "/", attach, "", kind="websocket")])
+        conversations: list[list[str | bytes]] = [[], [b"1"], ["{"], ["1", "text"]]
+        async with server.listen_unix(app, tmp_path / "s"), HttpClient(f"unix://{tmp_path}/s") as client:
+            with pytest.raises(Invalid):
+                await client.request("GET", "/")
+            for messages in conversations:
+                async with client.websocket("/") as peer:
+                    for message in messages:
+                        await (peer.send_text(message) if isinstance(message, str) else peer.send_bytes(message))
+                    assert [type(frame) async for frame in server.iter_frames(peer)] == [frames.ErrorFrame]
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_openapi_document_describes_each_kind_of_endpoint() -> None:
+    endpoints = [
+        Endpoint("PUT", "/{name}", echo_query, "", request=bytes, query={"n": ""}),
+        Endpoint("POST", "/{name}", echo_query, "", int, request=str, kind="sse", is_public=True),
+        Endpoint("GET", "/{name}", echo_query, "", int, kind="websocket"),
+    ]
+    document = server.openapi("t", "1", endpoints, api_version=2)
+    put, post, get = (document["paths"]["/{name}"][method] for method in ("put", "post", "get"))
+    assert [min(operation["responses"]) for operation in (put, post, get)] == ["204", "200", "101"]
+    assert [(p["name"], p["in"]) for p in put["parameters"]] == [("name", "path"), ("n", "query")]
+    assert put["requestBody"]["content"] == {"application/octet-stream": {}}
+    assert post["requestBody"]["content"] == {"application/json": {"schema": {"type": "string"}}}
+    assert post["responses"]["200"]["content"] == {"text/event-stream": {"schema": {"type": "integer"}}}
+    assert (put["security"], "security" in post, document["servers"]) == (
+        [{"certificate": []}],
+        False,
+        [{"url": "/v2"}],
+    )

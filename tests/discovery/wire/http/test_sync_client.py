@@ -1,0 +1,43 @@
+"""The synchronous client's handling of broken responses."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import closing
+
+import pytest
+
+from discovery.wire.errors import Conflict, Invalid, ServiceError, Unauthorized, Unavailable
+from discovery.wire.http.sync_client import SyncHttpClient
+
+OK_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("scheme", "has_context", "response", "error_class", "hint"),
+    [
+        ("http", False, OK_HEAD + b"data: 1\n\ndata: 2", Unavailable, ""),
+        ("http", False, OK_HEAD + b'event: error\ndata: {"code": "conflict", "message": ""}\n', Conflict, ""),
+        ("http", False, b'HTTP/1.1 400 X\r\n\r\n{"code": "invalid", "message": ""}', Invalid, ""),
+        ("http", False, b"", Unavailable, ""),
+        ("https", False, b"", Unavailable, "try again"),
+        ("https", False, OK_HEAD, Unauthorized, "with its pin"),
+        ("https", True, b"", Unauthorized, "check that the certificate"),
+    ],
+)
+async def test_failure_is_classified_by_its_likely_cause(
+    scheme: str, has_context: bool, response: bytes, error_class: type[ServiceError], hint: str
+) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.read(65536)
+            writer.write(response)
+
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if has_context else None
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        address = f"{scheme}://cluster.invalid:{server.sockets[0].getsockname()[1]}"
+        client = SyncHttpClient(address, connect_to="127.0.0.1", pin="pin", tls=tls)
+        with pytest.raises(error_class) as caught:
+            await asyncio.to_thread(lambda: list(client.events("/", int)))
+    assert hint in caught.value.hint if hint else not caught.value.hint
