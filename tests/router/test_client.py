@@ -6,10 +6,12 @@ import asyncio
 import json
 from pathlib import Path
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from discovery.client import Store
+from router import client
 from router.client import (
     Routes,
     cluster_suffix,
@@ -21,8 +23,8 @@ from router.client import (
     route_key,
     validate_route,
 )
-from router.errors import InvalidCertificate, InvalidRoute, RouteExists
-from router.types import BasicAuthUser, EdgeSettings, Route
+from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
+from router.types import AppPolicy, BasicAuthUser, EdgeSettings, LoadReport, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
     RSA_KEY_OPTIONS,
@@ -31,6 +33,7 @@ from tests.router.helpers import (
     running_discovery,
 )
 from tests.support.memory_store import memory_discovery
+from tests.support.virtual_time import VirtualTimeLoop
 
 
 def http_route(domain: str, path: str = "/") -> Route:
@@ -274,3 +277,85 @@ async def test_routes_are_limited_per_app_and_kind_and_concurrent_changes_all_ap
             routes.update(route.id, allowed_networks=networks), routes.update(route.id, balance="random")
         )
         assert await routes.get(route.id) == replace(route, allowed_networks=("::1/128",), balance="random")
+
+
+def test_values_at_their_limits_are_accepted_and_longer_ones_are_not() -> None:
+    user = BasicAuthUser(username="u" * 100, digest="0" * 64)
+    route = replace(
+        http_route("a." * 126 + "a", f"/{'x' * 498}/"),
+        basic_auth=(user,) * 100,
+        inherited_salt="salt",
+        hsts_max_age_s=client.HSTS_MAX_AGE_MAX_S,
+        allowed_networks=tuple(f"10.0.0.{number}/32" for number in range(100)),
+    )
+    for valid in (route, port_route("tcp", 1), port_route("udp", 65535), port_route("udp", 80)):
+        assert validate_route(valid) == valid
+    for invalid in (
+        replace(route, domain=route.domain + "a"),
+        replace(route, path="x" * 499),
+        replace(route, id="a|b"),
+        replace(route, private_key="key"),
+        port_route("udp", 65536),
+        *(replace(route, basic_auth=(replace(user, username=name),)) for name in ("", "u" * 101)),
+    ):
+        with pytest.raises(InvalidRoute):
+            validate_route(invalid)
+
+
+def test_unused_fields_are_cleared_and_the_redirect_is_normalized() -> None:
+    route = replace(http_route("a.test"), redirect_host="b.test")
+    assert validate_route(replace(route, port=8080, inherited_salt="salt", redirect_host="B.test.")) == route
+
+
+def test_removal_and_status_concern_only_the_owners_routes(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
+            routes = Routes(store)
+            added = [await routes.add(port_route("tcp", port, owner=owner)) for port, owner in enumerate("aab", 3000)]
+            for route in added:
+                await store.put(client.PROBLEMS_PREFIX + route.id, json.dumps({route.id: str(route.port)}).encode())
+            assert [status.problem for status in await routes.statuses("a")] == ["3000", "3001"]
+            assert (await routes.remove_owned("a"), await routes.list()) == (2, added[2:])
+            with pytest.raises(RouteNotFound):
+                await routes.remove(added[0].id)
+            with pytest.raises(InvalidRoute):
+                await routes.update(added[2].id, is_sticky=True)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_concurrent_policy_changes_all_apply_and_the_default_has_no_key(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        def lengthen(policy: AppPolicy) -> AppPolicy:
+            return replace(policy, sleep_after_s=policy.sleep_after_s + 1)
+
+        async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
+            await asyncio.gather(*(client.update_policy(store, "app", lengthen) for _ in range(3)))
+            stored = await store.range(client.POLICIES_PREFIX)
+            assert await client.update_policy(store, "app", lambda policy: policy) == AppPolicy(sleep_after_s=3)
+            assert await store.range(client.POLICIES_PREFIX) == stored
+            await client.update_policy(store, "app", lambda _: AppPolicy())
+            assert (await store.range(client.POLICIES_PREFIX)).items == []
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_stale_and_malformed_reports_of_routers_are_omitted(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
+            await store.put(client.PORTS_REPLIES_PREFIX + "earlier", b'["new", [1]]')
+            await client.request_backend_ports(store, "new")
+            for host, request_id in (("a", "new"), ("b", "old")):
+                await store.put(client.PORTS_REPLIES_PREFIX + host, json.dumps([request_id, [2]]).encode())
+                await store.put(client.LOAD_PREFIX + host, msgspec.json.encode(LoadReport(host_ip=host)))
+            assert await client.backend_ports(store, "new") == {"a": frozenset({2})}
+            reports = client.watch_load(store)
+            first = await anext(reports)
+            await store.put(client.LOAD_PREFIX + "a", b"{")
+            assert list((await anext(reports)).values()) == await client.read_load(store) == [LoadReport(host_ip="b")]
+            assert len(first) == 2
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))

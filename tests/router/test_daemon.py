@@ -6,11 +6,12 @@ import asyncio
 import dataclasses
 import itertools
 import os
+import resource
 import signal
 import socket
 import tempfile
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import msgspec
@@ -19,9 +20,9 @@ import pytest
 from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.conditions import Conditions
-from hostd.types import ROUTED_PORTS_PREFIX, Condition
-from router.client import ROUTES_PREFIX, Routes, backend_ports, request_backend_ports
-from router.daemon import RouterDaemon
+from hostd.types import ROUTED_PORTS_PREFIX, Condition, RouteStats
+from router.client import ROUTES_PREFIX, Routes, backend_ports, read_problems, request_backend_ports
+from router.daemon import RouterDaemon, connections_max
 from router.errors import RouteExists, RouteNotFound
 from router.expired import RETENTION_S, ExpiredInstances, has_expired
 from router.haproxy.config import HaproxySettings
@@ -291,3 +292,64 @@ async def test_router_publishes_its_own_ports_and_reports_those_of_all_instances
             }
             assert await backend_ports(store, "old") == {}
             task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("descriptors", "memory_gib", "expected"), [(5000, 64, 2000), (10**6, 5, 8192), (10**6, 64, 11468)]
+)
+def test_connection_limit_fits_the_descriptors_the_host_and_the_job(
+    monkeypatch: pytest.MonkeyPatch, descriptors: int, memory_gib: int, expected: int
+) -> None:
+    """A connection needs two descriptors and 160 KiB."""
+    with monkeypatch.context() as patch:
+        patch.setattr(resource, "getrlimit", lambda _: (1024, descriptors))
+        patch.setattr(os, "sysconf", {"SC_PHYS_PAGES": memory_gib * 2**18, "SC_PAGE_SIZE": 4096}.get)
+        assert connections_max() == expected
+
+
+async def test_router_withdraws_solved_problems_serves_statistics_and_drains(
+    short_dir: Path, settings: HaproxySettings
+) -> None:
+    has_request, may_respond, stats_socket = asyncio.Event(), asyncio.Event(), short_dir / "stats"
+    route = Route(id="1", kind="http", service="web", domain="a.test")
+
+    async def hold() -> None:
+        has_request.set()
+        await may_respond.wait()
+
+    async def has_no_problems() -> bool:
+        return not await read_problems(store)
+
+    def refuses_connections() -> bool:
+        with socket.socket() as probe:
+            return bool(probe.connect_ex(("127.0.0.1", settings.http_port)))
+
+    async with (
+        memory_discovery(short_dir) as discovery,
+        Store(discovery.address) as store,
+        Services(discovery.address) as services,
+        backend("web", hold) as instance,
+        asyncio.timeout(120),
+        asyncio.TaskGroup() as group,
+    ):
+        await services.register(instance)
+        broken = msgspec.structs.replace(route, certificate="x", private_key="y")
+        await store.put(ROUTES_PREFIX + "http/a.test/", msgspec.json.encode(broken))
+        router = RouterDaemon(
+            dataclasses.replace(settings, directory=short_dir), store, services, stats_socket=stats_socket
+        )
+        task = group.create_task(router.run())
+        assert list(await async_wait_until("the problem is published", lambda: read_problems(store))) == ["1"]
+        await store.put(ROUTES_PREFIX + "http/a.test/", msgspec.json.encode(route))
+        await async_wait_until("the problem is withdrawn", has_no_problems)
+        await wait_for_status(settings, "other.test", 404)
+        request = group.create_task(get(settings, "a.test"))
+        await has_request.wait()
+        reader, writer = await asyncio.open_unix_connection(stats_socket)
+        with closing(writer):
+            (stats,) = msgspec.json.decode(await reader.read(), type=list[RouteStats])
+        assert (stats.route_id, stats.active_count) == ("1", 1)
+        task.cancel()
+        await async_wait_until("the router stops listening", refuses_connections)
+        may_respond.set()
+        assert (await request)[0] == 200

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from discovery.client import Services, Store
@@ -19,7 +20,9 @@ from hostd.types import PROBLEMS_PREFIX
 from router.client import INTERNAL_PORTS, Routes, internal_route_key, primary_key
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.haproxy.internal import PrimaryTarget
 from router.haproxy.runtime_api import RuntimeApi
+from router.internal import select_target
 from router.types import Route
 from tests.router.helpers import running_discovery, wait_for_status
 from tests.support.ports import free_port
@@ -284,3 +287,15 @@ async def test_failure_of_the_proxy_is_reported_and_does_not_affect_public_route
     router = await harness.start_router(address="203.0.113.77")
     assert "cannot bind 203.0.113.77" in await async_wait_until("a problem is reported", harness.problems)
     await wait_for_status(router._haproxy.settings, "a.test", 404)
+
+
+def test_target_is_the_lowest_tcp_port_of_the_primary_that_has_an_ip_address() -> None:
+    primary = Instance(id="a", service="db", host="10.0.0.1", port=5, meta={"job_id": "a"})
+    changes: list[dict[str, object]] = [{"port": 6}, {"port": 1, "protocol": "udp"}, {"port": 2, "host": "name"}, {}]
+    instances = [msgspec.structs.replace(primary, **change) for change in changes]
+    assert select_target("db", "a", instances, None) == PrimaryTarget("db", "a", "10.0.0.1", 5)
+
+
+@pytest.mark.parametrize("job_id", [None, "a"])
+def test_reassigned_port_never_reaches_the_previous_database(job_id: str | None) -> None:
+    assert select_target("new-db", job_id, [], PrimaryTarget("db", "a", "10.0.0.1", 5)) is None

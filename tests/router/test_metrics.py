@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import stat
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 
 import msgspec
@@ -137,3 +138,17 @@ async def test_report_is_served_on_a_private_socket(proxy: MeteredProxy, tmp_pat
         assert stat.S_IMODE(socket.stat().st_mode) == 0o600
         writer.close()
         server.cancel()
+
+
+async def test_open_tcp_connection_is_active_and_has_no_http_statistics(proxy: MeteredProxy) -> None:
+    tcp_route = Route(id="tcp", kind="tcp", service="shop-web", owner="shop-id", port=free_port())
+    await proxy.serve(SHOP, tcp_route, Route(id="udp", kind="udp", service="shop-web", port=free_port()))
+    reader, writer = await asyncio.open_connection("127.0.0.1", tcp_route.port)
+    with closing(writer):
+        writer.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+        await reader.readline()
+        unused, tcp = await proxy.metrics.report()
+    assert (tcp.app_id, tcp.route_id, tcp.active_count, tcp.response_counts) == ("shop-id", "tcp", 1, {})
+    assert (unused.response_time_s, tcp.response_time_s) == (None, None)
+    await proxy.send(SHOP, 1)
+    assert (await proxy.stats())["shop.test"].response_time_s is not None

@@ -16,10 +16,17 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from discovery.client import Store
 from discovery.wire.tls import certificates as x509
-from router.client import CERTIFICATES_PREFIX, Certificates, certificate_record, covering_record
+from router.client import (
+    CERTIFICATES_PREFIX,
+    Certificates,
+    certificate_names,
+    certificate_record,
+    covering_record,
+    inline_record,
+)
 from router.errors import InvalidCertificate
 from router.types import CertificateRecord
-from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, running_discovery
+from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 CA = x509.create_ca("Test CA")
@@ -121,3 +128,23 @@ async def test_records_are_replaced_by_precedence_and_only_if_unchanged() -> Non
             assert await certificates.list() == {"a.test": cluster_ca}
             assert await certificates.remove(cluster_ca)
             assert await certificates.get("a.test") is None
+
+
+def test_record_states_its_owner_and_an_inclusive_validity_period() -> None:
+    end = NOW.replace(year=2031)
+    certificate, key = pair("A.test", "a_b.test", not_before=NOW, not_after=end)
+    for now in (NOW, end):
+        record = certificate_record("a.test", "custom", certificate, key, now_s=now.timestamp(), owner="app")
+        assert (record.owner, record.issued_at, record.expires_at) == ("app", NOW.timestamp(), end.timestamp())
+    routed = route("web", "a.test", certificate=certificate, private_key=key, owner="app")
+    assert inline_record(routed) == msgspec.structs.replace(record, private_key="")
+    assert inline_record(route("web", "a.test", certificate="garbage")) is None
+    assert certificate_names(certificate + CA_PEM) == ["a.test"]
+    with pytest.raises(InvalidCertificate, match="invalid host name"):
+        custom_record("a_b.test", certificate, key)
+
+
+def test_curve_that_browsers_lack_is_refused(tmp_path: Path) -> None:
+    options = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:secp521r1", "-nodes")
+    with pytest.raises(InvalidCertificate, match="do not support"):
+        custom_record("a.test", *create_certificate_and_key(tmp_path, *options))

@@ -4,28 +4,36 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import json
 import os
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
 
 import msgspec
 import pytest
 
 from discovery.client import Services, Store
 from discovery.types import Instance
-from router.client import LOAD_PREFIX, SLEEP_PREFIX, Routes, update_policy
+from router.client import LOAD_INTERVAL_S, LOAD_PREFIX, SLEEP_PREFIX, Routes, read_load, update_policy
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.haproxy.process import Haproxy
 from router.sleep import holder, load
-from router.table import BackendServer
+from router.sleep.holder import STOP_TIMEOUT_S, RequestHolder
+from router.sleep.load import LoadReporter
+from router.table import BackendServer, RoutingTable, build_table
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
-from tests.router.helpers import backend, get, running_discovery, wait_for_status
+from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
 from tests.support import machine
+from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
 HELD_PER_APP_MAX = 50
@@ -343,3 +351,149 @@ async def test_refused_requests_do_not_wake_the_app(app: SleepingApp) -> None:
     await update_policy(app.store, "app", lambda policy: msgspec.structs.replace(policy, is_in_maintenance=False))
     await wait_for_status(app.settings, "a.test", 403)
     assert not await app.is_awake()
+
+
+INSTANCES = [Instance(id=app, service="web", host="::1", port=port, meta={"app": app}) for port, app in enumerate("ab")]
+
+
+@asynccontextmanager
+async def running_holder(
+    settings: HaproxySettings, changed: asyncio.Event
+) -> AsyncIterator[tuple[RequestHolder, Store]]:
+    async with memory_discovery(settings.directory) as discovery, Store(discovery.address) as store:
+        holder = RequestHolder(settings, store, lambda: INSTANCES, changed.set)
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(holder.run())
+            await holder.is_current.wait()
+            yield holder, store
+            task.cancel()
+
+
+async def ask_holder(settings: HaproxySettings, server_count: int) -> bytes:
+    reader, writer = await asyncio.open_unix_connection(settings.hold_socket)
+    with closing(writer):
+        writer.write(f"{b'a.test/'.hex()} {server_count}\n".encode())
+        return (await reader.read()).strip()
+
+
+def test_request_is_passed_back_if_its_route_is_gone_or_its_cookie_matters(settings: HaproxySettings) -> None:
+    async def scenario() -> None:
+        async with running_holder(settings, asyncio.Event()) as (holder, _):
+            assert settings.hold_socket.stat().st_mode & 0o077 == 0
+            assert await ask_holder(settings, 0) == b"pass"
+            async with asyncio.TaskGroup() as tasks:
+                held = tasks.create_task(ask_holder(settings, 0))
+                await asyncio.sleep(1)
+                holder.update(build_table([route("web", "a.test")], {}))
+                await asyncio.sleep(10)
+                assert holder.held_by_service["web"] == 1
+                holder.update(RoutingTable())
+                assert await held == b"pass"
+                for is_sticky, count, server_count, ending in (
+                    (True, 2, 2, b"pass"),
+                    (False, 2, 2, b"/h2c"),
+                    (True, 1, 1, b"::1/0/h2c"),
+                    (True, 2, 0, b"/h2c"),
+                ):
+                    routed = route("web", "a.test", is_sticky=is_sticky, backend_protocol="h2c")
+                    holder.update(build_table([routed], {"web": INSTANCES[:count]}))
+                    assert (await ask_holder(settings, server_count)).endswith(ending)
+                assert (holder.held_by_service["web"], holder.request_counts["web"]) == (0, 5)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+@pytest.mark.parametrize(
+    ("phase", "usable"),
+    [
+        ("draining", [False, True, True]),
+        ("asleep", [False, False, True]),
+        ("failing", [True] * 3),
+        ("malformed", [True] * 3),
+    ],
+)
+def test_instance_is_unused_while_its_own_app_is_paused_or_stopping(
+    settings: HaproxySettings, phase: str, usable: list[bool]
+) -> None:
+    async def scenario() -> None:
+        changed, was_usable = asyncio.Event(), True
+        async with running_holder(settings, changed) as (holder, store):
+            await store.put(SLEEP_PREFIX + "a", json.dumps({"phase": phase}).encode())
+            for wait_s, is_usable in zip((1, 1, STOP_TIMEOUT_S), usable, strict=True):
+                await asyncio.sleep(wait_s)
+                assert [holder.is_usable(instance) for instance in INSTANCES] == [is_usable, True]
+                assert changed.is_set() or is_usable == was_usable
+                changed.clear()
+                was_usable = is_usable
+                holder.wake("a")
+            assert (await store.get(SLEEP_PREFIX + "a") is None) == (phase in ("draining", "asleep"))
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+@asynccontextmanager
+async def reported_load(settings: HaproxySettings, proxy: SimpleNamespace) -> AsyncIterator[Store]:
+    """Report on app `a`, whose two backends each have `proxy.stats` and the servers of `proxy.instances`."""
+    routes = [route("web", "a.test", owner="a"), route("web", "b.test", owner="a"), route("db", "c.test", owner="b")]
+    proxy.settings, proxy.has_old_processes = settings, False
+    proxy.running_table = RoutingTable(policies={"a": AppPolicy(reports_load=True), "b": AppPolicy()})
+    proxy.running_backends = lambda: {b.name: b for b in build_table(routes, {"web": proxy.instances}).backends}
+
+    async def show_stat(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        for command in (await reader.readline()).decode().split(";"):
+            writer.write(f"# pxname,svname,scur,stot\n{command.split()[2]},{proxy.stats}\n".encode())
+        writer.close()
+
+    async with (
+        await asyncio.start_unix_server(show_stat, settings.socket),
+        running_holder(settings, asyncio.Event()) as (holder, store),
+        asyncio.TaskGroup() as group,
+    ):
+        holder.request_counts["web"] = 100
+        task = group.create_task(LoadReporter(cast(Haproxy, proxy), holder, store, "10.0.0.1").run())
+        await asyncio.sleep(LOAD_INTERVAL_S / 2)
+        yield store
+        task.cancel()
+
+
+def test_load_is_summed_by_service_and_rewritten_only_if_its_lease_is_lost(settings: HaproxySettings) -> None:
+    async def scenario() -> None:
+        async with reported_load(settings, SimpleNamespace(stats="BACKEND,1,5", instances=[])) as store:
+            (item,) = (await store.range(LOAD_PREFIX)).items
+            await asyncio.sleep(10 * LOAD_INTERVAL_S)
+            assert await store.get(item.key) == item
+            await store.lease_revoke(item.lease)
+            await asyncio.sleep(LOAD_INTERVAL_S)
+            (report,) = await read_load(store)
+            assert report.services == {"web": ServiceLoad(app_id="a", concurrent_requests=2, request_count=110)}
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+@pytest.mark.parametrize(
+    ("stats", "server_count", "outcome"),
+    [
+        ("BACKEND,0,5", 0, "left"),
+        ("BACKEND,0,5", 1, "waiting"),
+        ("No such proxy", 0, "waiting"),
+        ("BACKEND,1,5", 0, "woken"),
+        ("BACKEND,0,6", 0, "woken"),
+    ],
+)
+def test_draining_app_leaves_the_report_only_without_servers_and_requests(
+    settings: HaproxySettings, stats: str, server_count: int, outcome: str
+) -> None:
+    async def scenario() -> None:
+        proxy = SimpleNamespace(stats="BACKEND,0,5", instances=INSTANCES)
+        async with reported_load(settings, proxy) as store:
+            await store.put(SLEEP_PREFIX + "a", b'{"phase": "draining"}')
+            proxy.stats, proxy.instances = stats, INSTANCES[:server_count]
+            await asyncio.sleep(LOAD_INTERVAL_S)
+            assert (not await read_load(store)) == (outcome == "left")
+            assert (await store.get(SLEEP_PREFIX + "a") is None) == (outcome == "woken")
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))

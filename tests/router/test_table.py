@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -13,12 +15,14 @@ from router.table import (
     UNAVAILABLE_BACKEND,
     BackendServer,
     RoutingTable,
+    UdpRule,
     backend_name,
     build_table,
     server_changes,
     without_reload,
 )
-from router.types import EdgeSettings, Route
+from router.types import AppPolicy, EdgeSettings, Route
+from tests.router.helpers import port_route
 
 
 def route(
@@ -143,3 +147,45 @@ def test_platform_service_gets_no_requests_without_a_ca_and_udp_instances_get_no
     assert build_table(routes, instances).backends[0].servers == ()
     (server,) = build_table(routes, instances, ca_pem="ca").backends[0].servers
     assert (server.port, bool(server.tls_name)) == (1, True)
+
+
+def test_options_that_a_running_haproxy_cannot_change_are_detected() -> None:
+    options = {
+        "is_sticky": True,
+        "balance": "random",
+        "backend_protocol": "h2c",
+        "proxy_protocol": "v1",
+        "proxy_token": "ab",
+    }
+    for name, value in options.items():
+        assert backend_name(replace(route("1"), **{name: value})) != backend_name(route("1")), name
+    for table in (RoutingTable(ca_pem="ca"), RoutingTable(trusted_proxies=("::1",)), RoutingTable(http3_hosts=("::",))):
+        assert table.static_config != RoutingTable().static_config
+
+
+@pytest.mark.parametrize(("domains", "served"), [(("", "a.test"), [0]), (("a.test", "", "b.test", "a.test"), [0, 2])])
+def test_only_routes_with_distinct_domains_share_a_tcp_port(domains: tuple[str, ...], served: list[int]) -> None:
+    routes = [port_route("tcp", 3000, f"s{age}", domain=domain, created_at=age) for age, domain in enumerate(domains)]
+    assert [rule.backend for rule in build_table(routes, {}).tcp] == [backend_name(routes[index]) for index in served]
+
+
+def test_tcp_route_gets_only_valid_aliases_that_no_route_has() -> None:
+    settings = EdgeSettings(domain="c.test", alias_domains=("taken.test", "free.test", "not valid"))
+    routes = [port_route("tcp", 3000, domain="x.c.test"), route("1", "x.taken.test")]
+    table = build_table(routes, {}, settings=settings)
+    assert (table.tcp[0].aliases, table.http_route_ids) == (("x.free.test",), frozenset({"1"}))
+
+
+def test_udp_route_gets_only_reachable_udp_instances_with_an_ip_address() -> None:
+    instances = [replace(instance(1), protocol="udp", host=host) for host in ("::1", "10.0.0.2", "a; evil")]
+    routed = port_route("udp", 3000, balance="random", allowed_networks=("::/0",))
+    table = build_table([routed], {"web": [*instances, instance(2)]}, {"10.0.0.2"})
+    assert table == RoutingTable(udp=(UdpRule(routed.id, 3000, (("::1", 1),), "random", ("::/0",)),))
+
+
+def test_policies_and_certificates_apply_before_a_reload_but_a_new_protocol_does_not() -> None:
+    desired = build_table([route("1", backend_protocol="h2c")], {}, policies={"app": AppPolicy(reports_load=True)})
+    desired = dataclasses.replace(desired, certified_names=frozenset({"a.test"}))
+    table = without_reload(build_table([route("1")], {}), desired, ())
+    assert (table.policies, table.certified_names) == (desired.policies, desired.certified_names)
+    assert table.http[0].backend == UNAVAILABLE_BACKEND

@@ -30,8 +30,11 @@ from router.client import (
 from router.daemon import RouterDaemon
 from router.haproxy import runtime_api
 from router.haproxy.config import HaproxySettings
+from router.haproxy.process import Haproxy
+from router.table import RoutingTable
 from router.types import CertificateRecord, EdgeSettings
 from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
+from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 
@@ -253,3 +256,29 @@ async def test_change_is_completed_after_haproxy_was_unresponsive(
         os.kill(rig.pid, signal.SIGCONT)
         await rig.wait_served("a.test", renewed)
         await rig.wait_file_count(2)
+
+
+async def test_public_certificate_is_announced_once_loaded_and_its_key_file_is_removed_with_it(
+    haproxy: Haproxy, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    certificates, announced = haproxy.certificates, asyncio.Queue[set[str]]()
+    async with (
+        memory_discovery(tmp_path_factory.mktemp("d")) as discovery,
+        Store(discovery.address) as store,
+        asyncio.timeout(60),
+        asyncio.TaskGroup() as group,
+    ):
+        await Certificates(store).put(first := new_record("a.test"))
+        watching = group.create_task(certificates.watch(store))
+        loading = group.create_task(certificates.run(lambda: announced.put_nowait(set(certificates.entries))))
+        await certificates.is_current.wait()
+        await haproxy.apply(RoutingTable())
+        assert await announced.get() == {"a.test"}
+        key_file = Path(certificates.entries["a.test"].path)
+        assert key_file.exists()
+        await Certificates(store).put(msgspec.structs.replace(new_record("private.test"), source="cluster_ca"))
+        await async_wait_until("the private certificate is loaded", lambda: "private.test" in certificates.entries)
+        await Certificates(store).remove(first)
+        assert (await announced.get(), key_file.exists(), certificates.problems()) == ({"private.test"}, False, {})
+        watching.cancel()
+        loading.cancel()

@@ -58,3 +58,30 @@ def test_record_for_an_alias_is_served_only_while_its_owner_has_the_route() -> N
     assert served == {"shop.old.test": pem("custom")}
     selection.replace_route(own_route, replace(own_route, owner="other"))
     assert served == {}
+
+
+def test_alias_belongs_to_its_own_route_or_else_to_the_oldest_route_that_has_it() -> None:
+    selection, served = tracked_selection()
+    for name in ("x.localhost", "x.unrelated.test"):
+        record = CertificateRecord(
+            name=name,
+            source="custom",
+            certificate=pem("a"),
+            private_key="",
+            issuer="",
+            issued_at=0,
+            expires_at=0,
+            owner="a",
+        )
+        selection.set_record(name, record)
+    selection.replace_route(None, route("web", "x.old.test", owner="a", created_at=1))
+    selection.replace_route(None, route("web", "x.new.test", owner="b", created_at=2))
+    selection.set_settings(
+        EdgeSettings(domain="new.test", alias_domains=("localhost",), previous_domains=("old.test",))
+    )
+    assert served == {"x.localhost": pem("a")}
+    for path, created_at in (("a", 4), ("b", 3)):
+        selection.replace_route(
+            None, route("web", "x.localhost", f"/{path}/", owner="b", created_at=created_at, certificate=pem(path * 2))
+        )
+    assert selection.candidates("x.localhost") == [pem("bb"), pem("aa")]

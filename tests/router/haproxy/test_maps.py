@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Network
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from router.haproxy.maps import hex_prefixes, map_changes, render_maps
+from router.haproxy.maps import MapChange, hex_prefixes, map_changes, render_maps
 from router.table import RoutingTable, build_table
+from router.types import EdgeSettings
 from tests.router.helpers import route
 
 HOSTS, PATHS = ("a.b.test", "*.b.test", "*.test"), ("/", "/x/", "/x/y/")
@@ -47,3 +50,23 @@ def test_every_request_matches_its_old_or_new_route_after_each_change(old: Routi
 def test_hex_prefixes_cover_exactly_their_network(address: IPv4Address, prefix_length: int, flipped_bit: int) -> None:
     network, client = IPv4Network((address, prefix_length), strict=False), IPv4Address(int(address) ^ 1 << flipped_bit)
     assert f"8:{client.packed.hex().upper()}".startswith(tuple(hex_prefixes(str(network)))) == (client in network)
+
+
+def test_allow_list_exists_for_as_long_as_the_route_refers_to_it() -> None:
+    old, new = (build_table([route("web", "a.test", allowed_networks=(f"{n}.0.0.0/8",))], {}) for n in (10, 11))
+    steps = [(change.verb, change.map_name) for change in map_changes(old, new, {})]
+    assert steps == [("add", "networks"), ("set", "routes"), ("del", "networks")]
+
+
+@pytest.mark.parametrize(("protected", "public"), [("/A/", "/a/"), ("/a/", "/A/")])
+def test_protected_path_wins_among_equivalent_spellings(protected: str, public: str) -> None:
+    routes = [route("web", "a.test", protected, allowed_networks=("::1/128",)), route("web", "a.test", public)]
+    assert entries(build_table(routes, {}))["canonical"] == {"a.test/2F612F": "a.test" + protected}
+
+
+def test_certificates_and_a_safe_thumbprint_are_applied_without_a_change_of_routes() -> None:
+    table = build_table([route("web", "*.a.test")], {})
+    certified = replace(table, certified_names=frozenset({"x.a.test"}))
+    assert map_changes(table, certified, {}) == [MapChange("add", "certified", "x.a.test", "1")]
+    safe, unsafe = (replace(table, settings=EdgeSettings(acme_thumbprint=text)) for text in ("a-b", "a\nb"))
+    assert map_changes(unsafe, safe, {}) == [MapChange("add", "settings", "thumbprint", "a-b")]

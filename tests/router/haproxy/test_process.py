@@ -16,14 +16,14 @@ import pytest
 
 from buildpack.receive import proxyheader
 from discovery.types import Instance
-from discovery.wire.errors import Unavailable
+from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.http.client import HttpClient
 from router.haproxy import spares
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import build_table
 from router.types import EdgeSettings, Route
-from tests.router.helpers import backend, create_certificate_and_key, get, route
+from tests.router.helpers import backend, create_certificate_and_key, get, port_route, route
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
@@ -466,3 +466,28 @@ async def test_sticky_client_stays_on_its_server_while_others_change(
             for _ in range(4):
                 assert await get_with_cookies(settings, headers) == f"{expected} http"
         assert haproxy.pid == pid
+
+
+async def test_rejected_reload_applies_only_the_changes_that_need_none(haproxy: Haproxy) -> None:
+    old, new = port_route("tcp", free_port()), port_route("tcp", free_port())
+    restricted, web = port_route("tcp", old.port, allowed_networks=("10.0.0.0/8",)), route("web", "a.test")
+    await haproxy.apply(build_table([old], {}))
+    assert [haproxy.serves(candidate) for candidate in (old, restricted, web)] == [True, False, False]
+    pid = haproxy.pid
+    with pytest.raises(Internal, match=r"cluster-ca\.crt"):
+        await haproxy.apply(build_table([old, new, web], {}, ca_pem="not a certificate"))
+    assert (haproxy.pid, haproxy.tcp_ports(), haproxy.has_old_processes) == (pid, [old.port], False)
+    assert [haproxy.serves(candidate) for candidate in (old, new, web)] == [True, False, True]
+    await haproxy.apply(build_table([new], {}))
+    assert haproxy.tcp_ports() == [new.port]
+    await haproxy.drain(60)
+    assert (haproxy.is_alive, haproxy.has_old_processes, haproxy.tcp_ports()) == (False, False, [])
+
+
+async def test_tcp_route_cannot_take_an_http_port_and_stop_releases_the_others(haproxy: Haproxy) -> None:
+    https_port, port = haproxy.settings.https_port, free_port()
+    await haproxy.apply(build_table([port_route("tcp", https_port), port_route("tcp", port)], {}))
+    assert haproxy.port_errors == {https_port: "reserved for HTTP routes"}
+    assert [rule.port for rule in haproxy.running_table.tcp] == [port]
+    await haproxy.stop()
+    assert (haproxy.pid, haproxy.tcp_ports()) == (0, [])

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from discovery.wire import clock
 from router.certs.acme.attempt import POLL_TIMEOUT_S, RESUME_ATTEMPTS
+from router.certs.acme.ca import NONCE_ATTEMPTS
 from tests.router.certs.acme.conftest import NAME, AcmeJobHarness
 from tests.router.certs.acme.stand_in_ca import (
     DAY_S,
@@ -22,6 +23,7 @@ from tests.router.certs.acme.stand_in_ca import (
     running_ca,
 )
 from tests.support.acme import CannedResponse, problem
+from tests.support.ports import free_port
 
 NO_RESPONSE: CannedResponse = (0, {}, b"")
 CERTIFICATE_ID = "a2V5.BOI"
@@ -223,3 +225,28 @@ async def test_certificate_from_a_removed_ca_is_replaced_at_once(job: AcmeJobHar
     ca.renewal_window = window(40, 44)
     result = await job.attempt(certificate=issue(NAME, NOW_S), directory="https://staging.test/directory")
     assert (ca.payloads["newOrder"], result.renew_at) == ([ORDER], NOW_S + 41 * DAY_S)
+
+
+async def test_persistent_bad_nonces_are_not_a_refusal(job: AcmeJobHarness, ca: StandInCa) -> None:
+    ca.faults["newOrder"] = [problem(400, "badNonce", "stale")] * 2 * NONCE_ATTEMPTS
+    assert (await job.attempt()).error_kind == "unavailable"
+
+
+async def test_rate_limit_of_each_ca_is_recorded(job: AcmeJobHarness, ca: StandInCa, fallback_ca: StandInCa) -> None:
+    ca.faults["directory"] = [problem(429, "rateLimited", "", **retry_after(100))]
+    fallback_ca.faults["newOrder"] = [problem(429, "rateLimited", "", **retry_after(200))]
+    result = await job.attempt(certificate=issue(NAME, NOW_S - 80 * DAY_S), directory=ca.directory)
+    assert result.retry_after_s == {ca.directory: 100, fallback_ca.directory: 200}
+
+
+async def test_empty_renewal_window_is_ignored(job: AcmeJobHarness, ca: StandInCa) -> None:
+    ca.renewal_window = window(-1, -1)
+    result = await job.attempt(certificate=issue(NAME, NOW_S), directory=ca.directory)
+    assert (result.error, ca.orders) == ("", [])
+
+
+async def test_resumed_order_skips_the_precheck(job: AcmeJobHarness, ca: StandInCa) -> None:
+    ca.faults["finalize"] = [NO_RESPONSE]
+    await job.attempt()
+    job.configure(has_precheck=True, resolver=("127.0.0.1", free_port()))
+    assert (await job.attempt()).record

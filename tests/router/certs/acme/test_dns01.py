@@ -9,13 +9,13 @@ import josepy
 import pytest
 from msgspec.structs import replace
 
-from router.certs.acme.dns01 import ChallengeRecords
+from router.certs.acme.dns01 import ChallengeRecords, writable_record
 from router.client import lookup_name
-from router.errors import DnsUpdateFailed
+from router.errors import DnsUpdateFailed, NameNotReady
 from router.types import AcmeJobRequest, AcmeSettings, DnsHook, Rfc2136Server
 from tests.router.certs.acme.conftest import ACCOUNT_KEY, AcmeJobHarness
 from tests.router.certs.acme.stand_in_ca import TOKEN, StandInCa
-from tests.support.acme import KnotServer, problem
+from tests.support.acme import KnotServer, problem, running_knot
 
 RECORD = "_acme-challenge.apps.test"
 
@@ -103,3 +103,20 @@ async def test_failing_hook_fails_the_publication_but_not_the_cleanup(script: st
     with pytest.raises(DnsUpdateFailed, match=message):
         await records.publish(RECORD, "value")
     await records.withdraw(RECORD, "value")
+
+
+@pytest.mark.parametrize("aliases", [["other.test"], [RECORD, "-option.test"], [RECORD, "a;b.test"]])
+def test_foreign_or_unsafe_cname_target_is_never_written(aliases: list[str]) -> None:
+    with pytest.raises(NameNotReady, match=f"is a CNAME for {aliases[0]}"):
+        writable_record("*.tenant.test", aliases, ["apps.test"])
+
+
+async def test_record_must_reach_every_name_server(knot: KnotServer, tmp_path: Path) -> None:
+    hook = DnsHook(script="#!/bin/sh\n")
+    settings = AcmeSettings(resolver=(knot.address, knot.port), dns_provider=hook, propagation_timeout_s=0)
+    records = ChallengeRecords(AcmeJobRequest(job_id="", settings=settings, dns_port=knot.port))
+    with running_knot(tmp_path / "second", "127.0.0.3", knot.port) as lagging:
+        knot.set("ns.test", "A", knot.address, lagging.address)
+        knot.set(RECORD, "TXT", '"value"')
+        with pytest.raises(DnsUpdateFailed, match=rf"name servers \({lagging.address}\)"):
+            await records.publish(RECORD, "value")

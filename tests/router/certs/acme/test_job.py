@@ -54,3 +54,10 @@ async def test_withdrawn_task_gets_no_result(job: AcmeJobHarness) -> None:
     with pytest.raises(WorkLost):
         await job.work().finish(AcmeResult(settings_serial=7), None)
     assert await job.store.get(ACME_RESULTS_PREFIX + NAME) is None
+
+
+async def test_job_without_its_key_processes_nothing(job: AcmeJobHarness, ca: StandInCa) -> None:
+    await job.add_task()
+    await job.store.delete(ACME_JOB_KEY)
+    await process_tasks(job.store, job.request)
+    assert not ca.payloads

@@ -86,3 +86,13 @@ async def test_name_is_ordered_only_once_its_dns_records_are_right(
     assert result.error.endswith("; correct or remove that A record, or open the port")
     assert (result.error_kind, ca.orders) == ("precheck", [])
     assert (await job.attempt(certificate=issue(NAME, NOW_S - 80 * DAY_S))).record
+
+
+async def test_private_address_is_accepted_only_with_a_private_ca(job_request: AcmeJobRequest) -> None:
+    def with_cas(*cas: AcmeCa) -> AcmeJobRequest:
+        return replace(job_request, settings=replace(job_request.settings, cas=cas))
+
+    public_ca = AcmeCa(directory="public")
+    await check_addresses(NAME, [ROUTER], with_cas(public_ca, *job_request.settings.cas), is_renewal=False)
+    with pytest.raises(NameNotReady, match="the CA cannot reach"):
+        await check_addresses(NAME, [ROUTER], with_cas(public_ca), is_renewal=False)
