@@ -7,21 +7,33 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from msgspec.structs import replace
 
+from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_unix
-from hostd.api import HostApi
+from hostd.api import HostApi, MergedLog
 from hostd.client import HostClient
-from hostd.errors import StaleLeader, VolumeInUse
+from hostd.daemon import HostDaemon
+from hostd.errors import JobNotFound, StaleLeader, VolumeInUse
 from hostd.fencing import Fence
 from hostd.host.volumes import VolumeService
 from hostd.node import tls_listener
 from hostd.node.updates import UpdateRequest, UpdateStatus
 from hostd.runtime.storage.volumes import VolumeStore
-from hostd.types import VOLUME_MIN_BYTES, VolumeMount, VolumeSnapshot, VolumeSource
+from hostd.types import (
+    VOLUME_MIN_BYTES,
+    DiskUsageEntry,
+    RemovedObject,
+    Stats,
+    VolumeMount,
+    VolumeSnapshot,
+    VolumeSource,
+)
 from tests.hostd.stand_in import NEW, OLD, StandInNode, make_job
-from tests.support.virtual_time import real_time
+from tests.hostd.test_daemon import open_group, open_host, open_jobs, write_cgroup
+from tests.support.virtual_time import real_time, step_wall_clock
 
 
 class ServedApi:
@@ -133,3 +145,61 @@ async def test_volume_is_pulled_from_a_member_or_imported(stand_in: StandInNode)
     for name in ("pulled", "imported"):
         assert (target.volumes.path_of(name) / "file").read_text() == "content"
         assert await target.client.volume_digest(name) == await source.client.volume_digest("data")
+
+
+@pytest.mark.parametrize(("shutdown", "stops_jobs"), [("/shutdown", False), ("/shutdown?jobs", True)])
+async def test_query_options_select_what_the_host_does(stand_in: StandInNode, shutdown: str, stops_jobs: bool) -> None:
+    stand_in.configure(cache_dir=stand_in.directory / "cache")
+    context, path = await open_host(stand_in), stand_in.directory / "real.sock"
+    daemon = HostDaemon(context, await open_group(stand_in))
+    await stand_in.enter_closing(daemon.fence)
+    await stand_in.enter(listen_unix(daemon.create_app(), path))
+    client = await stand_in.enter(HttpClient(f"unix://{path}"))
+    await context.records.add(replace(make_job("old", "done"), ended_at=clock.now_s() - 700))
+    for query, names, is_kept in (("", "", True), ("?pressure&dry_run", "old", True), ("?pressure", "old", False)):
+        removed = await client.request("POST", f"/gc{query}", into=list[RemovedObject])
+        assert ([item.name for item in removed], "old" in context.records) == (names.split(), is_kept)
+    context.storage.volumes.ensure("data")
+    assert "logs" in [row.kind for row in await client.request("GET", "/df", into=list[DiskUsageEntry])]
+    assert [row.kind for row in await client.request("GET", "/df?volumes", into=list[DiskUsageEntry])] == ["data"]
+    await context.records.add(make_job("web"))
+    write_cgroup(stand_in, "jobs/web", {"io.pressure": "some total=1\nfull total=1"})
+    for query, resources in (("", ""), ("?pressure", "io")):
+        assert list((await client.request("GET", f"/stats{query}", into=Stats)).jobs[0].pressure) == resources.split()
+    assert await client.request("GET", "/usage/history?app=a&step_s=10&count=3&now_ms=1", into=list[None]) == [None] * 3
+    for number, error in ((0, Invalid), (1, JobNotFound), (64, JobNotFound), (65, Invalid)):
+        with pytest.raises(error):
+            await client.request("POST", "/jobs/absent/signal", body={"number": number})
+    for label in ("app", "=shop"):
+        with pytest.raises(Invalid):
+            await client.request("GET", f"/jobs?label={label}")
+    for target in (shutdown, "/shutdown?jobs"):  # The first request decides.
+        await client.request("POST", target)
+    assert await daemon.host.shutdown_requested == stops_jobs
+
+
+async def test_merged_log_is_ordered_and_filtered_before_its_tail_is_taken(stand_in: StandInNode) -> None:
+    jobs = await open_jobs(stand_in, await open_host(stand_in))
+    logs = jobs.logs
+    for job_id in "abc":
+        await jobs.records.add(make_job(job_id, "done"))
+    for job_id, stream, text, step_s in (
+        ("c", 1, "future", 9000),
+        ("a", 1, "x1", -9000),
+        ("b", 2, "x2", 1),
+        ("a", 1, "y3", 1),
+        ("b", 1, "y4", 1),
+    ):
+        step_wall_clock(step_s)
+        logs.open(job_id).append(stream, f"{text}\n".encode())
+    logs.close()
+    for count, selected_stream, prefix, expected in (
+        (None, None, "", "future x1 x2 y3 y4"),
+        (2, None, "", "y3 y4"),
+        (1, None, "x", "x2"),
+        (1, 2, "", "x2"),
+        (None, 1, "x", "x1"),
+        (0, None, "x", ""),
+    ):
+        batches = MergedLog(jobs, {}, count, selected_stream, prefix).read()
+        assert [line.text async for batch in batches for line in batch] == expected.split()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from discovery.types import Instance
-from hostd.conditions import Conditions
+from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.types import Condition, serious_conditions
 from tests.hostd.stand_in import StandInNode
 
@@ -26,3 +26,11 @@ async def test_only_changes_of_serious_conditions_are_published(stand_in: StandI
     published = [[(item.kind, item.node) for item in serious_conditions(instance.meta)] for instance in instances]
     assert published == [[("disk", "a")], [("clock", "a"), ("disk", "a")], [("clock", "a")]]
     assert instances[-1].meta["cpus"] == "2"
+
+
+def test_majorities_are_strict_and_the_skew_limit_is_inclusive() -> None:
+    assert clock_condition("a", {"a": 5, "b": 0}) is None
+    assert (skew := clock_condition("a", {"a": 86400, "b": 0, "c": 0, "d": 0, "e": -99}))
+    assert (skew.message, "set-ntp" in skew.hint) == ("The clock of node a is 1.0 days ahead of b, c, d.", True)
+    assert (version := version_condition("a", {"a": "1", "b": "1", "c": "2", "d": "3"}))
+    assert (version.message, version.blocks_placement) == ("Node a runs hostd 1, but c runs 2, d runs 3.", False)

@@ -21,11 +21,15 @@ from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
+from discovery.wire.version import VERSION
+from hostd import config
 from hostd.client import HostClient
 from hostd.errors import JobExists, JobNotRunning
 from hostd.jobs.drain import count_connections
 from hostd.jobs.store import JobRecord
-from hostd.types import HealthCheck, Job, LayerRef, LogLine, LogSearch, Port, VolumeMount
+from hostd.node import identity
+from hostd.node.cluster import roster
+from hostd.types import HealthCheck, Job, LayerRef, LogLine, LogSearch, Port, Stats, VolumeMount
 from tests.hostd.runtime.isolation import HAS_EXIT_INFO
 from tests.support.waiting import TIMEOUT_MULTIPLIER, wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh, up_node
@@ -216,6 +220,24 @@ def test_volumes_outlive_jobs_and_cannot_be_removed_in_use(node: LabNode) -> Non
     assert not (node.state_dir / "volumes" / "data").exists()
 
 
+def test_status_describes_the_node_and_its_daemons(node: LabNode) -> None:
+    settings = config.load({"state_dir": str(node.state_dir)}, file=node.directory / "none")
+    node.start(node.spec("counted", "/bin/sleep", "600"))
+    wait_until("the cluster has an ID", lambda: roster.read(settings).cluster.id)
+    status, cluster = node.status(), roster.read(settings).cluster
+    assert (status.host_id, status.uuid, status.version) == ("testhost", identity.node_uuid(settings), VERSION)
+    assert (status.cluster_id, status.generation, status.running_job_count) == (cluster.id, cluster.generation, 1)
+    assert (status.host_ip, status.subnet, status.gateway) == (node.host_ip, node.subnet, "100.102.0.1")
+    assert (status.bridge, status.run_dir) == ("hstest0", str(node.run_dir))
+    assert status.discovery == f"unix://{node.run_dir}/discovery/discovery.sock"
+    assert status.features["store URL for jobs"] == "https://100.102.0.1:1111"
+    for name in ("spawner", "discovery"):
+        assert name in Path("/proc", status.features[name].removeprefix("pid "), "cmdline").read_text()
+    wait_until(
+        "the pool is refilled", lambda: node.client().request("GET", "/stats", into=Stats).node.netns_pool_size >= 4
+    )
+
+
 # services
 
 
@@ -389,6 +411,21 @@ async def test_job_with_logging_disabled_writes_no_log(node: LabNode, client: Ho
     )
     assert await attach_and_read(client, "quiet", *input_frames) == (b"secret\n", attach_frames.ExitFrame(0))
     assert not (node.state_dir / "logs" / "quiet").exists()
+
+
+async def test_attached_client_can_signal_and_gets_old_output_only_on_request(
+    node: LabNode, client: HostClient
+) -> None:
+    await client.start(node.spec("signaled", "/bin/sh", "-c", "echo old; exec sleep 600"))
+    wait_until("the job has printed", lambda: node.log("signaled"))
+    for frame in (attach_frames.ExitFrame(0), attach_frames.DataFrame(attach_frames.STDOUT, b"forged")):
+        _, last_frame = await attach_and_read(client, "signaled", frame)
+        assert isinstance(last_frame, attach_frames.ErrorFrame)
+        assert last_frame.body.code == "invalid"
+    exit_frame = attach_frames.ExitFrame(143)
+    assert await attach_and_read(client, "signaled", attach_frames.SignalFrame(15)) == (b"", exit_frame)
+    assert await attach_and_read(client, "signaled") == (b"", exit_frame)
+    assert await attach_and_read(client, "signaled", replay_log=True) == (b"old\n", exit_frame)
 
 
 # events and merged logs

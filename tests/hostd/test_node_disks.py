@@ -15,7 +15,7 @@ import pytest
 
 from discovery.wire.errors import Invalid
 from hostd.errors import HostFull
-from hostd.types import MIB, Resources, SignalRequest, VolumeMount
+from hostd.types import MIB, Resources, SignalRequest, Stats, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.support import machine
 from tests.support.disks import fill
@@ -209,6 +209,15 @@ def test_exclusive_volume_stays_exclusive_across_a_daemon_restart(node: LabNode)
     node.stop("first")
     node.start(node.spec("fourth", "/bin/true", volumes=exclusive_mounts))
     assert node.wait_ended("fourth").status == "done"
+
+
+def test_stats_have_the_usage_and_the_limit_of_the_temp_disk(node: LabNode) -> None:
+    script = "head -c 2M /dev/zero >/file; echo written; exec sleep 600"
+    node.start(node.spec("measured", "/bin/sh", "-c", script, resources=SMALL_LIMITS))
+    wait_until("the file is written", lambda: node.log("measured") == ["written"])
+    (stats,) = node.client().request("GET", "/stats", into=Stats).jobs
+    assert 2 * MIB <= stats.temp_disk_bytes < 16 * MIB
+    assert stats.temp_disk_limit_bytes == 64 * MIB
 
 
 def test_snapshot_of_a_volume_in_use_is_consistent(node: LabNode) -> None:

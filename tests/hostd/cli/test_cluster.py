@@ -105,3 +105,31 @@ async def test_node_is_removed_only_after_its_blobs_are_copied_or_by_force(
     monkeypatch.setattr("sys.argv", [f"{directory}/bin/hostd"])
     assert ((await stand_in.hostd(f"remove {arguments}")).status, stand_in.api.changes()) == (status, requests)
     assert (directory / "arguments").read_text() == f"--run-dir {directory} evacuate -- b\n"
+
+
+async def test_unreachable_node_can_be_drained(stand_in: StandInNode) -> None:
+    await stand_in.records.add(Node(id="b", address="192.0.2.2"))
+    result = await stand_in.hostd("drain b")
+    assert (result.status, result.stderr) == (0, "cannot list the remaining jobs: b is unreachable\n")
+    assert [node.is_draining for node in await stand_in.records.list()] == [True]
+    assert (await stand_in.hostd("tag b")).stdout == "b has no tags\n"
+
+
+async def test_blobs_are_evacuated_only_locally_and_from_another_member(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stand_in.api.responses["GET /nodes"] = [NodeStatus(id=id, address="192.0.2.1") for id in "ab"]
+    stand_in.add_program("hostd-blobstore", "exit 1")
+    monkeypatch.setattr("sys.argv", [f"{stand_in.directory}/bin/hostd"])
+    for node_id in ("a", "unknown"):
+        stand_in.api.responses[f"DELETE /nodes/{node_id}"] = Unavailable("the daemon's reason")
+        assert "the daemon's reason" in (await stand_in.hostd(f"remove {node_id}")).stderr
+    assert "cannot be copied through --host" in (await stand_in.hostd("--host https://127.0.0.1:1 remove b")).stderr
+
+
+def test_only_the_named_databases_need_a_handover() -> None:
+    needed = [
+        VolumeRecord(app_id=id, app_name=id.upper(), name="member-0", id=id, host_id="a", state="ready") for id in "xyz"
+    ]
+    standbys = [msgspec.structs.replace(volume, host_id="b") for volume in needed[1:]]
+    assert cluster.databases_without_handover("a", {"x", "y"}, needed, needed + standbys) == (["Y"], ["X"])

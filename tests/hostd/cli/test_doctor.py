@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.types import StoreMember
-from hostd.diagnosis import diagnose, fault_tolerance, node_rows
+from hostd.diagnosis import decode_conditions, diagnose, fault_tolerance, node_rows
 from hostd.types import PLATFORM_SERVICES, ClusterReport, Condition, Node, NodeReport, StoreView
 
 
@@ -124,3 +124,25 @@ def test_missing_platform_service_is_a_finding() -> None:
 )
 def test_fault_tolerance_is_not_counted_without_several_voters(view: StoreView | None, text: str) -> None:
     assert fault_tolerance(cluster_report(a=view)).startswith(text)
+
+
+def test_condition_of_a_node_is_reported_once_and_a_store_condition_costs_its_vote() -> None:
+    conditions = (Condition("clock", ""), Condition("store", ""))
+    view = store_view("ab", problems=(Condition("app-failing", "", node="c", app="shop"),))
+    report = cluster_report({"a": 0, "b": 0, "c": 99}, a=view, b=view, c=view)
+    report.reports["c"] = replace(report.reports["c"], conditions=conditions)
+    assert finding_kinds(report) == [("clock", "c"), ("store", "c"), ("app-failing", "c")]
+    assert node_rows(report)[2].conditions == ("clock", "store")
+    assert fault_tolerance(report).startswith("2 of 3")
+    report = cluster_report(a=None, c=None)
+    report.reports["c"] = replace(report.reports["c"], conditions=conditions)
+    assert finding_kinds(report) == [("node-unreachable", "b"), ("clock", "c"), ("store", "a")]
+    assert "Run `hostd doctor` on b," in diagnose(report)[-1].hint
+    assert [(row.state, row.is_up) for row in node_rows(report)] == [("up", True), ("unreachable", False), ("up", True)]
+
+
+def test_single_node_external_store_and_malformed_problems_are_described() -> None:
+    report = cluster_report(a=store_view())
+    assert "no redundancy" in fault_tolerance(replace(report, nodes=report.nodes[:1]))
+    assert node_rows(cluster_report(a=store_view(is_external=True)))[0].raft_role == "external"
+    assert "/problems/x" in decode_conditions("/problems/x", b"{}")[0].message

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import builtins
+import io
 import os
 import sys
 from types import SimpleNamespace
 
 import pytest
 
+from discovery.wire.errors import Unauthorized
 from hostd.node import identity, self_update
 from hostd.node.cluster import roster as rosters
 from hostd.types import Node, Roster
@@ -63,3 +65,31 @@ async def test_purge_lists_the_volumes_and_passes_this_nodes_paths_to_the_instal
     assert args == ["bash", str(script), "purge"]
     paths = [env[f"HOSTD_{name}"] for name in ("PREFIX", "STATE_DIR", "RUN_DIR", "CACHE_DIR")]
     assert paths == list(map(str, (stand_in.directory, config.state_dir, config.run_dir, config.cache_dir)))
+
+
+async def test_piped_name_does_not_confirm_but_yes_does_even_without_a_store(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", io.StringIO("a\n"))
+    del stand_in.raft.responses["GET /status"]
+    assert ((await stand_in.hostd("leave")).status, identity.retirement(stand_in.config)) == (64, None)
+    assert ((await stand_in.hostd("leave --yes")).status, str(stand_in.config.retired_file.readlink())) == (0, "left")
+
+
+@pytest.mark.parametrize(("node_ids", "is_retired"), [("a", False), ("ab", True)])
+async def test_purge_of_a_sole_or_retired_node_needs_no_removal(
+    stand_in: StandInNode, node_ids: str, is_retired: bool
+) -> None:
+    stand_in.install(running=OLD, boot=OLD)
+    assert "is not installed" in (await stand_in.hostd("purge")).stderr
+    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", "exit 1")
+    rosters.write(stand_in.config, Roster(nodes={id: Node(id=id, address="192.0.2.1") for id in node_ids}))
+    if is_retired:
+        identity.retire(stand_in.config, "left")
+    assert (await stand_in.hostd("purge")).stdout.endswith("This node has no volumes.\n")
+
+
+@pytest.mark.parametrize("command", ["leave", "purge", "update b"])
+async def test_command_needs_root(stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert (await stand_in.hostd(command)).status == Unauthorized.exit_code

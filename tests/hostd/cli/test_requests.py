@@ -6,13 +6,31 @@ import json
 import re
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
+from starlette.responses import Response
 
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
-from hostd.types import MIB, DiskUsageEntry, JoinToken, RemovedObject, Volume, VolumeSnapshot
+from discovery.wire.version import VERSION
+from hostd.cli.output import format_age
+from hostd.errors import HostFull
+from hostd.types import (
+    MIB,
+    Condition,
+    DiskUsageEntry,
+    HostImage,
+    JobEvent,
+    JoinToken,
+    LayerRef,
+    NodeStatus,
+    PruneResult,
+    RemovedObject,
+    Volume,
+    VolumeSnapshot,
+)
 from tests.hostd.cli.test_doctor import cluster_report, store_view
-from tests.hostd.stand_in import StandInNode, make_job
+from tests.hostd.stand_in import HOST_STATUS, StandInNode, make_job
 
 WEB_JOB = replace(make_job("web", env={"KEY": "secret"}), ip="10.0.0.2", ports=(80, 443))
 OOM_JOB = replace(make_job("hog", "crashed"), end_reason="oom", exit_status=137, created_at=clock.now_s() - 2 * 86400)
@@ -124,3 +142,97 @@ async def test_idle_volume_without_a_limit_is_listed_and_copied_without_freezing
     assert last_line((await stand_in.hostd("volume ls")).stdout) == "data|shop|unlimited|-|/data"
     assert (await stand_in.hostd("volume snapshot data old")).stdout == "snapshot old of volume data created\n"
     assert stand_in.api.requests[-1] == "PUT /volumes/data/snapshots/old"
+
+
+def event_stream(*events: object) -> Response:
+    return Response(b"".join(b"data: %b\n\n" % msgspec.json.encode(event) for event in events))
+
+
+async def test_events_omit_the_snapshot_unless_it_is_requested(stand_in: StandInNode) -> None:
+    ended = replace(OOM_JOB, exit_status=0, error=HostFull("full").to_body())
+    stand_in.api.responses["GET /events"] = lambda: event_stream(
+        JobEvent(sequence=1, kind="snapshot", timestamp=0, job=WEB_JOB),
+        JobEvent(sequence=1, kind="current", timestamp=0),
+        JobEvent(sequence=2, kind="ended", timestamp=1.5, job=ended),
+    )
+    lines = [
+        "1970-01-01T00:00:00.000Z snapshot web running",
+        "1970-01-01T00:00:00.000Z current",
+        "1970-01-01T00:00:01.500Z ended hog crashed exit=0 error=host_full",
+    ]
+    assert (await stand_in.hostd("events --snapshot")).stdout.splitlines() == lines
+    assert json.loads((await stand_in.hostd("events --json -l app=shop")).stdout)["sequence"] == 2
+    assert stand_in.api.requests == ["GET /events", "GET /events?label=app%3Dshop"]
+
+
+async def test_listings_show_each_field(stand_in: StandInNode) -> None:
+    image = HostImage(name="app", digest="sha256:" + "a" * 64, layers=(LayerRef(digest="", size_bytes=MIB),) * 3)
+    stand_in.api.responses = {
+        "GET /images": [image],
+        "GET /images/app": image,
+        "POST /images/prune": PruneResult(freed_bytes=MIB, layer_count=2),
+        "GET /status": replace(
+            HOST_STATUS,
+            features={"spawner": "pid 7"},
+            sysctls={"ip_forward": "1"},
+            conditions=(Condition("disk", "Full.", "Free it."),),
+        ),
+        "GET /jobs": [
+            replace(WEB_JOB, created_at=1, started_at=clock.now_s() - 90),
+            replace(make_job("up"), is_up=True),
+            replace(make_job("old", "done"), exit_status=0, end_reason="exited"),
+        ],
+        "GET /cluster/report": cluster_report(a=store_view(controller_leader=""), b=None),
+    }
+    for command, lines in {
+        "image ls": {"app|aaaaaaaaaaaa|3|3.0 MiB"},
+        "image inspect app": {'"name": "app",'},
+        "image prune": {"1.0 MiB freed, 2 layers removed"},
+        "image prune --json": {'"layer_count": 2'},
+        "image rm a b": {"a removed", "b removed"},
+        "status": {
+            "host id:|a",
+            "spawner:|pid 7",
+            "ip_forward:|1",
+            "network problem:|none",
+            "condition:|Full. Free it.",
+        },
+        "ps -a": {
+            "web|running (not up)|1m|10.0.0.2|80,443|-|/bin/true",
+            "up|running|-|-|-|-|/bin/true",
+            "old|done|-|-|-|0|/bin/true",
+        },
+        "nodes": {
+            "No controller is the leader.",
+            "1 of 3 voting nodes are working: no more may fail.",
+            "`hostd doctor` explains the conditions.",
+        },
+        "discovery status": {"members:|a", "disk bytes:|0.0 MiB", "role:|follower"},
+        "version": {f"hostd {VERSION}"},
+    }.items():
+        assert lines <= set(map(last_line, (await stand_in.hostd(command)).stdout.splitlines())), command
+    for command in ("status", "nodes", "version", "discovery status"):
+        assert json.loads((await stand_in.hostd(f"{command} --json")).stdout)
+    await stand_in.hostd("discovery promote b --address b:1")
+    assert stand_in.raft.changes() == ["POST /members/b/promote?address=b%3A1"]
+    assert [format_age(clock.now_s() - age_s) for age_s in (-5, 0, 59, 60, 3600, 86400)] == [
+        "-",
+        "0s",
+        "59s",
+        "1m",
+        "1h",
+        "1d",
+    ]
+
+
+async def test_token_for_a_mesh_is_issued_after_the_mesh_is_enabled(stand_in: StandInNode) -> None:
+    token = JoinToken(url="url", secret="secret", expires_at=5, command="command")
+    stand_in.api.responses = {
+        "POST /tokens": token,
+        "GET /nodes": [NodeStatus(id="a", address="10.9.0.1", mesh_key="k")],
+    }
+    stand_in.set_store_status("a", leader_address="10.9.0.1:4001")
+    assert json.loads((await stand_in.hostd("token --mesh --json --valid-for 2d")).stdout) == msgspec.to_builtins(token)
+    assert stand_in.api.requests == ["POST /mesh", "GET /nodes", 'POST /tokens {"valid_s":172800}']
+    stand_in.api.responses["POST /tokens"] = replace(token, command="")
+    assert "older than this command" in (await stand_in.hostd("token")).stderr

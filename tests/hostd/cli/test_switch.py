@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 from pathlib import Path
 
@@ -251,3 +252,62 @@ async def test_rollback_under_systemd_removes_the_override_and_quotes_the_journa
     assert attempt.error == "hostd did not start (exit status 1)\n    from the journal"
     assert calls_file.read_text().split() == [*["daemon-reload", "stop", "start"] * 2, "daemon-reload"]
     assert (rig.events()[-2:], rig.versions(), drop_in.exists()) == (["up new", "up old"], (OLD, OLD, OLD), False)
+
+
+@pytest.mark.parametrize(("has_discovery", "store_version"), [("false", OLD), ("true", NEW)])
+async def test_store_that_is_disabled_or_current_is_not_restarted(
+    rig: SwitchRig, has_discovery: str, store_version: str
+) -> None:
+    rig.node.configure(has_discovery=has_discovery)
+    rig.store_version = store_version
+    stale_candidate = self_update.store_candidate_file(rig.node.config)
+    stale_candidate.write_text(NEW)
+    attempt = await rig.run()
+    assert (attempt.outcome, rig.versions(), stale_candidate.exists()) == ("updated", (NEW, store_version, NEW), False)
+    assert "restarting the store" not in attempt.steps
+
+
+@pytest.mark.parametrize("is_hung", [False, True])
+async def test_hostd_that_fails_soon_after_its_checks_is_not_activated(rig: SwitchRig, is_hung: bool) -> None:
+    def fail() -> None:
+        if is_hung:
+            rig.node.api.responses["GET /status"] = Unavailable("hung")
+        else:
+            rig.process_file.write_text(f"{NEW} 2")
+
+    def on_check() -> None:
+        if rig.store_version == NEW:
+            asyncio.get_running_loop().call_later(2, fail)
+
+    rig.node.api.responses["GET /update"] = on_check
+    attempt = await rig.run()
+    assert attempt.error.startswith("hung" if is_hung else "hostd exited shortly after it started\n    an earlier line")
+    assert (attempt.steps[-1], rig.versions()) == (f"rolling back to version {OLD}", (OLD, OLD, OLD))
+
+
+async def test_version_that_no_node_has_fails_with_each_reason(rig: SwitchRig) -> None:
+    (self_update.version_dir(NEW) / ".program").unlink()
+    rosters.write(rig.node.config, Roster(nodes={id: Node(id=id, address="192.0.2.1") for id in "ab"}))
+    await rig.node.add_peer("b", {f"GET /programs/{NEW}": Unavailable("busy")})
+    attempt = await rig.run()
+    assert (attempt.outcome, attempt.steps) == ("failed", (f"installing version {NEW}",))
+    assert attempt.error == f"no reachable node has version {NEW} (b: busy)"
+
+
+async def test_program_gives_its_commands_a_clean_environment(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stand_in.install(running=NEW, boot=OLD)
+    script = "seq 20; echo $(umask) $HOME $HOSTD_PREFIX $JOIN_URL $PROVISION_HAS_LOCK; exit 1"
+    write_script(self_update.version_dir(NEW) / "bin/python3", script)
+    updates.save_attempt(stand_in.config, UpdateAttempt(id="request", version_id=NEW, outcome="running"))
+    for name in ("HOME", "HOSTD_PREFIX", "JOIN_URL", "PROVISION_HAS_LOCK"):
+        monkeypatch.setenv(name, "inherited")
+    monkeypatch.delenv("HOME")
+    umask = os.umask(0o077)
+    try:
+        await asyncio.to_thread(lambda: switch.main([], standalone_mode=False))
+    finally:
+        os.umask(umask)
+    _, *output = updates.last_attempt(stand_in.config).error.split("\n    ")
+    assert output == [*map(str, range(14, 21)), f"0022 /root {stand_in.directory}"]

@@ -14,13 +14,15 @@ import pytest
 
 from discovery.wire.errors import Internal, NotFound, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_unix
+from hostd.cli import background
 from hostd.cli.update import ClusterUpdate
 from hostd.config import load
-from hostd.node import self_update, updates
+from hostd.node import self_update, state_format, updates
 from hostd.node.cluster import roster as rosters
 from hostd.node.identity import node_uuid
 from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
 from hostd.types import Node, Roster
+from tests.hostd.node.test_updates import process_of
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.memory_store import memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop
@@ -222,3 +224,81 @@ async def test_node_that_loses_power_fails_its_update(
         await ClusterUpdate(stand_in.config, stand_in.store).update_cluster([])
     assert capsys.readouterr().out.splitlines() == [f"a already runs version {NEW}", "b: one", "b: two"]
     assert bool(await updates.host_lease(stand_in.store, "b")) == has_rebooted
+
+
+def test_unnamed_node_that_is_down_switches_later(rig: UpdateRig) -> None:
+    rig.nodes["c"].is_up = False
+    rig.update("b")
+    assert (rig.versions(), rig.pending_versions()) == (everywhere(NEW) | {"c": OLD}, {"c": NEW})
+
+
+def test_node_with_an_update_in_progress_is_not_considered_updated(rig: UpdateRig) -> None:
+    rig.nodes["b"] = UpdatableNode(NEW, attempt=UpdateAttempt(version_id=OLD, outcome="running"))
+    rig.update()
+    assert (rig.nodes["a"].attempt.version_id, rig.nodes["b"].attempt.version_id) == ("", NEW)
+
+
+def test_local_node_is_rolled_back_last(rig: UpdateRig, capsys: pytest.CaptureFixture[str]) -> None:
+    rig.install(NEW, deploy_status=1)
+    with pytest.raises(Internal):
+        rig.update()
+    assert capsys.readouterr().out.endswith(f"back to version {OLD}.\nc is updated\nb is updated\na is updated\n")
+
+
+async def test_update_to_the_clusters_version_only_withdraws_pending_updates(stand_in: StandInNode) -> None:
+    stand_in.install(running=NEW, boot=NEW)  # A deployment would fail, because there is no script.
+    stand_in.api.responses["GET /update"] = UpdateStatus(
+        running_version=NEW, boot_version=NEW, last_attempt=UpdateAttempt()
+    )
+    key = updates.PENDING_UPDATES_PREFIX + node_uuid(stand_in.config)
+    await stand_in.store.put(key, OLD.encode())
+    await ClusterUpdate(stand_in.config, stand_in.store).update_cluster(["a"])
+    assert (await stand_in.store.get(key), stand_in.api.changes()) == (None, [])
+    stand_in.set_quorum(False)
+    with pytest.raises(Unavailable, match="the store is down"):
+        await ClusterUpdate(stand_in.config, stand_in.store).update_cluster([])
+
+
+@pytest.mark.parametrize(("running", "boot", "start_count"), [(NEW, NEW, 0), (OLD, NEW, 1), (NEW, OLD, 1)])
+async def test_local_rerun_switches_only_if_needed_and_deploys_despite_an_outdated_peer(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, running: str, boot: str, start_count: int
+) -> None:
+    stand_in.install(running=NEW, boot=boot)
+    starts_file = stand_in.end_updates_with("updated")
+    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", f"touch {stand_in.directory}/$1")
+    rosters.write(stand_in.config, Roster(nodes={"b": Node(id="b", address="192.0.2.2")}))
+    outdated = UpdateStatus(running_version=OLD, boot_version=OLD, last_attempt=UpdateAttempt())
+    await stand_in.add_peer("b", {"GET /update": outdated})
+    await stand_in.store.put(updates.CLUSTER_VERSION_KEY, NEW.encode())
+    with process_of(running) as pid:
+        monkeypatch.setattr(background, "daemon_pid", lambda _: pid)
+        await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
+    assert (len(starts_file.read_text()), (stand_in.directory / "platform").exists()) == (start_count, True)
+
+
+async def test_local_update_announces_database_restarts_unless_it_is_rolled_back(
+    stand_in: StandInNode, capsys: pytest.CaptureFixture[str]
+) -> None:
+    stand_in.install(running=NEW, boot=OLD)
+    stand_in.end_updates_with("updated")
+    await stand_in.add_database("a")
+    stand_in.api.responses["GET /update"] = Unavailable("down")
+    write_script(self_update.version_dir(OLD) / "source/vagrant/provision.sh", "")
+    with pytest.raises(Internal, match=f"was rolled back to version {OLD}"):
+        await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
+    write_script(self_update.SOURCE_DIR / "vagrant/provision.sh", "")
+    await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
+    assert capsys.readouterr().out.count("Databases now restart") == 1
+
+
+@pytest.mark.needs_root
+async def test_update_command_checks_the_installation_and_its_arguments(stand_in: StandInNode) -> None:
+    state_format.initialize(stand_in.config.state_dir)
+    assert "not installed" in (await stand_in.hostd("update b")).stderr
+    stand_in.install(running=NEW, boot=NEW)
+    for arguments, message in (
+        ("--local x b", "only this node"),
+        ("--local x", "not a version ID"),
+        ("b", "'b' not found"),
+    ):
+        assert message in (await stand_in.hostd(f"update {arguments}")).stderr

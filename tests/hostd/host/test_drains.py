@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
+import re
 import socket
+from contextlib import closing, suppress
 from types import SimpleNamespace
 from typing import Any, cast
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import application, listen_tcp
 from hostd.host.drains.destinations import DrainDialer
 from hostd.host.drains.manager import LogDrainManager
-from hostd.host.drains.senders import SyslogSender
+from hostd.host.drains.senders import BatchRejected, HttpSender, SyslogSender
 from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
-from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogLine, Node
+from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogDrainProgress, LogLine, Node
 from tests.hostd.stand_in import StandInNode, make_job
+from tests.hostd.test_daemon import open_host
 from tests.support.waiting import async_wait_until
 
 
@@ -87,3 +92,127 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     batches = [json.loads(request.removeprefix("POST /in ")) for request in accepted_requests + receiver.requests]
     lines = [(line["job"], line["message"].removeprefix("hostd: ")) for batch in batches for line in batch]
     assert lines == [("shop", "first"), ("shop", "second"), ("shop", "third")]
+
+
+class HttpDrainReceiver:
+    """Answers each request with `status`, or not at all if that is 0. `dialed` has the requested destinations."""
+
+    def __init__(self, node: StandInNode, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.node, self.status = node, 200
+        self.dialed: list[tuple[str, int]] = []
+        self.heads: list[list[str]] = []
+        self.batches: list[Any] = []
+        monkeypatch.setattr(DrainDialer, "connect", self.connect)
+
+    async def connect(self, host: str, port: int) -> socket.socket:
+        self.dialed.append((host, port))
+        client, server = socket.socketpair()
+        self.node.start(self.serve(*await asyncio.open_connection(sock=server)))
+        return client
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError, ConnectionError):
+            while head := (await reader.readuntil(b"\r\n\r\n")).decode():
+                self.heads.append(head.splitlines())
+                self.batches.append(json.loads(await reader.readexactly(int(re.findall(r"length: (\d+)", head)[0]))))
+                if self.status:
+                    writer.write(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % self.status)
+
+
+async def test_http_request_has_the_credentials_and_the_status_decides_on_a_retry(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    receiver = HttpDrainReceiver(stand_in, monkeypatch)
+    line = LogLine(
+        job_id="job", sequence=7, timestamp=0, stream=2, text="hi", labels={"app_name": "shop", "type": "web"}
+    )
+    for url, target, host, login in (
+        ("u:p%40@logs.test:81/in?k=v", "/in?k=v", "logs.test:81", b"u:p@"),
+        ("token@logs.test", "/", "logs.test", b"token:"),
+    ):
+        drain = LogDrain(id="d", app_id="", url=f"http://{url}", headers={"Content-Type": "text/json"})
+        with closing(HttpSender(drain, DrainDialer(stand_in.config, list), "a")) as sender:
+            for statuses, error in (((400, 413, 422), BatchRejected), ((300, 401, 429, 500), ConnectionError)):
+                for receiver.status in statuses:
+                    with pytest.raises(error, match=str(receiver.status)):
+                        await sender.send([b"1"])
+            receiver.status = 200
+            await sender.send([sender.encode(line)])
+        assert {text for text in receiver.heads[-1] if text and "length" not in text} == {
+            f"POST {target} HTTP/1.1",
+            f"host: {host}",
+            "content-type: text/json",
+            f"authorization: Basic {base64.b64encode(login).decode()}",
+        }
+    assert receiver.dialed == [("logs.test", 81), ("logs.test", 80)]
+    assert receiver.batches[-1] == [
+        {
+            "timestamp": "1970-01-01T00:00:00.000000Z",
+            "app": "shop",
+            "type": "web",
+            "job": "job",
+            "node": "a",
+            "stream": "stderr",
+            "sequence": 7,
+            "message": "hi",
+        }
+    ]
+
+
+async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_output(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = await open_host(stand_in)
+    config, receiver, records = stand_in.config, HttpDrainReceiver(stand_in, monkeypatch), context.records
+    for job in (make_job("web", labels={"app": "shop"}), make_job("cron", labels={"app": "bank"}), make_job("manual")):
+        await records.add(job)
+    logs, checkpoint = context.logs, config.state_dir / "log-drains/d.json"
+    manager = LogDrainManager(context)
+
+    async def write(job_id: str, data: bytes) -> LogDrainProgress | None:
+        logs.open(job_id).append(1, data)
+        logs.end(job_id)
+        await asyncio.sleep(8)
+        return (await manager.progress()).get("d")
+
+    await write("web", b"before the drain\n")
+    await stand_in.store.put(LOG_DRAINS_PREFIX + "corrupt", b"{")
+    await stand_in.store.put(
+        LOG_DRAINS_PREFIX + "all", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
+    )
+    stand_in.start(manager.run())
+    await asyncio.sleep(1)
+    assert await write("manual", b"not an app\n") == LogDrainProgress(has_connected=True)
+    sent = LogDrainProgress(has_connected=True, sent_line_count=1001)
+    assert (await write("web", b"x\n" * 1001), list(map(len, receiver.batches))) == (sent, [1000, 1])
+    assert json.loads(checkpoint.read_text())["sent_line_count"] == 1001
+    receiver.status = 400
+    assert await write("web", b"bad\n") == replace(
+        sent, dropped_bytes=4, error="the receiver responded with status 400"
+    )
+    receiver.status, sent = 200, replace(sent, sent_line_count=1002, dropped_bytes=4)
+    assert await write("web", b"good\n") == sent
+    receiver.status = 0
+    assert await write("web", b"stuck\n") == replace(sent, pending_bytes=6, error="the receiver is not accepting data")
+    await write("cron", b"never sent\n")
+    await records.remove(["cron"])
+    await asyncio.sleep(20)
+    assert await manager.progress() == {
+        "d": replace(sent, pending_bytes=6, dropped_bytes=15, error="the receiver did not respond in time")
+    }
+    assert len(receiver.dialed) == 2
+    await stand_in.store.delete(LOG_DRAINS_PREFIX + "all")
+    assert (await write("web", b"late\n"), checkpoint.exists(), logs.on_output) == (None, False, None)
+
+
+async def test_drain_cannot_reach_this_node_or_the_metadata_service(stand_in: StandInNode) -> None:
+    dialer = DrainDialer(replace(stand_in.config, host_ip="10.9.0.1", external_ip="198.51.100.1"), list)
+    for host, reason in (
+        ("10.9.0.1", "a node"),
+        ("198.51.100.1", "a node"),
+        ("169.254.169.254", "metadata"),
+        ("127.0.0.9", "loopback"),
+        ("0.0.0.1", "loopback"),
+    ):
+        with pytest.raises(PermissionError, match=reason):
+            await dialer.connect(host, 22)

@@ -6,25 +6,30 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from discovery.wire import clock
+from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import HostdConfig
 from hostd.config import load as load_config
+from hostd.errors import ImageNotFound
 from hostd.host import gc
 from hostd.host.gc import DiskCollector, excess_bytes, tree_bytes
+from hostd.host.images import ImageService
 from hostd.jobs.jobs import expired_job_ids
 from hostd.jobs.store import JobRecord
 from hostd.logs.logs import LogManager
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import JobSpec, LayerRef
+from hostd.types import HostImage, ImageDefaults, JobSpec, LayerRef
 from rootfs.layers.removal import remove_tree
-from rootfs.types import StoredImageConfig, StoredLayer
+from rootfs.types import PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 from tests.hostd.jobs.test_jobs import ended_record
 from tests.hostd.jobs.test_store import make_record
+from tests.hostd.stand_in import StandInNode, make_job
 from tests.rootfs.tars import file, tar_of
 
 pytestmark = pytest.mark.needs_root
@@ -222,3 +227,100 @@ def test_tree_bytes_counts_hard_links_once_and_missing_paths_as_zero(tmp_path: P
     assert tree_bytes(tmp_path) == single_link_bytes
     assert tree_bytes(tmp_path / "none") == 0
     assert excess_bytes(tmp_path, 100) == 0
+
+
+async def test_disk_pressure_keeps_ended_jobs_for_ten_minutes_and_a_dry_run_removes_nothing(harness: GcHarness) -> None:
+    harness.jobs.records += [ended_record("old", clock.now_s() - 601), ended_record("fresh", clock.now_s())]
+    assert await harness.collector.run_once() == []
+    for is_dry_run, record_count in ((True, 2), (False, 1)):
+        removed_objects = await harness.collector.gc(is_dry_run=is_dry_run, has_disk_pressure=True)
+        assert ([item.name for item in removed_objects], len(harness.jobs.records)) == (["old"], record_count)
+
+
+async def test_layer_of_an_ended_job_is_kept_only_if_the_job_will_restart(harness: GcHarness) -> None:
+    layers = {restart: await harness.add_layer(restart) for restart in ("always", "never")}
+    for restart, layer in layers.items():
+        job = make_job(restart, "crashed", restart=restart)
+        job = replace(job, spec=replace(job.spec, layers=(layer,)), ended_at=clock.now_s())
+        harness.jobs.records.append(JobRecord(job=job, creation_index=1))
+    harness.backdate(*layers.values())
+    await harness.collector.gc()
+    assert list(harness.storage.layers.digests()) == [layers["always"].digest]
+
+
+async def test_images_are_removed_above_the_high_watermark_until_below_the_low_one(
+    harness: GcHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in "ab":
+        harness.add_image(name, await harness.add_layer(name))
+    # 800 blocks are used and 200 available. The other 100 are reserved for root.
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 4096, 1100, 300, 200, 0, 0, 0, 0, 255)))
+    assert excess_bytes(harness.config.state_dir, 75) == 50 * 4096
+    for high_percent, image_count in ((80, 2), (79, 0)):
+        harness.configure(gc_disk_high_percent=high_percent, gc_disk_low_percent=10)
+        await harness.collector.run_once()
+        assert len(harness.storage.images.images()) == image_count
+
+
+async def test_df_separates_app_data_from_slugs_and_build_caches(harness: GcHarness) -> None:
+    for name in ("a", "b", "c", "blobstore", "gitreceive", "shop.build-cache+" + "0" * 16):
+        (harness.storage.volumes.path / name).mkdir()
+    harness.jobs.logs.write_message("web", "text")
+    usage = await harness.collector.df()
+    assert {item.kind: item.count for item in usage if item.count} == {
+        "volumes": 3,
+        "slugs and git": 2,
+        "build caches": 1,
+        "logs": 1,
+    }
+
+
+async def test_image_below_a_job_is_neither_removed_nor_pruned(harness: GcHarness) -> None:
+    base, slug, other = [await harness.add_layer(name) for name in "abc"]
+    harness.add_image("used", base)
+    harness.add_image("unused", base, other)
+    harness.add_running_job("job", base, slug)
+    images = ImageService(harness.config, harness.storage, cast(Any, harness.jobs.records))
+    with pytest.raises(Conflict, match="in use by job"):
+        await images.remove("used")
+    await images.remove("unused")
+    result = await images.prune()
+    assert (result.freed_bytes // other.size_bytes, result.layer_count) == (1, 1)
+    assert images.blob(slug.digest).stat().st_size == slug.size_bytes
+    with pytest.raises(ImageNotFound):
+        images.blob(other.digest)
+    for name, error in (("used", ImageNotFound), ("postgres", Unavailable)):
+        with pytest.raises(error):
+            await anext(images.build(name, is_fresh=False))
+
+
+async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
+    harness: GcHarness, stand_in: StandInNode
+) -> None:
+    archive = tar_of(file("a", b"content"))
+    layer = LayerRef(digest=harness.storage.images.add_blob(archive), size_bytes=len(archive))
+    harness.add_image("base", layer)
+    defaults = ImageDefaults(user="copied")
+    stand_in.api.responses["GET /images"] = [
+        HostImage(name=name, digest="", layers=(layer,), config=defaults) for name in (*PLATFORM_IMAGES, "private")
+    ]
+    images = ImageService(harness.config, harness.storage, cast(Any, None))
+    rounds = [["unix:///nonexistent", f"unix://{stand_in.config.api_socket}"]]
+    await images.copy_from(rounds.pop)
+    assert {image.name: image.config.user for image in await images.list()} == dict.fromkeys(
+        PLATFORM_IMAGES, "copied"
+    ) | {"base": ""}
+    assert harness.storage.layers.has(layer.digest)
+
+
+async def test_periodic_collection_continues_after_a_disk_error(
+    harness: GcHarness, stand_in: StandInNode, tmp_path: Path
+) -> None:
+    harness.configure(state_dir=tmp_path / "missing", ended_job_retention_count=0)
+    harness.jobs.records.append(ended_record("old", 1))
+    stand_in.start(harness.collector.run())
+    await asyncio.sleep(61)
+    assert harness.jobs.records
+    harness.config.state_dir.mkdir()
+    await asyncio.sleep(60)
+    assert not harness.jobs.records

@@ -2,18 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
+from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
-from hostd.host.history import database
+from hostd.host import route_stats
+from hostd.host.history import database, recorder
 from hostd.host.history.database import HistoryDatabase
-from hostd.host.history.sampling import TrafficSampler
-from hostd.types import HISTORY_POINT_COUNTS, MIB, NODE_SERIES, RouteStats, UsageReport, UsageSums
+from hostd.host.history.sampling import JobSampler, TrafficSampler
+from hostd.runtime.cgroup.v2 import CgroupV2
+from hostd.types import HISTORY_POINT_COUNTS, MIB, NODE_SERIES, Job, RouteStats, UsageReport, UsageSums
+from tests.hostd.host.test_usage import NODE_STATS
+from tests.hostd.stand_in import StandInNode, make_job
+from tests.hostd.test_daemon import open_host, write_cgroup
+from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import wait_until
 from vagrant.lab.node import up_node
 
@@ -126,3 +137,83 @@ def test_node_records_an_app_for_a_caller_with_another_clock() -> None:
         assert totals[NODE_SERIES].memory_byte_s > totals["shop"].memory_byte_s > 0
         with pytest.raises(Invalid):
             is_recorded("7")
+
+
+async def test_memory_of_an_idle_job_is_read_every_twelfth_sample(stand_in: StandInNode) -> None:
+    sampler = JobSampler(CgroupV2(stand_in.directory / "cgroup", "jobs"))
+
+    def sample(cpu_s: float, memory_bytes: int) -> tuple[str, int, int]:
+        write_cgroup(
+            stand_in, "jobs/job", {"cpu.stat": f"usage_usec {cpu_s * 1e6:.0f}", "memory.current": memory_bytes}
+        )
+        ((app_id, sums),) = sampler.sample({"job": "shop"}, 2000)
+        return app_id, sums.cpu_us, sums.memory_byte_s
+
+    assert sample(0, 10) == ("shop", 0, 20)
+    assert sample(0.005, 20) == ("shop", 5000, 40)
+    assert sample(0, 30) == ("shop", 0, 40), "an unreadable cgroup must not reset the counter"
+    assert sample(0.006, 30) == ("shop", 1000, 40)
+    assert [sample(0.006, 30)[2] for _ in range(8)] == [40] * 7 + [60]
+
+
+def test_only_growing_counters_of_app_routes_count_as_traffic() -> None:
+    sampler = TrafficSampler()
+    sampler.sample(1, routes(20))
+    assert sampler.sample(1, [*routes(20), replace(routes(5)[0], app_id="", route_id="platform")]) == []
+    assert sampler.sample(1, [replace(routes(25)[0], response_time_s=None)]) == [("id", UsageSums(request_count=5))]
+    assert sampler.sample(1, routes(1)) == [("id", UsageSums())]
+
+
+def router_job(id: str, started_at: int, app: str = "router", *, has_host_network: bool = True) -> Job:
+    job = make_job(id, labels={"app_name": app}, has_host_network=has_host_network)
+    return replace(job, is_up=True, started_at=started_at, pid=os.getpid())
+
+
+def test_newest_router_that_is_up_on_the_host_network_is_asked() -> None:
+    others = [
+        router_job("app", 5, "shop"),
+        router_job("impostor", 5, has_host_network=False),
+        replace(router_job("starting", 5), is_up=False),
+    ]
+    assert route_stats.find_router(others) is None
+    assert route_stats.find_router([router_job("old", 1), router_job("new", 2), *others]) == router_job("new", 2)
+
+
+async def test_recorder_sums_traffic_and_jobs_by_app_and_period(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = await open_host(stand_in)
+    records, counts, path = context.records, iter((100, 110, 120, 120, 120)), stand_in.directory / "router"
+
+    def report_routes(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(msgspec.json.encode(routes(next(counts))))
+        writer.close()
+
+    monkeypatch.setattr(route_stats, "ROUTER_STATS_SOCKET", str(path))
+    assert await route_stats.fetch_route_stats([router_job("router", 1)]) is None
+    await stand_in.enter(await asyncio.start_unix_server(report_routes, path))
+    monkeypatch.setattr(recorder, "node_stats", lambda _: replace(NODE_STATS, cpu_s=clock.monotonic_s() / 2))
+    for job in (router_job("router", 1), make_job("web", labels={"app": "id"}), make_job("cron", labels={"app": "x"})):
+        await records.add(job)
+    write_cgroup(stand_in, "jobs/web", {"cpu.stat": "usage_usec 1000000", "memory.current": 1000})
+    step_wall_clock(NOW - clock.now_s())
+    usage = recorder.UsageRecorder(context)
+    stand_in.start(usage.run())
+    await asyncio.sleep(25)
+    latest = usage.report().latest
+    assert latest.keys() == {NODE_SERIES, "id", "x"}
+    assert msgspec.structs.astuple(latest["id"]) == pytest.approx((10_000, 10, 1, 10, 200, 0, 10_000), rel=0.01)
+    assert msgspec.structs.astuple(latest[NODE_SERIES]) == pytest.approx(
+        (10_000, 10, 1, 10, 200, 5e6, 20 << 30), rel=0.01
+    )
+    await records.remove(["web", "cron"])
+    await asyncio.sleep(6.7)
+    assert {name: sums.request_count for name, sums in usage.report().totals.items()} == {NODE_SERIES: 20, "id": 20}
+    for caller_now_s, expected in ((NOW + 32.2, [10, 10, 0]), (NOW + 33, [None, 10, 10]), (1, [None, 10, 10])):
+        assert [
+            point.request_count if point else None for point in await usage.history("id", 10, 3, caller_now_s)
+        ] == expected
+    assert len(await usage.history("id", 300, 289, NOW)) == 289
+    for count in (0, 290):
+        with pytest.raises(Invalid):
+            await usage.history("id", 300, count, NOW)

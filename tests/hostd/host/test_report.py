@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+import pytest
 
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
 from hostd.host.report import cluster_report, node_report
+from hostd.host.service import HostService
 from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types import CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX, Condition, Node, NodeReport, Roster
 from tests.hostd.stand_in import StandInNode
+from tests.hostd.test_daemon import open_host, open_jobs
 
 
 def context_of(node: StandInNode, node_ids: str) -> Any:
@@ -69,3 +73,25 @@ async def test_cached_or_unreadable_store_is_reported_as_an_error(stand_in: Stan
     stand_in.set_quorum(False)
     report = await node_report(context)
     assert (report.store, report.store_error) == (None, "no response in 3 s")
+
+
+async def test_host_reports_nothing_until_it_is_ready(stand_in: StandInNode) -> None:
+    stand_in.configure(has_discovery="false")
+    context = await open_host(stand_in)
+    host = HostService(context, await open_jobs(stand_in, context))
+    for request in (host.status, host.report, host.cluster_report):
+        with pytest.raises(Unavailable, match="starting up"):
+            await request()
+    with pytest.raises(Unavailable, match="not in a cluster"):
+        await host.enable_mesh()
+
+
+async def test_report_counts_the_disk_like_df_and_recognizes_an_external_store(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 10, 110, 30, 20, 0, 0, 0, 0, 255)))
+    stand_in.set_store_status("ab", role="agent")
+    report = await node_report(context_of(stand_in, "a"))
+    assert (report.disk_bytes, report.disk_free_bytes) == (1000, 200)
+    assert report.store
+    assert (report.store.is_external, len(report.store.members), report.store.controller_leader) == (True, 2, "")

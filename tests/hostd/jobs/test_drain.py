@@ -10,6 +10,7 @@ import time
 import pytest
 
 from hostd.jobs import drain
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
 
@@ -87,3 +88,19 @@ async def test_drain_times_out_and_returns_the_open_connection_count() -> None:
             connection, _ = server.accept()
             assert await drain.drain(os.getpid(), [port], 0.4) == 1
             connection.close()
+
+
+@pytest.mark.parametrize(("timeout_s", "expected_s"), [(0, 0), (0.1, 0.1), (30, drain.MIN_DRAIN_S)])
+def test_timeout_can_shorten_the_minimum_drain_time(timeout_s: float, expected_s: float) -> None:
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        started_s = runner.get_loop().time()
+        assert runner.run(drain.drain(2**22 + 1, [80], timeout_s)) == 0
+        assert runner.get_loop().time() - started_s == pytest.approx(expected_s, abs=0.04)
+
+
+def test_accepted_connection_does_not_count_as_listening() -> None:
+    with open_listener() as server, socket.create_connection(server.getsockname()), server.accept()[0]:
+        port = server.getsockname()[1]
+        server.close()
+        assert not drain.SharedPortOwner(lambda: [os.getpid()], port).is_listening()
+        assert f"127.0.0.1:{port}" not in drain.listen_addresses(os.getpid())

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
+from typing import Any
 
 import pytest
 from starlette.requests import Request
@@ -16,6 +17,7 @@ from hostd.jobs import health
 from hostd.jobs.health import HealthChecker, probe
 from hostd.node.registry import Registry
 from hostd.types import HealthCheck
+from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 from tests.support.web import serving
 
@@ -285,3 +287,78 @@ async def test_server_error_is_recognized_in_a_split_status_line(offset: int) ->
     async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         assert "status 500" in await probe("127.0.0.1", port, HealthCheck(kind="http-any"))
+
+
+def health_timeline(states: str, *, is_up: bool = False, **check: Any) -> list[tuple[int, str]]:
+    """Return what a checker reports, and in which second. `states` has a `+` (healthy) or `-` for each second."""
+    timeline: list[tuple[int, str]] = []
+
+    async def run() -> None:
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+
+        def second() -> int:
+            return int(loop.time() - started_s)
+
+        async def run_command(_: HealthCheck) -> str:
+            return "" if states[second()] == "+" else "bad"
+
+        checker = HealthChecker(
+            host="127.0.0.1",
+            port=9,
+            check=HealthCheck(kind="command", interval_s=1, **check),
+            instance=Instance(id="h-9", service="s", host="127.0.0.1", port=9),
+            registry=InMemoryRegistry(),
+            on_change=lambda is_up, reason: timeline.append((second(), "up" if is_up else reason)),
+            on_timeout=lambda reason: timeline.append((second(), reason)),
+            is_up=is_up,
+            exec_probe=run_command,
+        )
+        with suppress(TimeoutError):
+            await asyncio.wait_for(checker.run(), len(states) - 0.01)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(run())
+    return timeline
+
+
+def test_only_consecutive_failures_take_a_port_down() -> None:
+    assert health_timeline("+--+--+---+") == [(0, "up"), (9, "bad"), (10, "up")]
+    assert health_timeline("---+", is_up=True) == []
+    assert health_timeline("+-----", is_up=True, down_timeout_s=2)[:2] == [(3, "bad"), (5, "down-timeout")]
+
+
+def test_start_timeout_is_reported_once_and_kills_only_a_job_that_was_never_up() -> None:
+    message, failures = "not up after 4 s: bad", "-" * 30
+    assert health_timeline(failures, start_timeout_s=4) == [(4, message)]
+    assert health_timeline(failures, start_timeout_s=4, kills_on_start_timeout=True) == [
+        (4, message),
+        (4, "start-timeout"),
+    ]
+    assert health_timeline("+" + failures, start_timeout_s=4, kills_on_start_timeout=True) == [
+        (0, "up"),
+        (3, "bad"),
+        (7, message),
+    ]
+
+
+def test_slow_start_is_reported_at_growing_intervals() -> None:
+    (first_s, message), (second_s, _) = health_timeline("-" * 60, start_timeout_s=100)
+    assert message.startswith("not up yet after")
+    assert first_s == 8
+    assert second_s >= 24
+
+
+@pytest.mark.parametrize(
+    ("response", "problem"),
+    [
+        (b"HTTP/1.1 399\r\n", ""),
+        (b"HTTP/1.1\r\n", "the response is not HTTP"),
+        (b"RTSP/1.0 200 OK\r\n", "the response is not HTTP"),
+        (b"HTTP/1.1 -1 OK\r\n", "the response is not HTTP"),
+        (b"", "the connection was closed without a response"),
+    ],
+)
+async def test_http_check_requires_a_valid_status_line(response: bytes, problem: str) -> None:
+    async with raw_server(response) as port:
+        assert await probe("127.0.0.1", port, HealthCheck(kind="http", timeout_s=200)) == problem

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from discovery.wire.errors import Unavailable
 from hostd.errors import JobNotFound
 from hostd.host.metrics import JobCounters
 from hostd.jobs.records import JobRecords
@@ -123,3 +124,29 @@ async def test_only_successors_are_counted_as_restarts(records: JobRecords) -> N
         )
         counter_task.cancel()
     assert sample_value("hostd_restarts_total") == 1
+
+
+async def test_restart_keeps_successors_removals_and_the_creation_order(tmp_path: Path) -> None:
+    store = JobStore(tmp_path / "hostd.db")
+    await store.open()
+    records, reloaded = JobRecords(store), JobRecords(store)
+    await records.add(make_job("removed"))
+    await records.add(make_job("b"), predecessor=await records.add(make_job("c")))
+    await records.remove(["removed", "unknown"])
+    await reloaded.load()
+    await reloaded.add(make_job("a"))
+    await store.close()
+    assert [(r.job.spec.id, r.creation_index, r.successor_id) for r in reloaded] == [
+        ("c", 2, "b"),
+        ("b", 3, ""),
+        ("a", 4, ""),
+    ]
+
+
+async def test_watcher_that_falls_behind_gets_an_error_instead_of_a_gap(records: JobRecords) -> None:
+    await records.add(make_job("a"))
+    events = records.watch({})
+    await next_events(events, 2)
+    await asyncio.gather(*(records.change_nowait("a", "up") for _ in range(10_001)))
+    with pytest.raises(Unavailable, match="behind"):
+        _ = [await anext(events) for _ in range(10_001)]

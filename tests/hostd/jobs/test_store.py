@@ -15,6 +15,7 @@ from hostd.errors import HostFull
 from hostd.jobs.store import JobRecord, JobStore
 from hostd.runtime.network.manager import NetworkState
 from hostd.types import Job, JobSpec, LayerRef, Port
+from netns.syscalls import MS_REMOUNT, mount
 from tests.support.disks import fill, mount_small_disk
 from tests.support.waiting import async_wait_until
 
@@ -220,3 +221,23 @@ async def test_wal_is_preallocated(tmp_path: Path) -> None:
     await new_store.open()
     assert len(await new_store.records()) == 40
     await new_store.close()
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize("later_value", ["", "later"])
+async def test_deferred_write_is_flushed_on_close_and_never_replaces_a_later_one(
+    tmp_path: Path, later_value: str
+) -> None:
+    with mount_small_disk(tmp_path) as directory:
+        store = JobStore(directory / "hostd.db")
+        await store.open()
+        await store.save(metadata={"padding": "x" * 2**20, "first": "kept", "key": "old"}, may_defer=True)
+        await store.save(metadata={"key": "deferred"}, may_defer=True)
+        assert await store.get_metadata("key") == ""
+        mount(None, str(directory), None, MS_REMOUNT, "size=8m")
+        if later_value:
+            await store.save(metadata={"key": later_value})
+        store = await reopen(store)
+        values = [await store.get_metadata(name) for name in ("first", "key")]
+        await store.close()
+    assert values == ["kept", later_value or "deferred"]

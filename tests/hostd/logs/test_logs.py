@@ -287,3 +287,50 @@ def test_full_disk_discards_output_and_reports_the_loss(tmp_path: Path) -> None:
         later_lines = [line.text for line in logs.reader("later", {}).iterate()]
         assert later_lines == ["hostd: 5 bytes of output were lost here: No space left on device", "kept"]
         logs.close()
+
+
+def test_message_leaves_a_log_open_or_closed_and_reports_its_position(logs: LogManager) -> None:
+    writes: list[tuple[str, int]] = []
+    logs.on_output = lambda job_id, position: writes.append((job_id, position))
+    logs.write_message("j", "a\nb")
+    assert logs.get_open("j") is None
+    logs.open("j").close()
+    log = logs.open("j")
+    logs.write_message("j", "c")
+    assert (logs.get_open("j"), logs.position("j"), writes) == (log, 20, [("j", 11), ("j", 20)])
+    assert read_texts(logs) == ["hostd: a b", "hostd: c"]
+    assert not any(path.stat().st_mode & 0o077 for path in (logs.root, *logs.root.rglob("*")))
+    logs.remove("j")
+    log.append(1, b"late\n")
+    (logs.root / "file").touch()
+    assert (logs.job_ids(), log.changed.is_set()) == ([], True)
+
+
+def test_latest_of_the_start_bounds_applies(logs: LogManager) -> None:
+    for timestamp in (1, 2, 3):
+        logs.open("j").append(1, b"x\n", timestamp)
+    for position, time_s, lines in ((4, 2, 2), (2, 3, 2), (2, 2, 1)):
+        assert logs.start_position("j", from_position=position, start_time_s=time_s, lines=lines) == 4
+
+
+def test_output_shares_a_timestamp_only_within_the_next_millisecond(logs: LogManager) -> None:
+    for timestamp in (5, 5.0005, 5.5, 4):
+        logs.open("j").append(1, b"x\r\n", timestamp)
+    assert [(line.text, line.timestamp) for line in logs.reader("j", {}).read_lazily()] == [
+        ("x", 5),
+        ("x", 5),
+        ("x", 5.5),
+        ("x", 4),
+    ]
+
+
+def test_slow_rotation_is_not_a_flood_and_readers_count_the_dropped_bytes(
+    logs: LogManager, caplog: pytest.LogCaptureFixture
+) -> None:
+    log = logs.open("j")
+    for minute in range(20):
+        log.append(1, b"x" * 999 + b"\n", timestamp=60 * minute)
+    reader = logs.reader("j", {}, from_position=1000)
+    read_texts(reader)
+    assert reader.dropped_bytes == log.dropped_bytes - 1000 > 0
+    assert (log.position, "flooding" in caplog.text) == (20_000, False)

@@ -176,3 +176,39 @@ async def test_terminal_carries_input_and_output_and_can_be_resized() -> None:
         await output.finished.wait()
     assert received == b"hi\r\nout\r\n"
     stdin.close()
+
+
+@pytest.mark.parametrize("has_tty", [False, True])
+async def test_pumps_name_their_descriptors_and_end_subscribers_on_close(has_tty: bool) -> None:
+    pairs = {"pty": pty.openpty()} if has_tty else {"stdout": os.pipe(), "stderr": os.pipe(), "stdin": os.pipe()[::-1]}
+    fds = {name: fd for name, (fd, _) in pairs.items()}
+    process = SpawnedProcess(1, **{f"{name}_fd": fd for name, fd in fds.items()})
+    output, stdin = OutputPump(process, None), InputPump(process)
+    assert output.fds() | stdin.fds() == process.stream_fds() == fds
+    assert [await stdin.end(), await stdin.end(), stdin.is_open] == [not has_tty, False, has_tty]
+    async with asyncio.timeout(TIMEOUT_S):
+        with output.subscribe() as early:
+            output.close()
+            assert [item async for item in early] == []
+        with output.subscribe() as late:
+            assert [item async for item in late] == []
+    stdin.close()
+    assert output.fds() | stdin.fds() == {}
+    for _, job_fd in pairs.values():
+        os.close(job_fd)
+
+
+@pytest.mark.usefixtures("stand_in")  # for virtual time
+async def test_slowest_of_several_subscribers_pauses_the_output() -> None:
+    read_fd, write_fd = os.pipe()
+    output = OutputPump(SpawnedProcess(1, stdout_fd=read_fd), None)
+    with output.subscribe() as fast:
+        with output.subscribe() as slow:
+            slow.put(1, bytes(8 * 2**20))
+            for data in (b"a", b"b"):
+                os.write(write_fd, data)
+                output.resume()
+                await asyncio.sleep(1)
+            assert fast.queued_bytes == 1
+        os.close(write_fd)
+        assert [item async for item in fast] == [(1, b"a"), (1, b"b"), (1, b"")]

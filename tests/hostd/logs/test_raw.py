@@ -17,7 +17,17 @@ from hostd.logs import raw
 from hostd.logs.lines import LineAssembler, LineBlock, LogFragment
 from hostd.logs.raw import FrameReader, decode
 from hostd.logs.reader import LogReader, raw_chunks
-from hostd.logs.segments import KIND_CLOSED, KIND_DROPPED, KIND_OUTPUT, drop_segment, segments
+from hostd.logs.segments import (
+    KIND_CLOSED,
+    KIND_DROPPED,
+    KIND_LINE_PREFIX,
+    KIND_MIDLINE,
+    KIND_NEWLINE,
+    KIND_OUTPUT,
+    KIND_SKIPPED,
+    drop_segment,
+    segments,
+)
 from hostd.logs.writer import JobLog
 from tests.hostd.logs.test_logs import open_data_files
 from tests.hostd.logs.test_writer import STEPS_STRATEGY, apply_step, close_leaked_fds
@@ -149,3 +159,13 @@ def test_no_files_stay_open_at_the_end_of_the_log(tmp_path: Path) -> None:
     while part := reader.read():
         wire_bytes(part)
     assert not open_data_files(log.directory)
+
+
+def test_fragments_keep_their_positions_and_timestamps() -> None:
+    fragments = [
+        LogFragment(2, KIND_OUTPUT, 1.5, 10, 13, b"abc"),
+        LogFragment(1, KIND_NEWLINE, 2.25, 13, 14, b"\n"),
+        LogFragment(1, KIND_LINE_PREFIX, 3.0, 14, 14, b"earlier"),
+        *(LogFragment(1, kind, 4.0, 14, 99, b"") for kind in (KIND_DROPPED, KIND_SKIPPED, KIND_MIDLINE)),
+    ]
+    assert list(decode(map(raw.encode, fragments))) == fragments

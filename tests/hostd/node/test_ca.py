@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import json
+import socket
 import stat
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 from cryptography import x509
+from msgspec.structs import replace
 
 from discovery.wire import clock
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Internal, Invalid, NotFound
 from discovery.wire.tls.contexts import client_context, server_context
+from discovery.wire.tls.identity import NODE_DOMAIN, prefix_uri
+from hostd.node import identity, tls_listener
 from hostd.node.ca import (
     CertificateAuthority,
     ensure_node_certificates,
@@ -22,7 +28,10 @@ from hostd.node.ca import (
     server_file,
     trusted_ca_file,
 )
+from hostd.node.grants import secret_files
+from tests.hostd.cli.test_requests import last_line
 from tests.hostd.node.test_tls_listener import handshake
+from tests.hostd.stand_in import StandInNode
 
 
 def test_ca_is_created_once_and_readable_only_by_its_owner(tmp_path: Path) -> None:
@@ -185,3 +194,80 @@ def test_node_with_a_wrong_clock_accepts_its_peers(tmp_path: Path, days: int) ->
         str(trusted_ca_file(tmp_path)),
     ]
     subprocess.run([*verify_command, server_file(tmp_path), member_file(tmp_path)], check=True)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"role": "root"},
+        {"role": "controller", "is_read_only": True},
+        {"role": "job"},
+        {"role": "job", "prefixes": ["/a", ""]},
+        {"role": "host", "prefixes": ["/a"]},
+        {"days": 3650.1},
+    ],
+)
+def test_contradictory_client_options_are_refused(options: dict[str, Any]) -> None:
+    with pytest.raises(Invalid):
+        CertificateAuthority.create().issue_client("alice", **options)
+
+
+async def test_tls_commands_issue_what_was_requested_and_replace_the_ca_only_on_request(stand_in: StandInNode) -> None:
+    directory = stand_in.config.tls_dir
+    assert (await stand_in.hostd("tls show")).status == NotFound.exit_code
+    ensure_node_certificates(directory, "a", ["192.0.2.1"])
+    assert {path.stat().st_mode & 0o077 for path in directory.rglob("*.pem")} == {0}
+    for options, units, days in (
+        ("", [], 365),
+        ("--read-only --days 3650", ["read-only"], 3650),
+        ("--role job --prefix /a --days 2", ["job"], 2),
+    ):
+        certificate = x509.load_pem_x509_certificate(
+            (await stand_in.hostd(f"tls client alice {options}")).stdout.encode()
+        )
+        assert [
+            item.value for item in certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)
+        ] == units
+        assert round((certificate.not_valid_after_utc.timestamp() - clock.now_s()) / 86400) == days
+    assert [
+        name.value for name in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    ] == [prefix_uri("/a")]
+    for options, is_kept in (("", True), ("--fresh", False)):
+        assert ("become invalid" in (await stand_in.hostd(f"tls init {options}")).stdout) != is_kept
+        fields = json.loads((await stand_in.hostd("tls show --json")).stdout)
+        assert bool(fields["server_expires"]) == member_file(directory).exists() == is_kept
+    assert last_line((await stand_in.hostd("tls show")).stdout) == "server expires:|-"
+    ensure_node_certificates(directory, "a", ["192.0.2.1"])
+    for path in directory.rglob("*.pem"):
+        x509.load_pem_x509_certificate(path.read_bytes()).verify_directly_issued_by(
+            CertificateAuthority.open(directory).certificate
+        )
+
+
+async def test_certificate_names_every_address_and_damaged_files_are_reissued_at_startup(stand_in: StandInNode) -> None:
+    config = replace(stand_in.config, external_ip="192.0.2.9", api_listen="[::1]:1", discovery_listen="0.0.0.0:2")
+    names = {"127.0.0.1", socket.gethostname(), identity.node_uuid(config) + NODE_DOMAIN}
+    assert set(tls_listener.certificate_names(config)) == names | {"192.0.2.9", "::1", "10.77.0.1"}
+    assert (
+        set(tls_listener.certificate_names(replace(config, external_ip="", api_listen="[::]:1", discovery_listen="")))
+        == names
+    )
+    stand_in.run_ca_in_process()
+    await tls_listener.load_server_context(config)
+    for path in (config.member_pem, next(path for path in config.tls_dir.glob("*/*/*") if path.name != "ca.pem")):
+        path.unlink()
+        await tls_listener.load_server_context(config)
+        assert path.exists()
+    server_file(config.tls_dir).write_text("")
+    await tls_listener.load_server_context(config)
+    assert not await tls_listener.ensure_certificate(config)
+
+
+def test_job_gets_all_trusted_cas_in_files_that_other_users_cannot_read() -> None:
+    old, new = CertificateAuthority.create(), CertificateAuthority.create()
+    ca = CertificateAuthority(old.signer, old.trusted_pem + new.trusted_pem)
+    files = secret_files(ca.issue_job("a", "web", 1, ["/a"]), 5, 6)
+    assert {(file.uid, file.gid, file.mode) for file in files} == {(5, 6, 0o440)}
+    assert (files[2].path, files[2].content.encode()) == ("/run/secrets/store/ca.pem", ca.trusted_pem)
+    with pytest.raises(Internal):
+        secret_files(ca.trusted_pem, 0, 0)

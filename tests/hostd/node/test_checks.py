@@ -18,6 +18,7 @@ from hostd.runtime.cgroup.tree import MemoryCapacity
 from hostd.types import MIB, Condition, VolumeMount
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
 from tests.hostd.stand_in import StandInNode
+from tests.hostd.test_daemon import open_host, write_cgroup
 from tests.support.disks import fill_completely, mount_real_disk
 from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, sh, up_node
@@ -195,3 +196,42 @@ def test_oom_kills_at_the_limit_of_all_jobs_are_memory_pressure(node: LabNode) -
     finally:
         limit_file.write_text("-1" if is_v1 else "max")
     wait_until("the condition clears", lambda: not find_condition(node, "memory"), 40)
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "free_mib", "free_inodes", "levels"),
+    [(1000, 170, 900, "---"), (1000, 150, 900, "-ww"), (1000, 149, 900, "www"), (1000, 63, 900, "www"),
+     (1000, 50, 900, "wwB"), (1000, 49, 900, "BBB"), (10**6, 2048, 900, "wwB"), (10**6, 2047, 900, "BBB"),
+     (1000, 900, 100, "-ww"), (1000, 900, 99, "www"), (1000, 100, 49, "BBB")],
+)  # fmt: skip
+def test_disk_thresholds_depend_on_the_previous_condition(
+    size_mib: int, free_mib: int, free_inodes: int, levels: str
+) -> None:
+    """`levels` has the result after no condition (-), a warning (w) and a blocking condition (B)."""
+    settings = config.load({}, file=Path("/nonexistent"))
+    disk = os.statvfs_result((1, MIB, size_mib + 99, free_mib + 99, free_mib, 1000, 999, free_inodes, 0, 255))
+    results = [
+        disk_condition(settings, disk, previous)
+        for previous in (None, Condition("disk", ""), Condition("disk", "", "", True))
+    ]
+    assert "".join("-" if not item else "B" if item.blocks_placement else "w" for item in results) == levels
+
+
+async def test_read_only_disk_blocks_placement_and_makes_the_store_check_write(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context, flags = await open_host(stand_in), 0
+    checks, conditions = context.checks, context.conditions
+    write_cgroup(stand_in, "jobs", {"memory.max": 100, "memory.current": 10})
+    for size_bytes, expected in ((2**60, MemoryCapacity(100, 90)), (200, MemoryCapacity(200, 80))):
+        write_cgroup(stand_in, "", {"memory.max": size_bytes, "memory.current": size_bytes - 80})
+        assert checks.memory() == expected
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, MIB, 100, 10, 10, 0, 0, 0, flags, 255)))
+    await stand_in.store.put("/discoverd/probe", b"x")
+    stand_in.start(checks.watch_resources())
+    stand_in.start(checks.watch_store(str))
+    for is_blocked in (False, True):
+        flags = os.ST_RDONLY if is_blocked else 0
+        await asyncio.sleep(7)
+        assert [(item.kind, item.blocks_placement) for item in conditions.current()] == [("disk", is_blocked)]
+        assert (await stand_in.store.get("/discoverd/probe") is None) == is_blocked

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import os
@@ -21,6 +22,7 @@ from discovery.types import KeyValue, Range
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context
+from discovery.wire.tls.identity import GRANTS_PREFIX
 from hostd.config import HostdConfig, load
 from hostd.errors import InvalidSpec
 from hostd.node import grants
@@ -29,6 +31,7 @@ from hostd.runtime.launch import NullGrantIssuer
 from hostd.types import BindMount, JobSpec, LayerRef, SecretFile
 from tests.hostd import faulty_daemon
 from tests.hostd.faulty_daemon import GRANT_POINTS
+from tests.hostd.stand_in import StandInNode
 from tests.support.waiting import wait_until
 from vagrant.lab.node import LabNode, kernel_state, sh
 from vagrant.lab.node import node as new_node
@@ -439,3 +442,23 @@ async def test_host_without_a_store_listener_refuses_grants(tmp_path: Path) -> N
     with pytest.raises(InvalidSpec):
         await NullGrantIssuer().apply(GRANT_SPEC)
     assert await NullGrantIssuer().apply(msgspec.structs.replace(GRANT_SPEC, store_prefixes=())) == ()
+
+
+async def test_running_sweep_retries_a_failed_revocation_and_keeps_active_grants(stand_in: StandInNode) -> None:
+    async def granted() -> list[str]:
+        return [item.key.removeprefix(GRANTS_PREFIX) for item in (await stand_in.store.range(GRANTS_PREFIX)).items]
+
+    for key in ("a/ended", "a/running", "a/stopping", "a2/ended"):
+        await stand_in.store.put(GRANTS_PREFIX + key, b"1")
+    step, active_ids = await stand_in.enter_closing(StoreGrants(stand_in.config)), {"running", "stopping"}
+    stand_in.start(step.run(lambda: active_ids))
+    await asyncio.sleep(1)
+    stand_in.set_quorum(False)
+    await step.undo("stopping")
+    await asyncio.sleep(10)
+    stand_in.set_quorum(True)
+    await asyncio.sleep(4)
+    assert await granted() == ["a/running", "a2/ended"]
+    active_ids.clear()
+    await asyncio.sleep(61)
+    assert await granted() == ["a2/ended"]

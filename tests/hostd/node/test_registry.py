@@ -11,10 +11,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from discovery.types import Instance
+from discovery.wire.errors import Unavailable
 from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import ExtendedServices, ExtendedStore
+from tests.hostd.stand_in import StandInNode
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
@@ -172,3 +175,50 @@ async def test_deregister_times_out_without_discovery() -> None:
         await registry.deregister("web", "h-1", timeout_s=0.2)
         task.cancel()
     await registry.close()
+
+
+async def test_fence_is_extended_only_by_renewals_and_fires_when_the_lease_is_lost(stand_in: StandInNode) -> None:
+    leases, delays_s = asyncio.Queue[int](), list[int]()
+
+    async def kill_after(delay_s: float) -> None:
+        delays_s.append(round(delay_s))
+
+    registry = await stand_in.enter_closing(
+        DiscoveryRegistry(
+            f"unix://{stand_in.config.discovery_socket}", old_lease=0, save_lease=leases.put, kill_after=kill_after
+        )
+    )
+    with pytest.raises(Unavailable):
+        await registry.fence()
+    assert delays_s == [], "a restarted hostd must not kill the singletons that it adopts"
+    task = stand_in.start(registry.run())
+    await asyncio.sleep(4)
+    await registry.fence()
+    await stand_in.store.lease_revoke(leases.get_nowait())
+    await asyncio.sleep(3)
+    assert delays_s == [8, 8, 7, 0, 8]
+    stand_in.set_quorum(False)
+    await asyncio.sleep(7.5)
+    with pytest.raises(Unavailable):
+        await registry.fence()
+    assert (delays_s[-1], bool(registry.last_error)) == (0, True)
+    stand_in.set_quorum(True)
+    await asyncio.sleep(4)
+    assert (delays_s[-1], registry.last_error) == (8, "")
+    await registry.leave()
+    await asyncio.wait_for(task, 4)
+
+
+async def test_latest_request_for_an_instance_applies_at_once_despite_a_rejected_one(stand_in: StandInNode) -> None:
+    registry = await stand_in.enter_closing(
+        DiscoveryRegistry(f"unix://{stand_in.config.discovery_socket}", old_lease=0, save_lease=_discard_lease)
+    )
+    stand_in.start(registry.run())
+    async with asyncio.timeout(1):
+        await registry.register(instance(9, "Not A Name"))
+        for port in (1, 2):
+            await registry.register(replace(instance(1), port=port))
+            assert [item.port for item in await registry.instances("web")] == [port]
+        await asyncio.sleep(0.1)
+        await registry.deregister("web", "h-1")
+        assert not await registry.instances("web")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+import sys
 from functools import partial
 
 import pytest
@@ -85,3 +86,15 @@ async def test_verification_finds_each_listener_that_still_uses_the_old_ca(stand
             await rotation.run_step(stand_in.config, "verify", new_ca)
     with pytest.raises(Unavailable, match="cannot be verified"):
         await rotation.run_step(replace(stand_in.config, api_listen=f"host:{free_port()}"), "verify", new_ca)
+
+
+async def test_cli_is_configured_for_this_node_and_a_failure_is_reported(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "executable", f"{stand_in.directory}/bin/python")
+    with pytest.raises(Unavailable, match="No such file"):
+        await rotation.configure_cli(stand_in.config)
+    stand_in.add_program("hostd-bootstrap", 'echo "$HOSTD_CGROUP_PARENT $*" >&2; [ $HOSTD_CGROUP_PARENT = hostd ]')
+    await rotation.configure_cli(stand_in.config)
+    with pytest.raises(Unavailable, match=f"other --run-dir={stand_in.directory} --no-steps --configure-cli"):
+        await rotation.configure_cli(replace(stand_in.config, cgroup_parent="other"))

@@ -111,3 +111,10 @@ def test_down_accepts_unversioned_state_and_keeps_volumes(tmp_path: Path, unvers
     result = run_python(tmp_path, "-m", "hostd.cli", "down")
     assert result.returncode == 0, result.stderr
     assert (unversioned_state / "volumes/data/file").exists()
+
+
+@pytest.mark.parametrize("name", ["host_id", "hostd.db", "discovery", "volumes"])
+def test_any_single_entry_counts_as_state(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).touch()
+    with pytest.raises(Conflict, match="pre-release"):
+        state_format.check(tmp_path)

@@ -19,6 +19,7 @@ from hostd.cli.update import ClusterUpdate
 from hostd.config import load
 from hostd.node import discovery_process, identity, self_update, updates
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus, is_needed_for_quorum
+from rootfs.files import try_lock
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
@@ -156,3 +157,50 @@ async def test_spawner_is_outdated_only_if_its_source_differs(stand_in: StandInN
         assert (self_update.is_spawner_outdated(old_pid), self_update.is_spawner_outdated(new_pid)) == (True, False)
         old_file.unlink()
         assert self_update.is_spawner_outdated(old_pid)
+
+
+async def test_update_of_a_checkout_or_to_a_malformed_version_does_not_start(stand_in: StandInNode) -> None:
+    config, starts_file = stand_in.config, stand_in.end_updates_with("updated")
+    await asyncio.wait_for(updates.catch_up(config), 1)
+    with pytest.raises(Unavailable, match="not installed"):
+        await updates.start(config, UpdateRequest(id="first", version_id=NEW))
+    stand_in.install(running=OLD, boot=OLD)
+    with pytest.raises(Invalid):
+        await updates.start(config, UpdateRequest(id="second", version_id=".."))
+    assert (starts_file.read_text(), updates.last_attempt(config)) == ("", UpdateAttempt())
+
+
+async def test_update_stays_pending_while_another_runs_or_the_store_is_down(stand_in: StandInNode) -> None:
+    config, store = stand_in.config, stand_in.store
+    stand_in.install(running=NEW, boot=NEW)
+    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config)
+    await store.put(key, NEW.encode())
+    updates.save_attempt(config, UpdateAttempt(id="other", version_id=OLD, outcome="running"))
+    with (config.run_dir / "update.lock").open("a") as lock:
+        assert try_lock(lock)
+        stand_in.start(updates.catch_up(config))
+        await asyncio.sleep(5)
+        assert await store.get(key)
+        stand_in.set_quorum(False)
+    await asyncio.sleep(8)
+    stand_in.set_quorum(True)
+    await asyncio.sleep(8)
+    assert await store.get(key) is None
+
+
+async def test_earlier_failure_does_not_delay_a_pending_update(stand_in: StandInNode) -> None:
+    config = stand_in.config
+    stand_in.install(running=OLD, boot=NEW)
+    stand_in.end_updates_with("rolled-back")
+    updates.save_attempt(config, UpdateAttempt(id="earlier", outcome="failed"))
+    await stand_in.store.put(updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config), NEW.encode())
+    stand_in.start(updates.catch_up(config))
+    await asyncio.sleep(1)
+    assert updates.last_attempt(config).version_id == NEW
+
+
+async def test_only_voters_block_the_restart_of_a_store_that_has_a_quorum(stand_in: StandInNode) -> None:
+    stand_in.set_store_status("abc", learners="d")
+    assert await updates.quorum_blockers(stand_in.config) == ["b", "c"]
+    stand_in.set_quorum(False)
+    assert await updates.quorum_blockers(stand_in.config) == []

@@ -9,28 +9,30 @@ import re
 import socket
 import subprocess
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from discovery.wire.errors import Unavailable
-from hostd.admission import DEFAULT_CAPABILITIES
+from hostd.admission import DEFAULT_CAPABILITIES, exec_id
 from hostd.errors import InvalidSpec, LaunchFailed, PortTaken, SpawnerUnavailable
 from hostd.runtime.cgroup.detect import open_cgroups
 from hostd.runtime.cgroup.tree import CgroupState
-from hostd.runtime.launch import Launcher, environment, proxy_variables
+from hostd.runtime.launch import Launcher, NullGrantIssuer, environment, proxy_variables
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
 from hostd.runtime.storage.manager import StorageState, StorageStep
-from hostd.types import BindMount, JobSpec, LayerRef, Port, Resources
+from hostd.types import MIB, BindMount, ExecSpec, JobSpec, LayerRef, Port, Resources, SecretFile, VolumeMount
 from netns.errors import KernelError
 from rootfs.oci.store import ImageStore
 from tests.hostd.runtime.isolation import TIMEOUT_S, read_all, running_spawner, wait_for_exit, wait_for_exit_event
 from tests.netns import topology
 from tests.rootfs import tars
+from tests.support import machine
 
 
 class CallRecorder:
@@ -387,3 +389,84 @@ def test_jobs_get_proxy_credentials_only_if_the_operator_shares_them(scheme: str
     host_env = proxies | {"OTHER": "x"}
     assert proxy_variables(host_env, include_credentials=False) == proxies | {"HTTPS_PROXY": f"{scheme}proxy.test:3128"}
     assert proxy_variables(host_env, include_credentials=True) == proxies
+
+
+@pytest.mark.needs_root
+async def test_job_and_its_execs_get_only_the_requested_privileges(real_launcher: RealLauncher) -> None:
+    launcher, spawner = real_launcher.launcher, real_launcher.spawner
+    script = "echo $(id -u) $(id -G) $(uname -n) $HOSTNAME $(grep -E 'CapBnd|NoNewPrivs' /proc/self/status | cut -f2)"
+    net_raw, sys_admin = 1 << 13, 1 << 21  # linux/capability.h
+    cases: list[tuple[dict[str, Any], int]] = [
+        ({"can_mount_overlay": True}, 0),
+        ({"can_bind_mount": True}, sys_admin),
+        ({"capabilities_add": ("NET_RAW",)}, net_raw),
+        ({"can_bind_mount": True, "capabilities_add": ("SYS_ADMIN",)}, sys_admin),
+    ]
+    for index, (fields, capabilities) in enumerate(cases):
+        args = ("sh", "-c", f"{script}; exec sleep 600")
+        job = real_launcher.spec(f"job{index}", *args, user="1:2,3", hostname="name", **fields)
+        launched = await launcher.launch(job)
+        process = await spawner.exec(launcher.exec_request(exec_id(job.id, "1"), job, (), ExecSpec(args=args)))
+        lines = set()
+        for fds in (launched.fds, process):
+            lines.add((await asyncio.to_thread(os.read, fds.stdout_fd, 100)).decode())
+            fds.close()
+        await launcher.undo(job.id)
+        (line,) = lines
+        *identity, bounding_set, no_new_privs = line.split()
+        assert (identity, no_new_privs) == (["1", "2", "3", "name", "name"], "1")
+        assert int(bounding_set, 16) & (net_raw | sys_admin) == capabilities
+        assert launched.network.needs_anti_spoofing == ("capabilities_add" in fields)
+
+
+@pytest.mark.needs_root
+@pytest.mark.needs(machine.LOOP_EXT4)
+async def test_launch_limits_every_disk_and_records_its_state(real_launcher: RealLauncher) -> None:
+    volumes = (VolumeMount(name="data", path="/data", size_bytes=64 * MIB),)
+    resources = Resources(io_write_bytes_per_s=64 * MIB)
+    job = real_launcher.spec("job", "stat", "-c", "%Hd:%Ld", "/data", volumes=volumes, resources=resources)
+    launched = await real_launcher.launcher.launch(job)
+    volume_device = (await read_all(launched.fds.stdout_fd)).strip()
+    os.close(launched.fds.stderr_fd)
+    record = real_launcher.launcher.read_record("job")
+    names = ("io.max", "blkio.throttle.write_bps_device")
+    files = [Path(procs).with_name(name) for procs in real_launcher.cgroups.procs("job") for name in names]
+    limits = "".join(file.read_text() for file in files if file.exists())
+    await real_launcher.launcher.undo("job")
+    assert record is not None
+    assert (record.network, record.uid_base, record.has_started) == (launched.network, launched.uid_base, True)
+    assert {record.device, volume_device} <= set(limits.split())
+
+
+@pytest.mark.parametrize("failing_step", ["process", "cgroup", "storage"])
+async def test_uids_are_reused_only_after_all_processes_are_gone(
+    launcher: Launcher, recorder: CallRecorder, failing_step: str
+) -> None:
+    """The steps are simulated, because a test cannot safely create a process that survives SIGKILL."""
+    launched = await launcher.launch(spec())
+    recorder.failures[f"undo {failing_step}"] = OSError("busy")
+    with pytest.raises(OSError, match="busy"):
+        await launcher.undo("job")
+    assert (launcher.uid_allocator.allocate("next") == launched.uid_base) == (failing_step == "storage")
+
+
+@pytest.mark.needs_root
+async def test_launch_that_lost_its_namespace_can_be_retried_and_frees_its_uids(real_launcher: RealLauncher) -> None:
+    class NamespaceDropper(NullGrantIssuer):
+        """Drops the real namespace between the network step and the spawn, as the death of a spawner does."""
+
+        async def apply(self, spec: JobSpec) -> tuple[SecretFile, ...]:
+            for name in (await real_launcher.spawner.listing()).netns:
+                await real_launcher.spawner.drop_netns(name)
+            return ()
+
+    launcher = replace(real_launcher.launcher, grants=NamespaceDropper())
+    uid_base = launcher.uid_allocator.allocate("job")
+    with pytest.raises(SpawnerUnavailable):
+        await launcher.launch(real_launcher.spec("job", "true"))
+    assert launcher.uid_allocator.allocate("next") == uid_base
+
+
+async def test_host_without_a_store_refuses_store_prefixes() -> None:
+    with pytest.raises(InvalidSpec, match="store_prefixes"):
+        await NullGrantIssuer().apply(spec(store_prefixes=("/a",)))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import ssl
 import subprocess
 from dataclasses import dataclass
@@ -13,15 +14,16 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.certificates import create_ca
 from hostd.cli import background
 from hostd.config import load, stored_host_id, stored_mesh_address
-from hostd.node import ca, identity, state_format
+from hostd.node import ca, identity, self_update, state_format
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
-from hostd.node.cluster.join import JoinServer
+from hostd.node.cluster.join import JOIN_TOKENS_PREFIX, JoinServer
 from hostd.node.cluster.nodes import ClusterView
 from hostd.types import JoinRequest, JoinResponse, JoinToken, Node
 from tests.hostd.stand_in import OLD, StandInNode, create_identity
@@ -166,3 +168,41 @@ async def test_retired_node_joins_with_a_new_identity_and_keeps_its_volumes(
 
     config.discovery_state_dir.mkdir()
     assert await stand_in.hostd(command) == (0, "this machine is node a\n", "")
+
+
+async def test_token_of_another_node_is_refused_and_does_not_keep_the_port_open(rig: JoinRig) -> None:
+    assert round(rig.token.expires_at - clock.now_s()) == 10
+    await rig.node.store.put(JOIN_TOKENS_PREFIX + hashlib.sha256(b"other").hexdigest(), b'{"issuer_uuid": "other"}')
+    with pytest.raises(Unauthorized):
+        await rig.join("other")
+    await asyncio.sleep(13)
+    with pytest.raises(Unavailable):
+        await rig.join("other")
+
+
+async def test_downloads_need_the_token_and_libraries_the_same_platform(rig: JoinRig) -> None:
+    tls = ssl.create_default_context(cafile=rig.node.config.tls_dir / "ca.pem")
+    (self_update.version_dir(OLD) / "libraries").mkdir()
+
+    def download(path: str, token: str = rig.token.secret, platform: str = self_update.platform_tag()) -> bytes:
+        client = SyncHttpClient(rig.token.url.removesuffix("/join"), key=token, tls=tls)
+        archive = b"".join(client.stream(path, {"for": platform}))
+        return subprocess.check_output(["tar", "--zstd", "-t"], input=archive)
+
+    for path, listing in (("/join/source", b"source/\n"), ("/join/venv", b"libraries/\n")):
+        assert await asyncio.to_thread(download, path) == listing
+        with pytest.raises(Unauthorized):
+            await asyncio.to_thread(download, path, "guess")
+    with pytest.raises(Conflict):
+        await asyncio.to_thread(download, "/join/venv", platform="other")
+
+
+async def test_used_token_expires_after_the_retry_window(rig: JoinRig) -> None:
+    await rig.join()
+    await asyncio.sleep(123)
+    assert not (await rig.node.store.range(JOIN_TOKENS_PREFIX)).items
+
+
+async def test_node_without_member_ports_issues_no_token(stand_in: StandInNode) -> None:
+    with pytest.raises(Unavailable, match="cannot reach this host's API"):
+        await start_server(stand_in, api_listen="", raft_address="127.0.0.1:4001")

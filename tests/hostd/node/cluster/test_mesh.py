@@ -77,3 +77,19 @@ async def test_peers_are_configured_and_a_learned_endpoint_is_kept(stand_in: Sta
         "[Peer]", "PublicKey = B", "AllowedIPs = 10.9.0.2", "PersistentKeepalive = 25",
         "[Peer]", "PublicKey = C", "AllowedIPs = 10.9.0.3", "PersistentKeepalive = 25", "Endpoint = 192.0.2.3:1",
     ]  # fmt: skip
+
+
+async def test_mesh_address_is_saved_only_with_a_device_and_the_key_is_private(stand_in: StandInNode) -> None:
+    stand_in.configure(bridge="absent")
+    settings, nodes = stand_in.config, {"a": NODES_BY_ID["a"]}
+    settings.tls_dir.mkdir()
+    stand_in.add_program("wg", 'case $1 in genkey) echo $$;; pubkey) echo "public $(cat)";; esac')
+    stand_in.add_program("wg-quick", "echo no module >&2; exit 1")
+    with pytest.raises(Unavailable, match="wg-quick up: no module"):
+        await mesh.create(settings, nodes)
+    key = settings.mesh_key.read_text()
+    assert (await mesh.public_key_if_enabled(settings), settings.mesh_key.stat().st_mode & 0o777) == ("", 0o600)
+    stand_in.add_program("wg-quick", "")
+    assert await mesh.create(settings, nodes)
+    assert (settings.run_dir / "absentwg.conf").read_text().endswith(f"Address = {settings.mesh_file.read_text()}")
+    assert await mesh.public_key_if_enabled(settings) == f"public {key}"

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire.errors import Forbidden, NotFound
+from discovery.wire.errors import Forbidden, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, application, listen_tcp
 from discovery.wire.tls.contexts import client_context, server_context
@@ -24,7 +24,7 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.cluster import roster_exchange
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import authorize_with
-from hostd.types import ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, ClusterRecord, Node, Roster
+from hostd.types import ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, ClusterRecord, GreetingReply, Node, Roster
 from tests.hostd.stand_in import StandInNode, create_identity
 from tests.support.waiting import async_wait_until
 
@@ -220,3 +220,78 @@ async def test_route_ports_of_this_node_are_followed(rig: ViewRig) -> None:
     await store.put(ROUTED_UDP_PORTS_PREFIX + "127.0.0.1", b"[53]")
     await store.delete(ROUTED_PORTS_PREFIX + "127.0.0.1")
     assert [await changes.get(), await changes.get()] == [([53], "udp"), ([], "tcp")]
+
+
+async def test_proxy_follows_the_address_and_verifies_the_identity_of_its_node(rig: ViewRig, tmp_path: Path) -> None:
+    node, tls_dir, pem = rig.node, rig.node.config.tls_dir, tmp_path / "b.pem"
+    pem.write_bytes(ca.CertificateAuthority.ensure(tls_dir).issue_server([NODE_B.uuid + NODE_DOMAIN]))
+    tls = server_context(tls_dir / "ca.pem", pem)
+    port = await node.enter(listen_tcp(application("t", "0", node.api.endpoints()), "127.0.0.3", 0, lambda: tls))
+    node.configure(api_listen=f"host:{port}")
+    view = await rig.start(roster_of(rig.local_node, replace(NODE_B, address="127.0.0.2")))
+    client = await node.enter(HttpClient(view.peer_addresses()[0]))
+    await node.records.change("b", lambda peer: rosters.with_new_address(peer, "127.0.0.3"))
+    await asyncio.sleep(1)
+    await client.request("POST", "/first")
+    assert (node.config.api_socket.parent / "nodes/b.sock").stat().st_mode & 0o777 == 0o600
+    await node.records.change("b", lambda peer: replace(peer, uuid="successor"))
+    await asyncio.sleep(1)
+    with pytest.raises(Unavailable):
+        await client.request("POST", "/second")
+    assert node.api.requests == ["POST /first"]
+
+
+async def test_external_store_has_no_raft_members_to_list_or_remove(rig: ViewRig) -> None:
+    rig.node.configure(store="https://192.0.2.9:2379", store_ca="ca.pem", store_cert="client.pem")
+    rig.node.set_store_status("x", role="agent", store_id="")
+    view = await rig.start(roster_of(rig.local_node, NODE_B))
+    await view.remove("b")
+    assert [(node.id, node.raft_role) for node in await view.statuses()] == [("a", "external")]
+    assert (view.generation, rig.node.raft.changes()) == ("1-x", [])
+
+
+async def test_last_node_still_tells_a_removed_peer_about_its_removal(rig: ViewRig, tmp_path: Path) -> None:
+    peer_config = replace(rig.node.config, host_id="b", state_dir=tmp_path)
+    peer = await create_identity(peer_config)
+    await rig.start(rosters.without_node(roster_of(rig.local_node, peer), peer))
+    outside_the_mesh = replace(rig.local_node, address="224.0.0.1", endpoint="127.0.0.1:51820")
+    assert await roster_exchange.greet(peer_config, peer, outside_the_mesh) == GreetingReply(
+        membership_status="removed"
+    )
+
+
+async def test_mesh_follows_the_members_and_is_repaired(rig: ViewRig) -> None:
+    node, peers_file = rig.node, rig.node.directory / "peers"
+    node.config.mesh_file.write_text("127.0.0.1/24")
+    node.configure(bridge="absent", mesh_mtu_bytes=1300, host_ip="192.0.2.9")
+    node.add_program("wg", f"case $1 in pubkey) cat; echo A;; syncconf) grep PublicKey >{peers_file};; esac")
+    node.add_program("ip", "")
+    node.add_program("wg-quick", "exit 1")
+    view = await rig.start(roster_of(rig.local_node, replace(NODE_B, mesh_key="B")))
+    assert (view.nodes["a"].mesh_key, view.nodes["a"].endpoint) == ("A", "192.0.2.9:51820")
+    node.add_program("wg-quick", "")
+    await asyncio.sleep(1)
+    assert peers_file.read_text() == "PublicKey = B\n"
+    await node.records.add(replace(NODE_C, mesh_key="C"))
+    await asyncio.sleep(1)
+    assert peers_file.read_text() == "PublicKey = B\nPublicKey = C\n"
+    peers_file.unlink()
+    await asyncio.sleep(11)  # The device is still missing at the next check.
+    assert peers_file.exists()
+
+
+async def test_stale_sockets_are_replaced_by_private_ones(rig: ViewRig) -> None:
+    directory = rig.node.config.api_socket.parent / "nodes"
+    for name in "abz":
+        (directory / f"{name}.sock").touch()
+    await rig.start(roster_of(rig.local_node, NODE_B))
+    assert (rig.proxy_names(), (directory / "b.sock").stat().st_mode & 0o777) == ({"a", "b"}, 0o600)
+    assert (directory / "a.sock").samefile(rig.node.config.api_socket)
+
+
+async def test_roster_that_cannot_be_saved_is_still_applied(rig: ViewRig) -> None:
+    view = await rig.start(roster_of(rig.local_node, NODE_B))
+    rig.node.config.nodes_file.unlink()
+    rig.node.config.nodes_file.mkdir()
+    await view.remove("b")
+    assert rig.firewall == {"127.0.0.1"}

@@ -13,9 +13,10 @@ import pytest
 
 from discovery.wire import clock
 from hostd.conditions import Conditions, clock_condition, version_condition
-from hostd.node.cluster import pathmtu, probes
+from hostd.node.cluster import mesh, pathmtu, probes
 from hostd.node.cluster.probes import PeerProber
 from hostd.types import Node
+from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
@@ -121,3 +122,55 @@ def test_clock_skew_does_not_block_placement_without_a_majority() -> None:
     assert clock_condition("a", {"a": 0}) is None
     assert clock_condition("b", {"a": 0, "b": 2}) is None
     assert version_condition("a", {"a": "1"}) is None
+
+
+async def test_clock_condition_has_hysteresis_and_silent_or_removed_peers_are_forgotten(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, nodes, conditions, now_s, skews = free_port(), dict(NODES), Conditions("a"), clock.now_s, dict[str, float]()
+    monkeypatch.setattr(clock, "now_s", lambda: now_s() + skews.get(_current_node.get(), 0))
+    prober = PeerProber("a", (NODES["a"].address, port), "1", lambda: nodes)
+    stand_in.start(prober.run(conditions))
+    async with run_probers(port, b="1", c="1"):
+        for skew_s, is_set in ((4, False), (6, True), (4, True), (2, False)):
+            skews.update(b=skew_s, c=skew_s)
+            await asyncio.sleep(6)
+            assert [item.kind for item in conditions.current()] == ["clock"] * is_set
+            assert prober.clock_offsets_s() == pytest.approx({"a": 0, "b": skew_s, "c": skew_s}, abs=0.1)
+        del nodes["c"]
+        await asyncio.sleep(4)
+        assert prober.clock_offsets_s().keys() == {"a", "b"}
+    await asyncio.sleep(11)
+    assert prober.clock_offsets_s() == {"a": 0}
+
+
+async def test_mesh_route_follows_the_path_and_a_failure_to_set_it_is_reported(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    port, conditions, calls = free_port(), Conditions("a"), stand_in.directory / "calls"
+    monkeypatch.setattr(probes, "device_mtu", {"wg": 1420}.get)
+    stand_in.add_program("ip", f'echo "$*" >{calls}')
+    await mesh.set_route_mtu("wg", "127.0.0.12", 1300)
+    assert calls.read_text() == "route replace 127.0.0.12 dev wg mtu 1300\n"
+    stand_in.start(PeerProber("a", (NODES["a"].address, port), "1", lambda: NODES, "wg").run(conditions))
+    async with run_probers(port, b="1"):
+        await asyncio.sleep(8)
+        assert (calls.read_text(), conditions.current()) == ("route replace 127.0.0.12 dev wg\n", ())
+        stand_in.add_program("ip", "exit 1")
+        await asyncio.sleep(3)
+        assert "mesh_mtu_bytes = 1420" in conditions.current()[0].hint
+
+
+def test_smaller_path_mtu_is_unknown_for_two_rounds_and_the_smallest_is_reported() -> None:
+    search = pathmtu.MtuSearch()
+    assert search.sizes_bytes(1000) == [1000]
+    for delivered, mtu_bytes, next_sizes in (
+        ((), 0, [576, 800, 1000]),
+        ((576, 800), 0, [800, 1000]),
+        ((576,), 800, [576, 800, 1000]),
+    ):
+        search.record(delivered)
+        assert (search.mtu_bytes(1000), search.sizes_bytes(1000)) == (mtu_bytes, next_sizes)
+    assert search.mtu_bytes(700) == 700
+    assert (condition := pathmtu.condition("a", {"c": 1400, "b": 1200}, is_on_mesh=False))
+    assert "interface on a to 1200" in condition.hint

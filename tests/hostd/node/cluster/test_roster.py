@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from hostd.config import HostdConfig, load
 from hostd.node.cluster import roster
@@ -65,3 +67,33 @@ def test_roster_is_empty_if_both_files_are_corrupt(config: HostdConfig, caplog: 
 def test_new_node_has_nothing_to_repair(config: HostdConfig, caplog: pytest.LogCaptureFixture) -> None:
     roster.repair(config)
     assert (list(config.state_dir.iterdir()), caplog.text) == ([], "")
+
+
+def test_removal_spares_a_successor_and_retains_the_newest_64_nodes() -> None:
+    assert roster.without_node(FULL_ROSTER, replace(NODE_B, uuid="predecessor")) == FULL_ROSTER
+    assert roster.without_node(ROSTER_WITHOUT_B, NODE_B) == ROSTER_WITHOUT_B
+    current, nodes = ROSTER_WITHOUT_B, tuple(replace(NODE_B, uuid=str(number)) for number in range(64))
+    for node in nodes:
+        current = roster.without_node(roster.with_node(current, node), node)
+    assert current.cluster.removed_nodes == nodes
+
+
+def test_address_with_the_same_serial_is_not_newer() -> None:
+    assert roster.with_addresses(FULL_ROSTER, [replace(NODE_B, address="192.0.2.9")]) == FULL_ROSTER
+
+
+def test_node_that_forces_a_recovery_is_a_member_and_other_removals_remain() -> None:
+    empty = roster.without_node(ROSTER_WITHOUT_B, NODE_A)
+    assert (
+        roster.after_forced_recovery(empty, replace(NODE_A, is_superseded=True), ["a"], empty.cluster)
+        == ROSTER_WITHOUT_B
+    )
+
+
+def test_main_file_that_the_operator_replaced_overrides_the_backup(config: HostdConfig) -> None:
+    roster.write(config, ROSTER_WITHOUT_B)
+    config.nodes_file.write_bytes(msgspec.json.encode(FULL_ROSTER))
+    assert roster.read(config) == FULL_ROSTER
+    roster.repair(config)
+    config.nodes_file.unlink()
+    assert roster.read(config) == FULL_ROSTER

@@ -46,3 +46,19 @@ def test_hybrid_hosts_get_v1_and_combined_controllers_share_a_directory(tmp_path
 def test_missing_cgroup_mounts_are_an_error() -> None:
     with pytest.raises(KernelError, match="no cgroup hierarchy"):
         open_cgroups("hostd", CgroupMounts(v1={}, v2=None))
+
+
+@pytest.mark.parametrize(
+    ("v2", "v1", "version"), [("memory pids", "cpu", 2), ("memory", "pids", 1), ("pids", "cpu", 1), ("", "freezer", 2)]
+)
+def test_version_with_the_memory_and_pids_controllers_is_preferred(
+    tmp_path: Path, v2: str, v1: str, version: int
+) -> None:
+    (tmp_path / "cgroup.controllers").write_text(v2)
+    assert open_cgroups("hostd", CgroupMounts(v1={v1: tmp_path}, v2=tmp_path)).version == version
+
+
+def test_first_mount_of_a_hierarchy_is_used(tmp_path: Path) -> None:
+    lines = [f"1 1 0:1 / /{kind}/{n} rw - {kind} none cpu" for n in (1, 2) for kind in ("tmpfs", "cgroup", "cgroup2")]
+    (tmp_path / "mountinfo").write_text("\n".join(lines))
+    assert find_mounts(tmp_path / "mountinfo") == CgroupMounts(v1={"cpu": Path("/cgroup/1")}, v2=Path("/cgroup2/1"))

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from hostd.runtime.cgroup.detect import CgroupMounts, open_cgroups
-from hostd.runtime.cgroup.tree import LimitEvents
+from hostd.runtime.cgroup.tree import LimitEvents, MemoryCapacity
 from hostd.runtime.cgroup.v2 import CgroupV2
 from hostd.types import MIB, Pressure, Resources, Usage
+from netns.errors import KernelError
+from tests.hostd.runtime.cgroup.test_v1 import write_cgroup_files
 
 
 def create_fake_v2_root(root: Path, controllers: str) -> Path:
@@ -107,3 +111,76 @@ async def test_unenforceable_limits_are_reported(tmp_path: Path) -> None:
     resources = Resources(io_weight=50, io_read_ops_per_s=10)
     assert [text.split()[0] for text in step.unenforced_limits(resources)] == ["io_weight", "io"]
     assert step.unenforced_limits(Resources()) == ()
+
+
+@pytest.mark.parametrize(
+    ("controller", "expected"),
+    [
+        ("cpu", {"cpu.weight": "1000", "j/cpu.weight": "100"}),
+        ("memory", {"j/memory.max": "5"}),
+        ("pids", {"j/pids.max": "1024"}),
+        ("io", {"j/io.max": "999:0 wbps=3 riops=2"}),
+    ],
+)
+async def test_only_available_controllers_are_delegated_and_configured(
+    tmp_path: Path, controller: str, expected: dict[str, str]
+) -> None:
+    root = create_fake_v2_root(tmp_path / "v2", controller)
+    parent = root / "p"
+    write_cgroup_files(parent, {"cgroup.subtree_control": "", "j/io.weight": ""})
+    state = await CgroupV2(root, "p", "999:0").apply(
+        "j", Resources(memory_bytes=5, io_read_ops_per_s=2, io_write_bytes_per_s=3)
+    )
+    assert state.visible_dirs == {"": str(parent / "j")}
+    assert (root / "cgroup.subtree_control").read_text() == f"+{controller}"
+    written = {str(path.relative_to(parent)): path.read_text() for path in parent.rglob("*.*") if path.read_text()}
+    assert written == expected | {"cgroup.subtree_control": f"+{controller}"}
+
+
+@pytest.mark.parametrize(
+    ("controllers", "device", "expected"),
+    [
+        ("io", "999:0", []),
+        ("io", "999:1", ["io_weight"]),
+        ("io", "", ["io_weight", "io"]),
+        ("", "999:0", ["io_weight", "io"]),
+    ],
+)
+def test_io_limits_need_the_controller_and_a_suitable_disk(
+    tmp_path: Path, controllers: str, device: str, expected: list[str]
+) -> None:
+    write_cgroup_files(tmp_path, {"cgroup.controllers": controllers, "io.cost.qos": "999:1 enable=0\n999:0 enable=1\n"})
+    step = CgroupV2(tmp_path, "p", device)
+    assert [text.split()[0] for text in step.unenforced_limits(Resources(io_weight=5, io_read_ops_per_s=5))] == expected
+    assert any("no disk" in text for text in step.missing_controllers) == (not device)
+
+
+def test_shared_memory_cpu_time_and_the_cause_of_an_oom_kill_are_read(tmp_path: Path) -> None:
+    step = CgroupV2(tmp_path, "p")
+    write_cgroup_files(
+        tmp_path,
+        {
+            "memory.max": "100\n",
+            "memory.current": 70,
+            "memory.stat": "inactive_file 1\nactive_file 2\n",
+            "p/memory.max": "max\n",
+            "p/j/cpu.stat": "usage_usec 1500000\n",
+            "p/j/memory.events": "oom 1\noom_kill 1\n",
+        },
+    )
+    assert list(step.shared_memory_limits()) == [MemoryCapacity(100, 33)]
+    write_cgroup_files(tmp_path / "p", {"memory.max": 10, "memory.current": 11})
+    assert next(step.shared_memory_limits()) == MemoryCapacity(10, 0)
+    assert step.cpu_s("j") == 1.5
+    assert (step.limit_events("j"), step.limit_events("exited")) == (LimitEvents(oom_kill_count=1), LimitEvents())
+    assert [step.kernel_cpu_weight(weight) for weight in (2, 256_000)] == ["1", "10000"]
+
+
+async def test_stuck_job_times_out_and_is_left_neither_frozen_nor_idle(tmp_path: Path) -> None:
+    step, job_dir = CgroupV2(tmp_path, "p"), tmp_path / "p/j"
+    await step.freeze("exited")
+    write_cgroup_files(job_dir, {"nested/cgroup.procs": 2**22 + 1, "cpu.idle": 1, "cgroup.events": "frozen 0\n"})
+    for operation in (step.freeze, step.kill):
+        with pytest.raises(KernelError, match="timed out"):
+            await operation("j", timeout_s=0)
+    assert [(job_dir / name).read_text() for name in ("cgroup.freeze", "cpu.idle", "cgroup.kill")] == ["0", "0", "1"]

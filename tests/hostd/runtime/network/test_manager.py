@@ -20,11 +20,14 @@ from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
 from hostd.errors import HostFull, PortTaken
 from hostd.runtime.network.manager import NetworkState, NetworkStep, remove_node_network
-from hostd.types import Port
+from hostd.runtime.network.ports import PortAllocator
+from hostd.types import NetworkPolicy, Port
 from netns import nat_nft, sysctls
-from netns.links import link_index
+from netns.links import device_mtu, link_index
 from router.haproxy.ports import ListeningSockets
+from tests.hostd.stand_in import StandInNode
 from tests.netns import namespaces, topology
+from tests.netns.firewalls import set_rules
 from tests.support import machine
 from tests.support.waiting import async_wait_until
 
@@ -525,3 +528,94 @@ async def test_the_host_never_connects_from_the_source_ports_of_jobs(
     sysctls.write("ipv4/ip_local_port_range", "16384 32799")
     with topology.serve(7000, external_network.netns_fd), topology.connect(topology.MEMBER_IP, 7000) as connection:
         assert connection.getsockname()[1] >= 32768
+
+
+def nft_listing(name: str) -> str:
+    return subprocess.check_output(["nft", "list", *name.split()], text=True)
+
+
+@pytest.mark.parametrize("config", ["nft"], indirect=True)
+async def test_each_permission_applies_to_its_job_alone_until_undo(step: NetworkStep) -> None:
+    states = {
+        "metadata_readers": await step.apply("a", (), False, allow_metadata_access=True),
+        "store_clients": await step.apply("b", (), False, allow_store_access=True),
+        "antispoof_pairs": await step.apply("c", (), False, has_network_capabilities=True),
+    }
+    assert (await step.apply("host", (), True, allow_store_access=True)).policy() is None
+    with pytest.raises(ValueError, match="already"):
+        await step.apply("a", (), False)
+
+    def addresses_in(name: str) -> list[str]:
+        return [word for word in nft_listing(f"set ip testnet {name}").split() if word.startswith("100.")]
+
+    assert [addresses_in(name) for name in states] == [[state.ip] for state in states.values()]
+    set_rules("delete table ip testnet")
+    await step.prepare()
+    for job_id, (name, state) in zip("abc", states.items(), strict=True):
+        assert addresses_in(name) == [state.ip]
+        await step.undo(job_id)
+        assert addresses_in(name) == []
+
+
+async def test_isolation_follows_jobs_members_and_firewall_reloads(
+    spawner: topology.InProcessSpawner, tmp_path: Path
+) -> None:
+    policy = NetworkPolicy(is_enabled=True, clients={"shop": ("team",)}, open_ports={"team": ((57001, 57001),)})
+    (tmp_path / "network-policy.json").write_bytes(msgspec.json.encode(policy))
+    step = create_step(topology.config(tmp_path, "testnet", nat_backend="nft"), spawner)
+    try:
+        await step.prepare()
+        state = await step.apply("a", (), False, app_id="shop")
+        assert f"{state.ip} th dport 57001" in nft_listing("table ip testnet_isolation")
+        await step.undo("a")
+        await step.set_members([IPv4Address(topology.MEMBER_IP)])
+        rules = nft_listing("table ip testnet_isolation")
+        assert "57001" not in rules
+        assert f"{topology.NODE_IP}, {topology.MEMBER_IP}" in rules
+        set_rules("delete table ip testnet_isolation")
+        await step.prepare()
+        assert nft_listing("table ip testnet_isolation") == rules
+    finally:
+        await step.close()
+
+
+async def test_maintenance_removes_orphaned_links_and_replaces_a_lost_pool(
+    stand_in: StandInNode, spawner: topology.InProcessSpawner, tmp_path: Path
+) -> None:
+    config = topology.config(tmp_path, "testnet", nat_backend="nft", netns_pool_count=1)
+    topology.ip("link", "add", config.mesh_device, "mtu", "1300", "type", "bridge")
+    step = await stand_in.enter_closing(create_step(config, spawner))
+    await step.prepare()
+    assert device_mtu("tnet0") == 1300
+    state = await step.apply("a", (), False)
+    topology.ip("link", "add", "tnet0-orphan", "master", "tnet0", "type", "veth")
+    topology.ip("link", "add", "tnet0-foreign", "type", "veth")
+    with pytest.raises(Unavailable, match="network policy"):
+        await step.apply("app", (), False, app_id="shop")
+    await step.apply("app", (), True, app_id="shop")
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(step.run())
+        await asyncio.sleep(1)
+        (lost_name,) = set(spawner.netns_fds) - {state.netns_name}
+        step.discard_pool()
+        await asyncio.sleep(70)
+        assert lost_name not in spawner.netns_fds
+        assert link_index("tnet0-orphan"), "one sweep is not enough"
+        await asyncio.sleep(60)
+        task.cancel()
+    assert not link_index("tnet0-orphan")
+    assert (step.pool_size, len(spawner.netns_fds)) == (1, 2)
+    assert all(map(link_index, ["tnet0-foreign", *spawner.netns_fds]))
+
+
+@pytest.mark.usefixtures("external_network")
+def test_automatic_ports_avoid_explicit_adopted_and_busy_ports_of_their_protocol() -> None:
+    shared = (Port(number=80, is_shared=True),)
+    with contextlib.closing(PortAllocator(100, 103)) as ports, topology.serve(80), topology.serve(102, is_udp=True):
+        ports.adopt("old", (*shared, Port()), (80, 100))
+        assert ports.allocate("a", (Port(protocol="udp"), Port(number=101), *shared)) == (103, 101, 80)
+        assert ports.allocate("b", (Port(),)) == (102,)
+        with pytest.raises(HostFull):
+            ports.allocate("c", (Port(protocol="udp", ranges=((100, 103),)),))
+        with pytest.raises(PortTaken):
+            ports.allocate("c", (Port(number=100, is_shared=True),))

@@ -147,3 +147,10 @@ def test_subnet_change_waits_for_down_and_preserves_volumes() -> None:
         assert not IPv4Network(status.subnet).overlaps(subnet.CGNAT_RANGE)
         assert node.log(new_job.spec.id)[:2] == ["started", "started"]
         node.down()
+
+
+def test_conflict_without_a_free_range_suggests_the_setting(tmp_path: Path) -> None:
+    (tmp_path / "subnet").write_text("10.1.0.0/22\n")
+    text = subnet.describe_problem(IPv4Network("10.1.0.0/22"), tmp_path / "subnet", {IPv4Network("0.0.0.0/0"): "a VPN"})
+    assert "overlaps 0.0.0.0/0, a VPN" in text
+    assert "set `subnet`" in text

@@ -303,3 +303,10 @@ except TimeoutError:
         assert uid_map(wait_for_pid(node, "next"))[1] != uid_base
         for job_id in ("survivor", "next"):
             node.stop(job_id)
+
+
+def test_allocation_wraps_around_and_ignores_an_empty_reservation() -> None:
+    allocator = UidAllocator(start_index=-1)
+    allocator.reserve("a", 0)
+    assert allocator.allocate("a") == LAST_CONTAINER_UID + 1 - USERNS_ID_COUNT
+    assert allocator.allocate("b") == FIRST_CONTAINER_UID

@@ -271,3 +271,25 @@ def test_kernel_accepts_the_filter(tmp_path: Path) -> None:
 def test_kernel_version_ignores_the_patch_level_and_suffix(monkeypatch: pytest.MonkeyPatch, release: str) -> None:
     monkeypatch.setattr(os, "uname", lambda: os.uname_result(("Linux", "node", release, "", "x86_64")))
     assert kernel_version() == (6, 12)
+
+
+@pytest.mark.parametrize(
+    ("condition", "is_included", "is_excluded"),
+    [
+        ({"minKernel": ".".join(map(str, kernel_version()))}, True, True),
+        ({"minKernel": "999.0"}, False, False),
+        ({"arches": ["amd64", "arm64"]}, True, True),
+        ({"arches": ["s390x"]}, False, False),
+        ({"caps": ["CAP_KILL"]}, True, True),
+        ({"caps": ["CAP_KILL", "CAP_BPF"]}, False, True),
+    ],
+)
+def test_rule_conditions_select_by_kernel_architecture_and_capabilities(
+    condition: dict[str, Any], is_included: bool, is_excluded: bool
+) -> None:
+    def compile_rule(**conditions: object) -> bytes:
+        rule = {"names": ["no_such_syscall", "getpid"], "action": "SCMP_ACT_ALLOW", **conditions}
+        return compile_profile(json.dumps({"defaultAction": "SCMP_ACT_ERRNO", "syscalls": [rule]}).encode(), ["KILL"])
+
+    assert (compile_rule(includes=condition) == compile_rule()) == is_included
+    assert (compile_rule(excludes=condition) != compile_rule()) == is_excluded

@@ -23,7 +23,7 @@ from hostd.errors import JobExists, JobNotFound, LaunchFailed
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.connect import daemon_command
-from hostd.runtime.spawner.messages import SpawnedProcess, SpawnRequest
+from hostd.runtime.spawner.messages import AdoptionInfo, ExecRequest, SpawnedProcess, SpawnRequest
 from rootfs.mounts import Bind
 from tests.hostd.runtime.isolation import (
     PATH,
@@ -686,3 +686,34 @@ async def test_user_namespace_is_not_reused_after_a_job_that_could_mount(
         outputs.append(await run(spawner, request))
     assert [status for status, _, _ in outputs] == [0, 0, 0]
     assert outputs[0] != outputs[1] == outputs[2]
+
+
+@pytest.mark.parametrize("zygote_build", ["release"], indirect=True)
+async def test_requests_are_checked_against_limits_and_process_states(spawner: Spawner) -> None:
+    for name, uid_base in (("", 0), ("n" * 129, 0), ("n", 65537), ("n", -65536), ("n", 2**31)):
+        with pytest.raises(Invalid):
+            await spawner.create_netns(name, uid_base)
+    await spawner.fence([], 3600)
+    with pytest.raises(Invalid):
+        await spawner.fence([], 3601)
+    job_id = "j" * 128
+    (await spawner.spawn(plain_request(job_id, "true", starts_paused=True))).close()
+    with pytest.raises(Conflict, match="not running"):
+        await spawner.exec(ExecRequest(id="exec", job_id=job_id, args=("true",)))
+    for name in (job_id, "unknown"):
+        await spawner.close_stdin(name)
+    exited = await spawner.kill(job_id)
+    assert await spawner.kill(job_id) == exited
+    await spawner.signal(job_id, signal.SIGTERM)
+    await spawner.start(job_id)
+    await spawner.adopt(None, "adopted", AdoptionInfo("n", 65536, 5.0))
+    killed, adopted = (await spawner.listing()).children
+    assert (killed.state, killed.status, killed.pid, killed.ended_at) == ("exited", 137, exited.pid, exited.ended_at)
+    assert 0 < killed.started_at < killed.ended_at
+    assert (adopted.state, adopted.status, adopted.netns, adopted.uid_base, adopted.started_at) == (
+        "exited",
+        None,
+        "n",
+        65536,
+        5,
+    )

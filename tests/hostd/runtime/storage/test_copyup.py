@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -19,3 +20,16 @@ def test_image_cannot_choose_the_group_of_a_volume(tmp_path: Path, user: str, ow
     assert fill is not None
     fill(volume)
     assert (volume.stat().st_uid, volume.stat().st_gid) == owner
+
+
+@pytest.mark.needs_root
+@pytest.mark.parametrize(("uid", "has_content"), [(0, True), (5, False)])
+def test_volume_with_content_or_another_owner_keeps_its_owner(tmp_path: Path, uid: int, has_content: bool) -> None:
+    os.chown(tmp_path, uid, uid)
+    if has_content:
+        (tmp_path / "data").touch()
+    assert volume_initializer([tmp_path], "/data", "0:7") is None
+    fill = volume_initializer([tmp_path], "/data", "7")
+    assert fill is not None
+    fill(tmp_path)
+    assert tmp_path.stat().st_uid == uid

@@ -20,10 +20,10 @@ import pytest
 
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.admission import check_files
-from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed
+from hostd.errors import HostFull, ImageNotFound, InvalidSpec, LaunchFailed, VolumeInUse
 from hostd.runtime.storage import manager
 from hostd.runtime.storage.manager import StorageState, StorageStep
-from hostd.types import MIB, BindMount, JobSpec, LayerRef, VolumeMount
+from hostd.types import MIB, BindMount, JobLink, JobSpec, LayerRef, Port, VolumeMount
 from rootfs.types import StoredImageConfig, StoredLayer
 from tests.fuzz.plans import plan_for
 from tests.hostd.runtime.storage.test_temp_disks import loop_devices_in
@@ -644,3 +644,32 @@ async def test_layer_fetch_skips_a_host_that_stalls(
         async with asyncio.timeout(5 * TIMEOUT_MULTIPLIER):
             path = await step.fetch(LayerRef(digest=DIGEST, size_bytes=len(CONTENT)), step.images)
     assert path.read_bytes() == CONTENT
+
+
+async def test_adopted_job_keeps_its_exclusive_volume_until_undo(step: StorageStep) -> None:
+    volumes = (VolumeMount(name="data", path="/data", is_exclusive=True),)
+    step.adopt(JobSpec(id="old", layers=(), args=("true",), volumes=volumes), pid=2**22 + 1)
+    with pytest.raises(VolumeInUse, match="old"):
+        await step.apply(job_spec(add_base_layer(step), volumes=volumes), hostname="web-1")
+    await step.undo("old")
+    assert step.volumes.users("data") == ()
+
+
+async def test_link_name_is_local_only_if_all_its_links_lead_to_the_job(step: StorageStep) -> None:
+    targets = [("a", "web", 80), ("a", "web", 81), ("b", "api", 80), ("c", "", 82), ("own", "web", 80)]
+    links = tuple(JobLink(hostname=name, service=service, port=port) for name, service, port in targets)
+    spec = job_spec(add_base_layer(step), links=links, ports=(Port(service="web", target=80), Port(target=82)))
+    state = await step.apply(spec, hostname="web-1", ip="10.0.0.7")
+    hosts = Path(state.writable_dir, "upper/etc/hosts").read_text().splitlines()
+    assert hosts[-4:] == ["198.19.255.1\ta", "198.19.255.2\tb", "198.19.255.3\tc", "10.0.0.7\town"]
+
+
+async def test_layer_and_launch_record_stay_while_they_are_needed(step: StorageStep) -> None:
+    layer = add_base_layer(step)
+    await step.apply(job_spec(layer), hostname="web-1")
+    for content in (b"longer", b"short"):
+        step.write_record("web-1", content)
+    assert (step.read_record("web-1"), await step.remove_unused_layers([])) == (b"short", 0)
+    await step.undo("web-1")
+    assert (step.read_record("web-1"), await step.remove_unused_layers([layer.digest])) == (b"", 0)
+    assert await step.remove_unused_layers([]) == 1

@@ -226,3 +226,23 @@ async def test_missing_loop_devices_are_reported(tmp_path: Path, monkeypatch: py
     assert "none" in pool.unavailable_reason
     await asyncio.to_thread(pool.close)
     assert loop_devices_in(tmp_path) == []
+
+
+async def test_new_disk_is_dedicated_and_allows_no_devices_or_setuid(pool: TempDiskPool) -> None:
+    assert str(pool) == "ext4 on loop"
+    with contextlib.closing(await pool.take(SIZE_BYTES - 1)) as disk:
+        assert disk.size_bytes == SIZE_BYTES
+        assert TempDisk(disk.fd, SIZE_BYTES - 1).is_dedicated()
+        assert not TempDisk(disk.fd, SIZE_BYTES // 2).is_dedicated()
+        flags = os.ST_NOSUID | os.ST_NODEV
+        assert os.fstatvfs(disk.fd).f_flag & flags == flags
+        modes = {"upper": 0o755, "work": 0o700, "root": 0o700, "secrets": 0o700}
+        assert {name: (disk.path / name).stat().st_mode & 0o777 for name in modes} == modes
+
+
+@pytest.mark.parametrize(("pool_size", "reason"), [(0, "disabled"), (1, "mkfs.ext4")])
+def test_unusable_pool_reports_why(tmp_path: Path, pool_size: int, reason: str) -> None:
+    with contextlib.closing(TempDiskPool(tmp_path, size_bytes=4096, pool_size=pool_size)) as pool:
+        pool.open()
+        assert str(pool).startswith("no size limit: ")
+        assert reason in str(pool)

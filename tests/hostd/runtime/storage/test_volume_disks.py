@@ -283,3 +283,26 @@ def test_failed_creation_leaves_nothing(volumes: VolumeStore, monkeypatch: pytes
         volumes.mount("data", SIZE_BYTES)
     assert list(volumes.path.iterdir()) == []
     assert loopdev.find_attached(Path(__file__)) is None
+
+
+def test_loop_device_belongs_to_its_image_and_needs_no_thaw(tmp_path: Path) -> None:
+    image, other_file = tmp_path / "image", tmp_path / "other"
+    other_file.touch()
+    volume_disks.create_image(image, SIZE_BYTES)
+    with pytest.raises(FileExistsError):
+        volume_disks.create_image(image, SIZE_BYTES)
+    assert image.stat().st_mode & 0o777 == 0o600
+    volume_disks.thaw(image)
+    with contextlib.closing(volume_disks.mount(image)) as disk:
+        volume_disks.thaw(image)
+        number = os.minor(os.fstat(disk.fd).st_dev)
+        assert disk.device == f"7:{number}"
+        assert (loopdev.is_attached(number), loopdev.is_mounted(number), loopdev.has_errors(number)) == (
+            True,
+            True,
+            False,
+        )
+        assert [path for path in (image, other_file, tmp_path / "none") if loopdev.is_attached_to(number, path)] == [
+            image
+        ]
+        assert loopdev.find_attached(other_file) is None

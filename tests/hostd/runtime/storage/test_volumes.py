@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.wire.errors import AlreadyExists, NotFound
+from discovery.wire.errors import AlreadyExists, Conflict, NotFound
 from hostd.errors import HostFull, InvalidSpec, VolumeInUse, VolumeMissing
 from hostd.runtime.storage import volumes as volumes_module
 from hostd.runtime.storage.volumes import VolumeStore
@@ -218,3 +218,73 @@ def test_digest_ignores_holes_and_detects_one_changed_byte(tmp_path: Path) -> No
     assert volumes_module.digest(sparse) == volumes_module.digest(dense)
     dense.write_bytes(b"x" + bytes(999_999) + b"x")
     assert volumes_module.digest(sparse) != volumes_module.digest(dense)
+
+
+def test_rename_never_replaces_a_volume_or_moves_one_in_use(volumes: VolumeStore) -> None:
+    (volumes.ensure("data") / "file").write_text("kept")
+    volumes.ensure("other")
+    with pytest.raises(AlreadyExists):
+        volumes.rename("data", "other")
+    with pytest.raises(NotFound):
+        volumes.rename("missing", "new")
+    volumes.acquire("job", [volume_mount()])
+    volumes.acquire("neighbour", [volume_mount("other")])
+    assert volumes.used_by("job") == {"data"}
+    with pytest.raises(VolumeInUse):
+        volumes.rename("data", "new")
+    with pytest.raises(VolumeInUse):
+        volumes.put("data", volumes.stage())
+    volumes.release("job")
+    with volumes.lock_unused("data"), pytest.raises(VolumeInUse):
+        volumes.remove("data")
+    volumes.rename("data", "new")
+    assert (volumes.names(), read_files(volumes.path)) == (("new", "other"), {"new/file": "kept"})
+
+
+def test_volume_stays_in_use_until_its_last_job_releases_it(volumes: VolumeStore) -> None:
+    for job_id in "ab":
+        volumes.acquire(job_id, [volume_mount()])
+    volumes.release("a")
+    assert volumes.users("data") == ("b",)
+
+
+def test_open_removes_backups_and_exports_but_keeps_snapshots(volumes: VolumeStore, tmp_path: Path) -> None:
+    kept = ["volumes/a", "snapshots/a/z", "snapshots/b/y", "snapshots/a/x"]
+    for index, name in enumerate(
+        [*kept, "volumes/.old-a", "volumes/.new-1", "snapshots/a/tmp-export-1", "snapshots/a/.new-1"]
+    ):
+        (tmp_path / name).mkdir(parents=True)
+        (tmp_path / name / "file").write_text(name)
+        os.utime(tmp_path / name, (index, index))
+    assert ".new-1" not in [snapshot.name for snapshot in volumes.snapshots()]
+    volumes.open()
+    assert read_files(tmp_path) == {f"{name}/file": name for name in kept}
+    assert [snapshot.name for snapshot in volumes.snapshots("a")] == ["z", "x"]
+    assert [snapshot.volume for snapshot in volumes.snapshots()] == ["a", "b", "a"]
+
+
+@pytest.mark.needs_root
+def test_only_an_empty_reserved_directory_is_a_placeholder(volumes: VolumeStore) -> None:
+    volumes.reserve("reserved")
+    volumes.ensure("empty")
+    (volumes.ensure("locked") / "file").touch()
+    volumes.path_of("locked").chmod(0)
+    assert [name for name in volumes.names() if volumes.is_placeholder(name)] == ["reserved"]
+    with pytest.raises(Conflict, match="never been mounted"):
+        volumes.resize("reserved", 2**25)
+
+
+def test_digest_covers_names_modes_sizes_offsets_and_link_targets(tmp_path: Path) -> None:
+    def digest(name: str = "f", mode: int = 0o600, content: bytes = b"", target: str = "t") -> str:
+        root = tmp_path / str(len(os.listdir(tmp_path)))
+        (root / "d").mkdir(parents=True)
+        (root / "d" / name).write_bytes(content)
+        (root / "d" / name).chmod(mode)
+        (root / "link").symlink_to(target)
+        return volumes_module.digest(root)
+
+    data, hole = b"x" * 65536, bytes(65536)
+    assert digest() == digest()
+    digests = [digest(), digest(name="g"), digest(mode=0o700), digest(target="u")]
+    digests += [digest(content=content) for content in (hole, data + hole, hole + data, data + data)]
+    assert len(set(digests)) == len(digests)
