@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -13,10 +14,14 @@ from starlette.responses import JSONResponse, Response
 from controller import client as client_module
 from controller.blobstore import client as blob_client
 from controller.blobstore.client import BlobClient
+from controller.client import service_of
 from controller.errors import AppNotFound
 from controller.types import NewApp
+from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from tests.controller.client import FullControllerClient
+from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, web_job
 from tests.support.web import serving
 
 KEY = "0123456789abcdef"
@@ -104,3 +109,35 @@ async def test_app_id_cannot_select_another_endpoint(client: FullControllerClien
 async def test_digest_cannot_add_a_query() -> None:
     with pytest.raises(Invalid, match="invalid blob digest"):
         await BlobClient("http://127.0.0.1:1", "key").delete("http://127.0.0.1:1", "sha256:0?a=b", min_age_s=0)
+
+
+def test_only_a_discoverd_name_without_a_port_is_a_service() -> None:
+    addresses = ("https://a.discoverd", "https://a.discoverd:8443", "https://a.test", "unix:///a.discoverd")
+    assert [service_of(address) for address in addresses] == ["a", "", "", ""]
+
+
+async def test_unreachable_service_is_retried_until_the_deadline(instances: FakeInstances) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        instances.addresses, start_s = [silent.getsockname()], clock.monotonic_s()
+        async with FullControllerClient("http://controller.discoverd", KEY) as controller_client, asyncio.timeout(600):
+            with pytest.raises(Unavailable):
+                await controller_client.apps()
+    assert clock.monotonic_s() - start_s >= client_module.CONNECT_TIMEOUT_S
+
+
+async def test_ended_jobs_and_new_log_lines_are_returned_only_on_request(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await client.create_app(NewApp(name="shop"))
+    await asyncio.sleep(1)
+    labels = {"app": app.id, "type": ""}
+    await report_jobs(host, web_job("a", labels), web_job("b", labels, status="done"))
+    assert [job.id for job in await client.jobs("shop")] == ["a"]
+    assert {job.id for job in await client.jobs("shop", include_ended=True)} == {"a", "b"}
+    for id in "ab":
+        host.write_log(id, id)
+    async with asyncio.timeout(60):
+        assert [line.text async for line in client.job_log("shop", "a", is_following=False)] == ["a"]
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(2):
+            _ = [line async for line in client.job_log("shop", "a", is_following=True)]

@@ -154,3 +154,27 @@ async def test_status_gives_the_state_of_every_routed_name(run: AcmeCommand) -> 
         "skipped.test skipped not a public domain",
         "valid.org valid 9999-12-31 23:59 UTC renewal at 1970-01-02 00:00 UTC",
     ]
+
+
+async def test_incomplete_options_are_refused(run: AcmeCommand) -> None:
+    for line, message in {
+        **{
+            f"{ENABLE} --fallback-{name} mac": "directory is missing" for name in ("ca-file", "eab-kid", "eab-key-file")
+        },
+        f"{ENABLE} --directory=": "--directory is missing",
+        f"{ENABLE} --eab-key-file mac": "must be given together",
+        f"{ENABLE} --resolver=-a.test": "invalid DNS server",
+        "dns hook missing": "cannot read missing",
+        "dns hook hook --domain a..b": "invalid domain",
+    }.items():
+        assert message in await run(line, 64)
+    assert "not enabled" in await run("status")
+
+
+async def test_status_names_the_profile_fallback_and_hook(run: AcmeCommand) -> None:
+    await run(f"{ENABLE} --profile short --fallback-directory https://ca.test --resolver 2001:db8::1")
+    await run("dns hook hook")
+    settings, text = await run.settings(), " ".join((await run("status")).split())
+    assert (settings.resolver, settings.has_precheck) == (("2001:db8::1", 53), True)
+    assert f"CA: {acme.LETS_ENCRYPT} (profile short) Fallback: https://ca.test Terms: https://terms" in text
+    assert "DNS-01: hook, for the cluster's domain" in text

@@ -15,7 +15,7 @@ import pytest
 import zstandard
 
 from controller.admin.backup import archive
-from controller.admin.backup.encryption import encrypting
+from controller.admin.backup.encryption import decrypting, encrypting
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
 from controller.admin.backup.save import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
@@ -24,9 +24,10 @@ from controller.state.store import ControllerStore, encode
 from controller.types import Artifact, NewApp
 from discovery.client import Services
 from discovery.types import KeyValue
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
 from hostd.types import LayerRef, VolumeRecord
+from router.client import ROUTES_PREFIX
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery
@@ -212,3 +213,65 @@ def test_bad_recipient_is_refused_before_anything_is_written(tmp_path: Path, rec
         pass
     assert "MARKER" not in refusal.value.message
     assert (tmp_path / "backup").read_bytes() == b""
+
+
+def test_backup_omits_what_a_trashed_app_owns_but_not_what_refers_to_it() -> None:
+    kept = [
+        key_value(keyspace.app(APP_ID), encode({"meta": {"parent": DELETED_APP_ID}})),
+        key_value(keyspace.AUDIT_PREFIX + "1", PLATFORM_APP_ID.encode()),
+        key_value(ROUTES_PREFIX + "kept", encode({"owner": APP_ID})),
+    ]
+    omitted = [
+        key_value(keyspace.app(PLATFORM_APP_ID), encode({"meta": {"system": "true"}})),
+        key_value(keyspace.trashed_app(DELETED_APP_ID)),
+        key_value(keyspace.release(DELETED_APP_ID, "r")),
+        key_value(keyspace.deployment("d"), encode({"app_id": DELETED_APP_ID})),
+        key_value(keyspace.deployment_events("d") + "1"),
+        key_value(ROUTES_PREFIX + "omitted", encode({"owner": DELETED_APP_ID})),
+        key_value(keyspace.restore_journal(APP_ID)),
+        key_value("/bootstrap/bucket"),
+    ]
+    assert [record.key for record in portable_records(omitted + kept)] == [item.key for item in kept]
+
+
+def test_summary_counts_only_complete_dumps_and_altered_content_is_refused(backup: Path) -> None:
+    names = ("volumes/a/b/0", "volumes/a/b/1", "volumes/a/complete/0", "databases/a/dump/0", "databases/b/complete/0")
+    index = archive.BackupIndex(created_at=0, chunks=[archive.ArchiveChunk(name, 0, "") for name in names])
+    assert str(index) == "volumes: 2, blobs: 0, databases: 1"
+    content = zstandard.decompress(backup.read_bytes(), 2**20)
+    for altered, message in (
+        (content.replace(b"efgh", b"EFGH"), "do not match its index"),
+        (content[:1024] + bytes(1024), "index is missing"),
+    ):
+        backup.write_bytes(zstandard.compress(altered))
+        with pytest.raises(Invalid, match=message):
+            archive.verify(backup)
+
+
+def test_every_recipient_can_decrypt_and_errors_of_the_reader_are_kept(tmp_path: Path) -> None:
+    path, identities = tmp_path / "backup", [tmp_path / "a", tmp_path / "b"]
+    with path.open("wb") as file, encrypting(file, [create_age_identity(item) for item in identities]) as stream:
+        stream.write(bytes(300_000))
+    for identity, size_bytes in zip(identities, (1, 300_000), strict=True):
+        with pytest.raises(KeyError), decrypting(path, identity) as stream:
+            raise KeyError(len(stream.read(size_bytes)))
+    path.write_bytes(path.read_bytes()[:-1])
+    with pytest.raises(Invalid, match="cannot decrypt"), decrypting(path, identities[0]):
+        pass
+    path.write_text("-----BEGIN AGE ENCRYPTED FILE-----\n")
+    with pytest.raises(Invalid, match="is encrypted"), decrypting(path, None):
+        pass
+
+
+def test_encryption_fails_on_a_full_disk_with_any_private_key_or_without_age(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recipient = create_age_identity(tmp_path / "identity")
+    with Path("/dev/full").open("wb") as file:
+        with pytest.raises(OSError, match=r"encryption failed: .*no space"), encrypting(file, [recipient]) as stream:
+            stream.write(bytes(300_000))
+        with pytest.raises(Invalid, match="takes a public key"), encrypting(file, [recipient, "AGE-SECRET-KEY-1"]):
+            pass
+        monkeypatch.setenv("PATH", str(tmp_path))
+        with pytest.raises(Unavailable, match="not installed"), encrypting(file, ["ssh-ed25519 AAAA"]):
+            pass

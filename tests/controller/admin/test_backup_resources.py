@@ -9,22 +9,26 @@ import pytest
 from msgspec.structs import replace
 
 from controller.admin.backup import archive
+from controller.admin.backup.dumps import completion_entry
 from controller.admin.backup.inventory import inventory_values, restorable_inventory, switch_variables
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
-from controller.admin.backup.restore_resources import saved_inventory
+from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
+from controller.admin.rotate import ROTATION_UNFINISHED_KEY
 from controller.resources import records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
 from controller.state import keyspace
-from controller.state.store import encode
+from controller.state.store import ControllerStore, encode
+from controller.types import APPLIANCE_META_KEY, App, DeletedApp, NewApp
 from discovery.client import Services, Store
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.types import REDUNDANT_VOLUMES_KEY
-from router.client import internal_route_key
+from router.client import POLICIES_PREFIX, ROUTES_PREFIX, SETTINGS_KEY, internal_route_key
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
+from tests.controller.client import FullControllerClient
 from tests.support.memory_store import MemoryDiscovery
 
 
@@ -123,3 +127,74 @@ async def test_app_without_its_database_gets_no_jobs(clients: RootClients) -> No
     ]
     await ClusterRestore(clients).start_apps(job_records, {APP_ID})
     assert [item.key for item in (await clients.store.range(keyspace.DESIRED_PREFIX)).items] == [other_key]
+
+
+async def test_trashed_app_is_protected_from_the_restore_of_another_backup(clients: RootClients) -> None:
+    deleted = DeletedApp(app=App(id=APP_ID, name="shop"), deleted_at=1, deleted_by="", expires_in_s=1)
+    await clients.store.put(keyspace.trashed_app(APP_ID), encode(deleted))
+    await clients.store.put(IN_PROGRESS_KEY, b"another backup")
+    with pytest.raises(Conflict, match=r"including shop \(deleted\)"):
+        await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=False)
+
+
+async def test_restore_writes_sleep_states_last_and_leaves_the_platform_keys_alone(clients: RootClients) -> None:
+    sleep_key, policy_key = keyspace.sleep_state(APP_ID), POLICIES_PREFIX + APP_ID
+    keys = (
+        sleep_key,
+        policy_key,
+        SETTINGS_KEY,
+        ROTATION_UNFINISHED_KEY,
+        "/bootstrap/controller-key",
+        keyspace.deployment_lock(APP_ID),
+    )
+    await ClusterRestore(clients).write_records([BackupRecord(key, b"{}") for key in keys])
+    await ClusterRestore(clients).start_apps([], [APP_ID])
+    items = sorted((await clients.store.range("/")).items, key=lambda item: item.mod_revision)
+    assert [item.key for item in items if item.key in keys] == [policy_key, sleep_key]
+
+
+async def test_restore_deletes_database_servers_but_no_other_system_app(
+    clients: RootClients, client: FullControllerClient, store: ControllerStore
+) -> None:
+    await store.create_app(App(id="router-id", name="router", meta={"system": "true"}))
+    await store.create_app(App(id="db-id", name="db", meta={"system": "true", APPLIANCE_META_KEY: "redis"}))
+    await client.create_app(NewApp(name="shop"))
+    keys = (store_keys.patroni_prefix("db-id") + "leader", store_keys.config_key("db-id"), internal_route_key(1))
+    for key in keys:
+        await store.raw.put(key, b"{}")
+    await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=True)
+    assert [app.name for app in await store.apps()] == ["router"]
+    assert [
+        key for key in (*keys, keyspace.TOMBSTONES_PREFIX, ROUTES_PREFIX) if (await store.raw.range(key)).items
+    ] == []
+
+
+async def test_volume_policies_are_restored_for_one_app_or_for_all(clients: RootClients) -> None:
+    policies = {f"{id}.{name}": VolumeBackupPolicy(app_id=id, name=name, interval_s=60) for id in "ab" for name in "xy"}
+    saved, inventory = Inventory(volume_policies=policies), InventoryStore(clients.store)
+    newer = {"a.x": replace(policies["a.x"], interval_s=90)}
+    await inventory.update(lambda current: current.volume_policies.update(newer))
+    await inventory.update(lambda current: add_resource(current, "detached", {}))
+    app_restore = AppResourceRestore(clients, App(id="a", name="shop"), saved, "backup", ())
+    for name in ("detached", "purged"):
+        with pytest.raises(Conflict, match="removed during the restore"):
+            await app_restore.attach({name: "REDIS_URL"})
+    await app_restore.attach({})
+    assert (await inventory.read()).volume_policies == newer | {"a.y": policies["a.y"]}
+
+    cluster_restore = ClusterResourceRestore(
+        clients, [BackupRecord(*item) for item in inventory_values(saved).items()], ()
+    )
+    await cluster_restore.create()
+    await cluster_restore.finish()
+    assert (await inventory.read()).volume_policies == policies
+
+
+async def test_copied_password_is_outdated_unless_its_variable_is_overridden(clients: RootClients) -> None:
+    saved = Inventory()
+    own, other = (add_resource(saved, id, {id: "REDIS_URL"}).database.logins[0].password for id in "ab")
+    add_resource(saved, "c", {"a": "SECOND_URL"})
+    app_restore = AppResourceRestore(
+        clients, App(id="a", name="shop"), saved, "backup", [completion_entry(name) for name in "abc"]
+    )
+    assert app_restore.outdated_variables({"REDIS_URL": own, "COPY": own, "OTHER": other}) == ["COPY"]

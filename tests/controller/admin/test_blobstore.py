@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
+import io
+import sys
 
 import msgspec
 import pytest
@@ -16,9 +19,10 @@ from controller.state.bucket import read_bucket
 from controller.state.store import encode
 from controller.types import App, BucketAccess
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
+from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.types import Node
-from tests.controller.admin.stand_ins import StandInCluster, digest_of
+from tests.controller.admin.stand_ins import MemoryBlobStore, StandInCluster, digest_of
 
 
 @pytest.fixture
@@ -104,3 +108,39 @@ async def test_blobs_move_to_a_bucket_and_back(
         instance.failure = None
         assert (await run("disks")).endswith("Blobs are on the nodes' disks: 3 blobs.\n")
         assert (deployed[-1], instance.bucket) == (None, set())
+
+
+async def test_bucket_keys_are_prompted_for_and_each_cluster_gets_its_own_prefix(
+    stand_ins: StandInCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr(sys, "stdin", io.StringIO(" id \n" * 2))
+    monkeypatch.setattr(getpass, "getpass", lambda _: " secret ")
+    ca_file = stand_ins.run_dir / "tls/services/blobstore/ca.pem"
+    first, second = (blobstore.read_bucket_access("http://b.s3.test", "eu", path) for path in (ca_file, None))
+    assert (first.access_key_id, first.secret_access_key) == ("id", "secret")
+    assert (first.ca_pem.strip(), second.ca_pem) == (ca_file.read_text().strip(), "")
+    assert first.prefix != second.prefix
+    for url, message in (("http://b.s3.test", "no access key"), ("https:///b", "URL"), ("http://[::1]/b", "localhost")):
+        with pytest.raises(Invalid, match=message):
+            blobstore.read_bucket_access(url, "eu", None)
+
+
+async def test_evacuate_command_makes_one_copy_and_skips_a_blob_that_is_collected_meanwhile(
+    cluster: StandInCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    class CollectingBlobStore(MemoryBlobStore):
+        async def put(self, request: RequestContext) -> None:
+            await super().put(request)
+            source.blobs = dict(self.blobs)
+
+    source, targets = await cluster.add_blob_store("a", b"1", b"2"), {id: CollectingBlobStore() for id in "bc"}
+    for id, target in targets.items():
+        await cluster.add_service("blobstore", id, target.rows())
+    assert await asyncio.to_thread(blobstore.main, ["--run-dir", str(cluster.run_dir), "evacuate", "a"]) == 0
+    assert sorted(len(target.blobs) for target in targets.values()) == [0, 1]
+    await evacuate(cluster.clients, "a")
+    await blobstore.move_to_disks(await cluster.clients.blobstore(), digest_of(b"deleted"))
+    await blobstore.BlobLocation(cluster.clients).use_disks(abandon_bucket=False)
+    assert capsys.readouterr().out == "Copying 2 blobs from a to the other nodes.\n"

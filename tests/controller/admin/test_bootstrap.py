@@ -14,22 +14,47 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
+from starlette.responses import Response
 
+from controller.admin import rootcommand
 from controller.admin.bootstrap import actions, ports, secrets
-from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, parse_domain, router_ports
-from controller.admin.bootstrap.steps import BootstrapManifest, DeployApp, RunApp, WaitStep, parse_manifest, substitute
+from controller.admin.bootstrap.command import (
+    MANIFEST_PATH,
+    StepPrinter,
+    bootstrap,
+    bootstrap_command,
+    parse_domain,
+    router_ports,
+)
+from controller.admin.bootstrap.steps import (
+    AppPlan,
+    BootstrapManifest,
+    DeployApp,
+    GenRandom,
+    GenTlsCert,
+    LogStep,
+    RunApp,
+    WaitStep,
+    parse_manifest,
+    substitute,
+)
 from controller.admin.domain import current_settings, set_domain
 from controller.daemon import read_settings
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
+from controller.state.store import encode
+from controller.types import ProcessType
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
+from discovery.wire.http.server import RequestContext, application, listen_tcp
 from discovery.wire.http.sync_client import certificate_pin
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types import Job, JobSpec
+from hostd.types import Job, JobSpec, Port
 from router.client import Routes
+from tests.controller.admin.stand_ins import StandInCluster, as_endpoints
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_controller_with
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until
@@ -360,3 +385,75 @@ def test_help_and_argument_errors_work_without_hostd() -> None:
     assert "hostd bootstrap --domain example.test" in help_text
     invalid_run = subprocess.run([*command, "--domain", "a b"], capture_output=True, text=True, check=False)
     assert (invalid_run.returncode, invalid_run.stdout) == (64, "")
+
+
+async def test_wait_step_needs_the_expected_status_or_a_connection(stand_ins: StandInCluster, host: FakeHost) -> None:
+    requests = []
+
+    async def respond(request: RequestContext) -> Response:
+        requests.append((request.raw.headers["Host"], request.raw.url.query))
+        return Response(status_code=418)
+
+    bootstrapper, step = await actions.Bootstrapper.open(stand_ins.clients), WaitStep(id="wait", timeout_s=0.15)
+    async with listen_tcp(
+        application("web", "1", as_endpoints([("GET", "/up", respond, None)])), "127.0.0.1", 0
+    ) as port:
+        url = f"http://127.0.0.1:{port}/up?a=1"
+        await bootstrapper.run_step(replace(step, url=url, host="web.test", status=418), print)
+        assert requests == [("web.test", "a=1")]
+        await bootstrapper.run_step(replace(step, tcp=f"127.0.0.1:{port}"), print)
+        for fields, message in (
+            ({"url": url}, ": 418$"),
+            ({"service": "web"}, "no instances"),
+            ({"tcp": "127.0.0.1:1"}, "not ready"),
+        ):
+            with pytest.raises(StepFailed, match=message):
+                await bootstrapper.run_step(replace(step, **fields), print)
+
+
+async def test_first_job_is_reported_with_its_log_and_jobs_are_stopped_on_every_node(stand_ins: StandInCluster) -> None:
+    def run_app(*args: str) -> RunApp:
+        web = ProcessType(args=args, ports=(Port(service="api"),))
+        return RunApp(id="api", app=AppPlan(name="api", image="system", processes={"web": web}, scale={"web": 2}))
+
+    one, two = await stand_ins.add_host("one"), await stand_ins.add_host("two")
+    bootstrapper = await actions.Bootstrapper.open(stand_ins.clients)
+    with pytest.raises(StepFailed, match="exited with status 3\n  cannot find module"):
+        await bootstrapper.run_step(run_app("crash", "3"), print)
+    output = await bootstrapper.run_step(run_app("up-after", "1"), print)
+    assert len(one.up_jobs()) == 2
+    async with stand_ins.clients.node("two") as host:
+        for id in (output["id"], "other"):
+            await host.start(JobSpec(id=id, layers=LAYERS, args=("serve",), labels={"app": id}))
+    await bootstrapper.stop_all(output["id"])
+    assert (one.up_jobs(), two.stops) == ([], [output["id"]])
+
+
+async def test_command_options_skip_the_steps_hide_the_key_and_print_json(
+    discovery: MemoryDiscovery,
+    host: FakeHost,
+    raw_store: Store,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def run(*options: str, status: int = 0) -> str:
+        args = [f"--run-dir={discovery.directory}", f"--manifest={path}", "--default-domain=Own.test", *options]
+        assert await asyncio.to_thread(rootcommand.run, bootstrap_command, args) == status
+        return capsys.readouterr().out
+
+    monkeypatch.delenv("CLUSTER_DOMAIN", raising=False)
+    steps = (
+        GenRandom(id="controller-key", is_shown=True),
+        GenTlsCert(id="controller-cert", hosts=("a.test",)),
+        LogStep(id="log", text="{{cluster.domain}} {{controller-key.value}}"),
+    )
+    (path := tmp_path / "manifest.json").write_bytes(encode(BootstrapManifest(steps=steps)))
+    assert (await run("--check"), await raw_store.get("/bootstrap/cluster")) == ("", None)
+    await run("--no-steps", status=70)
+    events = [msgspec.json.decode(line) for line in (await run("--json")).splitlines()]
+    assert [event["state"] for event in events] == ["start", "info", "done"] * 3
+    key, text = events[1]["text"], await run("--hide-key")
+    assert events[7]["text"] == f"own.test {key}"
+    assert (key in text, "pin: " in text, len(text.splitlines())) == (False, True, 4)
+    assert await run("--no-steps") == ""

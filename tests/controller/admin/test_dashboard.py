@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from controller.admin import domain
-from controller.admin.bootstrap.dashboard import DASHBOARD_PROBLEM_KEY, claim_names
+from controller.admin.bootstrap.dashboard import DASHBOARD_PROBLEM_KEY, claim_names, release_names
 from controller.edge.dashboard import dashboard_origins
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewRoute
@@ -88,3 +88,11 @@ async def test_older_route_keeps_the_host_name(store: ControllerStore, client: F
     with pytest.raises(RouteExists):
         await domain.set_dashboard_domain(store.raw, "")
     assert await dashboard_origins(store) == (f"https://{SEPARATE_DOMAIN}",)
+
+
+async def test_restore_frees_the_names_of_the_dashboard_and_reports_its_absence(store: ControllerStore) -> None:
+    await claim_names(store, SYSTEM_APP, DOMAIN)
+    assert [route.https_redirect for route in await Routes(store.raw).list(SYSTEM_APP.id)] == ["on"]
+    await release_names(store)
+    assert (await routed_names(store), [app.name for app in await store.apps()]) == ([], ["shop"])
+    assert await store.raw.get(DASHBOARD_PROBLEM_KEY)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import json
+from collections.abc import Callable, Sequence
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from controller.admin.backup.records import saved_settings
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.state import validation
 from controller.state.store import ControllerStore, encode
-from controller.types import NewApp, NewRoute
+from controller.types import App, NewApp, NewRoute
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable
@@ -22,7 +23,7 @@ from hostd.client import NodeRecords
 from hostd.types import Node
 from router.client import Certificates, Routes, host_names, read_settings
 from router.errors import RouteExists
-from router.types import EdgeSettings
+from router.types import EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
 from tests.support.memory_store import MemoryDiscovery
@@ -145,3 +146,49 @@ def test_backup_without_settings_replaces_only_the_domain() -> None:
     records = [BackupRecord("/bootstrap/cluster", encode({"domain": "old.test"}))]
     current = EdgeSettings(domain="new.test", previous_domains=("older.test",), has_http3=True)
     assert saved_settings(records, current) == EdgeSettings(domain="old.test", has_http3=True)
+
+
+async def test_default_route_moves_unless_it_redirects_to_its_new_name(store: ControllerStore) -> None:
+    await store.raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
+    await store.create_app(App(id="id", name="shop"))
+    route = Route(id="a", kind="http", domain=f"shop.{DOMAIN}", service="shop-web", owner="id")
+    for item in (route, replace(route, id="b", path="/old", redirect_host=f"shop.{NEW_DOMAIN}")):
+        await Routes(store.raw).add(item)
+    for name, routed, previous in (
+        (NEW_DOMAIN, DOMAIN, (DOMAIN,)),
+        ("third.test", "third.test", (DOMAIN, NEW_DOMAIN)),
+        (DOMAIN, DOMAIN, (NEW_DOMAIN, "third.test")),
+    ):
+        await domain.set_domain(store.raw, name)
+        assert [item.domain for item in await Routes(store.raw).list()] == [f"shop.{routed}"] * 2
+        assert (await read_settings(store.raw)).previous_domains == previous
+
+
+async def test_commands_print_dns_records_and_json(
+    discovery: MemoryDiscovery, store: ControllerStore, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def run(main: Callable[[list[str]], int], line: str, status: int = 0) -> str:
+        assert await asyncio.to_thread(main, ["--run-dir", str(discovery.directory), *line.split()]) == status
+        return capsys.readouterr().out
+
+    await run(domain.main, "", 69)
+    await store.raw.put("/bootstrap/cluster", encode({"domain": DOMAIN}))
+    await NodeRecords(store.raw).add(Node(id="a", address="192.0.2.7"))
+    await store.create_app(App(id="id", name="dashboard", meta={"system": "true"}))
+    assert "a domain of your own" in await run(domain.main, "")
+    assert "DNS records" not in await run(domain.main, "set a.localhost")
+    for line in ("dashboard", "dashboard admin.test --reset"):
+        await run(domain.main, line, 64)
+    assert (await run(domain.main, "dashboard Admin.test")).endswith(
+        "at https://admin.test\nIt needs these DNS records:\n  admin.test.  A  192.0.2.7\n"
+    )
+    assert json.loads(await run(domain.main, "--json"))["previous_domains"] == [DOMAIN]
+    assert "admin.test" not in await run(domain.main, "dashboard --reset")
+
+    assert (await run(router_settings.main, "trust cloudflare")).split()[2:4] == ["cloudflare", "HTTP/3:"]
+    await run(router_settings.main, "trust 10.0.0.1 10.0.0.1/32")
+    assert "off" in await run(router_settings.main, "http3 off")
+    assert json.loads(await run(router_settings.main, "--json")) == {
+        "trusted_proxies": ["10.0.0.1/32"],
+        "has_http3": False,
+    }

@@ -2,31 +2,50 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from controller.admin.backup.archive import ArchiveChunk, BackupIndex
-from controller.admin.backup.restore_app import AppRestore, SavedApp
+from controller.admin.backup.restore_app import AppRestore, RestoreJournal, SavedApp
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
 from controller.scheduler import ports
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
-from controller.types import AutoscaleRule, Deployment, NewApp, NewDeployment, NewRoute, ProcessType, RouteChange
+from controller.types import (
+    REPOSITORY_KEY_PREFIX,
+    App,
+    Artifact,
+    AutoscaleRule,
+    Deployment,
+    Formation,
+    NewApp,
+    NewDeployment,
+    NewRoute,
+    ProcessType,
+    RouteChange,
+    Schedule,
+    ScheduleRun,
+)
 from discovery.client import Services, Store
-from discovery.types import Delete
+from discovery.types import Delete, Put
+from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
-from hostd.types import Node, Port, VolumeMount
+from hostd.types import NODES_PREFIX, JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
 from router import client as router
-from router.types import AppPolicy, EdgeSettings
+from router.types import AppPolicy, CertificateRecord, EdgeSettings, Route
+from tests.controller.admin.stand_ins import StandInCluster, digest_of
+from tests.controller.admin.test_save_and_restore import RELEASE, SHOP
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -213,3 +232,200 @@ async def test_route_options_policy_and_certificates_are_restored(
     assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]
     revisions = {item.key: item.mod_revision for item in (await raw_store.range("/router/")).items}
     assert revisions[router.CERTIFICATES_PREFIX + "shop.example"] < revisions[router.route_key(route)]
+
+
+DATA = VolumeRecord(app_id=SHOP.id, app_name="shop", name="data", id="0" * 16, host_id="two", state="ready")
+DATA_KEY, RELEASE_KEY = keyspace.volume(SHOP.id, "data"), keyspace.release(SHOP.id, RELEASE.id)
+ROUTE = Route(id="r", kind="http", domain="shop.example", service="shop-web", owner=SHOP.id)
+
+
+async def put_values(cluster: StandInCluster, values: Mapping[str, object]) -> None:
+    await cluster.store.txn([], [Put(key, encode(value)) for key, value in values.items()])
+
+
+async def stored_values(cluster: StandInCluster, prefix: str, into: Any = object) -> list[Any]:
+    return await ControllerStore(cluster.store).list_of(prefix, into)
+
+
+def backup_of(cluster: StandInCluster, values: Mapping[str, object], *entries: str) -> AppBackup:
+    """Return a backup with `SHOP`, its release and `values`, for a cluster in which no controller reacts."""
+    values = {keyspace.app(SHOP.id): SHOP, RELEASE_KEY: RELEASE, **values}
+    return AppBackup(cluster.clients, [BackupRecord(key, encode(value)) for key, value in values.items()], entries)
+
+
+async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_and_secrets(
+    stand_ins: StandInCluster,
+) -> None:
+    id, host = SHOP.id, await stand_ins.add_host("one")
+    for app_id in (id, "other"):
+        await stand_ins.clients.host.start(JobSpec(id=app_id, layers=LAYERS, args=("serve",), labels={"app": app_id}))
+    schedule = Schedule(name="a", cron_expression="0 0 * * *", args=("x",), app_id=id, due_at=1)
+    removed = {
+        keyspace.release(id, "newer"): replace(RELEASE, id="newer"),
+        keyspace.formation(id, "newer"): {},
+        keyspace.schedule(id, "b"): {},
+        keyspace.sleep_state(id): {},
+        router.POLICIES_PREFIX + id: {},
+        router.route_key(ROUTE): ROUTE,
+    }
+    kept = {keyspace.release_number(id): 9, keyspace.webhook(id): "newer", REPOSITORY_KEY_PREFIX + id: {"bundles": []}}
+    await put_values(stand_ins, {**removed, **kept, keyspace.app(id): replace(SHOP, team_id="new", release_id="newer")})
+    saved = {
+        keyspace.app(id): replace(SHOP, team_id="old", allowed_clients=("revoked",)),
+        keyspace.schedule(id, "a"): replace(schedule, wait_reason="x", runs=(ScheduleRun(due_at=1, state="running"),)),
+        keyspace.webhook(id): "older",
+        keyspace.log_drains(id): "drains",
+        REPOSITORY_KEY_PREFIX + id: {"bundles": [{"digest": digest_of(b"lost")}]},
+        DATA_KEY: DATA,
+    }
+    started_at = clock.now_s()
+
+    repository, volume = await backup_of(stand_ins, saved).restore()
+
+    assert ("git repository" in repository, "volume reset data" in volume, host.stops) == (True, True, [id])
+    assert replace(await ControllerStore(stand_ins.store).app("shop"), updated_at=0) == replace(SHOP, team_id="new")
+    assert [key for key in (*removed, keyspace.restore_journal(id)) if await stand_ins.store.get(key)] == []
+    for key, value in {**kept, keyspace.log_drains(id): "drains"}.items():
+        assert await stored_values(stand_ins, key) == [value]
+    (restored,) = await stored_values(stand_ins, keyspace.schedules(id), Schedule)
+    assert (restored.due_at > started_at, replace(restored, due_at=1)) == (True, schedule)
+
+
+async def test_volume_is_placed_by_tags_then_by_its_current_node_then_by_its_origin(stand_ins: StandInCluster) -> None:
+    for id in ("one", "two"):
+        await stand_ins.add_host(id)
+    await put_values(
+        stand_ins, {NODES_PREFIX + id: Node(id=id, address="", tags={"disk": "ssd"}) for id in ("down", "one")}
+    )
+    for current, tags, host_id, obsolete_copies in (
+        (replace(DATA, host_id="down"), {}, "two", {}),
+        (replace(DATA, host_id="one", state="missing"), {}, "one", {}),
+        (
+            replace(DATA, obsolete_copies={"moved": "down"}),
+            {"disk": "ssd"},
+            "one",
+            {"moved": "down", DATA.name_on_host: "two"},
+        ),
+    ):
+        web = ProcessType(volumes=(VolumeMount(name=f"{SHOP.id}.data", path="/data"),), tags=tags)
+        release = replace(RELEASE, processes={"web": web, "worker": ProcessType(tags={"gpu": "yes"})})
+        await put_values(stand_ins, {DATA_KEY: current})
+        await backup_of(stand_ins, {DATA_KEY: DATA, RELEASE_KEY: release}, "volumes/shop/data").restore()
+        (volume,) = await stored_values(stand_ins, DATA_KEY, VolumeRecord)
+        assert (volume.host_id, volume.state, volume.obsolete_copies) == (host_id, "ready", obsolete_copies)
+
+
+async def test_only_a_committed_restore_of_the_same_backup_and_an_unchanged_app_is_resumed(
+    stand_ins: StandInCluster,
+) -> None:
+    backup, key, app = backup_of(stand_ins, {}), keyspace.restore_journal(SHOP.id), {keyspace.app(SHOP.id): SHOP}
+    journal = RestoreJournal(backup_id=backup.saved_app().backup_id, is_committed=True)
+    values: Mapping[str, object]
+    for values in (
+        {**app, key: replace(journal, is_committed=False)},
+        {**app, key: replace(journal, backup_id="other")},
+        {key: journal},
+    ):
+        await put_values(stand_ins, values)
+        with pytest.raises(Conflict, match="app shop exists"):
+            await backup.restore(may_overwrite=False)
+    await put_values(stand_ins, {**app, key: journal, keyspace.deployment_lock(SHOP.id): {}})
+    with pytest.raises(Conflict, match="modified before its restore finished"):
+        await backup.restore(may_overwrite=False)
+    await stand_ins.store.delete(keyspace.deployment_lock(SHOP.id))
+    assert await backup.restore(may_overwrite=False) == []
+
+
+async def test_restore_refuses_a_taken_route_a_lost_slug_and_a_moving_volume(stand_ins: StandInCluster) -> None:
+    blog, nested = App(id="blog-id", name="blog"), replace(ROUTE, domain=f"a.blog.{DOMAIN}")
+    layer = LayerRef(digest=digest_of(b"slug"), size_bytes=1, url="https://blobstore.discoverd/slug")
+    slug = {
+        RELEASE_KEY: replace(RELEASE, artifact_ids=("s",)),
+        keyspace.artifact("s"): Artifact(id="s", kind="image", layers=(layer,)),
+    }
+    await put_values(
+        stand_ins,
+        {
+            keyspace.app(SHOP.id): replace(SHOP, release_id="newer"),
+            keyspace.app(blog.id): blog,
+            router.route_key(ROUTE): replace(ROUTE, id="b", owner=blog.id),
+        },
+    )
+    for backup, message in (
+        (backup_of(stand_ins, {router.route_key(ROUTE): ROUTE}), "now routed to app blog"),
+        (backup_of(stand_ins, {router.route_key(nested): nested}), "default domain of app blog"),
+        (backup_of(stand_ins, slug), "lacks the slug"),
+    ):
+        with pytest.raises(Conflict, match=message):
+            await backup.restore()
+
+    blob_store = await stand_ins.add_blob_store("one")
+    backup = backup_of(stand_ins, slug, f"blobs/{layer.digest[7:]}", f"blobs/{digest_of(b'of another app')[7:]}")
+    assert await backup.new_restore().run(backup.read_entries(), await stand_ins.clients.blobstore()) == []
+    assert list(blob_store.blobs) == [layer.digest]
+    assert await stored_values(stand_ins, keyspace.release_number(SHOP.id)) == [RELEASE.number]
+    assert "slug" in (await backup_of(stand_ins, slug).restore())[0]
+
+    await put_values(
+        stand_ins,
+        {
+            DATA_KEY: replace(DATA, move=VolumeMove(host_id="one", id="1" * 16)),
+            keyspace.volume(SHOP.id, "logs"): replace(DATA, name="logs"),
+        },
+    )
+    with pytest.raises(Conflict, match="is being moved"):
+        await backup_of(stand_ins, {}).restore()
+
+
+async def test_certificate_is_restored_unless_it_expired_or_a_better_one_exists(stand_ins: StandInCluster) -> None:
+    key = router.CERTIFICATES_PREFIX + ROUTE.domain
+    own = CertificateRecord(
+        name=ROUTE.domain,
+        source="custom",
+        certificate="",
+        private_key="",
+        issuer="",
+        issued_at=0,
+        expires_at=8e9,
+        owner=SHOP.id,
+    )
+    internal, acme = replace(own, source="cluster_ca", owner="", expires_at=9e9), replace(own, source="acme", owner="")
+    for saved, current, is_restored in (
+        (acme, internal, True),
+        (own, replace(acme, expires_at=7e9), True),
+        (own, replace(own, expires_at=7e9), True),
+        (own, acme, False),
+        (own, replace(own, owner="other", expires_at=7e9), False),
+        (replace(own, expires_at=1), internal, False),
+        (replace(own, owner="other"), internal, False),
+        (replace(own, name="other.example"), internal, False),
+        (replace(acme, name="other.example"), internal, False),
+    ):
+        await put_values(stand_ins, {key: current})
+        await backup_of(stand_ins, {router.route_key(ROUTE): ROUTE, key: saved}).restore()
+        assert await stored_values(stand_ins, router.CERTIFICATES_PREFIX, CertificateRecord) == [
+            saved if is_restored else current
+        ]
+
+
+async def test_records_of_other_apps_and_releases_are_not_restored(stand_ins: StandInCluster) -> None:
+    default = replace(ROUTE, domain="shop.old.test", certificate="certificate", private_key="key")
+    values = {
+        "/bootstrap/cluster": {"domain": "old.test"},
+        router.route_key(default): default,
+        router.route_key(ROUTE): replace(ROUTE, owner="other"),
+        keyspace.volume("other", "data"): replace(DATA, app_id="other"),
+        keyspace.formation(SHOP.id, "old"): Formation(app_id=SHOP.id, release_id="old", processes={"web": 1}),
+        keyspace.deployment("d"): Deployment(
+            id="d",
+            app_id="other",
+            old_release_id="",
+            new_release_id="",
+            status="running",
+            timeout_s=1,
+            old_processes={"web": 2},
+        ),
+    }
+    saved = backup_of(stand_ins, values).saved_app()
+    assert (saved.volumes, saved.formation().processes, saved.routes("old.test")) == ({}, {}, [default])
+    assert saved.routes("new.test") == [replace(ROUTE, domain="shop.new.test")]

@@ -7,6 +7,7 @@ import itertools
 import socket
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -18,10 +19,11 @@ from controller.admin.backup import restore
 from controller.admin.backup.save import BackupRecord
 from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
+from controller.cli import config
 from controller.client import ControllerClient
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import MemberReport
+from controller.resources.types import MemberReport, MemberRole
 from controller.state import keyspace
 from controller.state.store import encode
 from controller.types import Deployment
@@ -35,7 +37,9 @@ from tests.controller.admin.stand_ins import as_endpoints
 from tests.controller.admin.test_backup_resources import add_resource
 from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
 from tests.controller.fake_host import LAYERS
+from tests.controller.resources.test_primary import in_background
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.waiting import async_wait_until
 
 manifest = test_bootstrap.manifest
 READ_DEPLOYMENT = ControllerClient.deployment
@@ -282,3 +286,90 @@ async def test_restore_restarts_the_platform_with_the_domain_and_keys_of_the_bac
     assert [route.domain for route in await Routes(host.store).list()] == ["controller.saved.test"]
     assert (await read_settings(host.store)).domain == "saved.test"
     assert (await host.store.get("/bootstrap/artifact-old"), host.steps) == (None, [("configure", None)])
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_warns_about_certificates_that_it_cannot_replace(
+    host: RotatingHost, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.nodes = [replace(NODE, raft_role="external")]
+    await InventoryStore(host.store).update(lambda records: add_resource(records, "stopped", {}))
+    for id, prefixes in (("store-client", ("/a/",)), ("plain-job", ())):
+        spec = JobSpec(id=id, layers=LAYERS, args=("serve",), store_prefixes=prefixes)
+        host.jobs[id] = Job(spec=spec, host_id="one", status="running", host_ip="", created_at=0)
+    await rotate.rotate(host.run_dir)
+    external, job = [line for line in capsys.readouterr().out.splitlines() if line.startswith("Warning")]
+    assert ("external store" in external, "restart job store-client" in job) == (True, True)
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_old_keys_stay_recorded_if_the_rotation_is_interrupted_after_the_switch(host: RotatingHost) -> None:
+    async def take_lock_after_switch() -> None:
+        await async_wait_until("the old keys are recorded", lambda: host.store.get(rotate.PREVIOUS_SECRETS_KEY), 30)
+        await host.store.put(rotate.LOCK_KEY, b"other")
+
+    old_key = (await host.output("controller-key"))["value"]
+    with pytest.raises(Conflict, match="lost its lock"):
+        await asyncio.gather(rotate.rotate(host.run_dir), take_lock_after_switch())
+    stored = await host.store.get(rotate.PREVIOUS_SECRETS_KEY)
+    assert stored
+    assert msgspec.json.decode(stored.value)["controller-key"] == [old_key]
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_rotation_waits_for_every_member_and_a_primary_but_not_for_client_jobs(host: RotatingHost) -> None:
+    inventory = InventoryStore(host.store)
+    name = (await inventory.update(lambda records: add_resource(records, "orders", {}))).appliance
+
+    async def run_job(number: int, role: MemberRole | None) -> None:
+        appliance, id = (await inventory.read()).appliances[name], f"job-{number}"
+        env, labels = {"RESTART_REQUEST": appliance.restart_request}, {"app": appliance.id}
+        spec = JobSpec(id=id, layers=LAYERS, args=("serve",), env=env, labels=labels)
+        if role:
+            spec = replace(spec, store_prefixes=("/db/",))
+            await host.store.put(
+                store_keys.heartbeat_key(appliance.id, number), encode(MemberReport(job_id=id, role=role))
+            )
+        host.jobs[id] = Job(spec=spec, host_id="one", status="running", host_ip="", created_at=0)
+
+    async def current_step() -> str:
+        await asyncio.sleep(rotate.RELOAD_DELAY_S + 1)
+        return host.steps[-1][0]
+
+    await run_job(1, "primary")
+    await run_job(2, "standby")
+    await run_job(3, None)
+    async with in_background(rotate.rotate(host.run_dir)):
+        assert await current_step() == "trust"
+        await run_job(1, "primary")
+        assert await current_step() == "trust"
+        await run_job(1, "standby")
+        await run_job(2, "standby")
+        assert await current_step() == "trust"
+        await run_job(2, "primary")
+        assert await current_step() == "switch"
+
+
+@pytest.mark.usefixtures("without_apps")
+async def test_configure_cli_replaces_the_default_cluster_with_the_stored_keys(
+    host: RotatingHost, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refreshed: list[config.ClusterProfile] = []
+    monkeypatch.setattr(command, "refresh_cluster_profile", lambda profile, _: refreshed.append(profile))
+    monkeypatch.setenv("FLYNNRC", str(tmp_path / "flynnrc"))
+    old, other = (config.ClusterProfile(name=name, url=f"https://{name}.test") for name in ("default", "other"))
+    config.save(config.ClientConfig(default="other", clusters=(old, other)))
+    printer, manifest = command.StepPrinter(is_json=False), BootstrapManifest(steps=())
+    await command.bootstrap(
+        host.run_dir, "", printer, manifest=manifest, should_configure_cli=True, should_run_steps=False
+    )
+    expected = config.ClusterProfile(
+        name="default",
+        url="https://controller.lab.test",
+        key=(await host.output("controller-key"))["value"],
+        pin=(await host.output("controller-cert"))["pin"],
+        git_address="127.0.0.1:2222",
+        address="127.0.0.1",
+        host_socket=str(host.socket),
+    )
+    assert (config.load().find(""), config.load().find("other"), refreshed) == (expected, other, [expected])

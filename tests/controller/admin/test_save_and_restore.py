@@ -10,8 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from controller.admin.backup import archive, restore, save
-from controller.admin.backup.dumps import RootResourceClient
+from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
 from controller.admin.backup.restore_app import restore_app
+from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.errors import EngineFailed
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import CopySource, Inventory
@@ -20,7 +21,7 @@ from controller.state.store import ControllerStore, encode
 from controller.types import PUSH_KEY_PREFIX, App, Formation, Release
 from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
-from discovery.wire.errors import Conflict, Unavailable
+from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
 from hostd.types import NODES_PREFIX, Node, VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
@@ -221,3 +222,19 @@ async def test_app_that_cannot_be_replaced_now_is_left_unchanged(
     with pytest.raises(Conflict, match=message):
         await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
     assert (await shop.stand_ins.store.range("/")).items == items
+
+
+async def test_app_is_not_started_after_a_failed_load(shop: ShopCluster) -> None:
+    clients, entries = shop.stand_ins.clients, [completion_entry("orders")]
+    records = save.portable_records((await clients.store.range("/")).items)
+    cluster_restore = ClusterResourceRestore(clients, records, entries)
+    with pytest.raises(Conflict, match="added during the restore"):
+        await cluster_restore.create()
+    app_restore = AppResourceRestore(clients, SHOP, saved_inventory(records), "backup", entries)
+    with pytest.raises(Unavailable, match=r"not loaded \(bad page\)"):
+        await app_restore.load(iter([(dump_entry("orders"), iter([b"corrupt"]))]))
+    with pytest.raises(Invalid, match="changed while it was being read"):
+        await app_restore.load(iter(()))
+    await cluster_restore.load(dump_entry("orders"), iter([b"corrupt"]))
+    assert await cluster_restore.finish() == {SHOP.id: "database orders was not restored (bad page)"}
+    assert shop.api.changes[-1] == "DELETE /resources/orders"

@@ -13,21 +13,30 @@ from typing import Any
 import msgspec
 import pytest
 from msgspec.structs import replace
+from starlette.requests import Request
+from starlette.responses import Response
 
 from controller.alerts import channels
+from controller.alerts.debounce import ProblemDebouncer
+from controller.alerts.dispatcher import BACKLOG_MAX, AlertDispatcher
 from controller.alerts.problems import from_condition
-from controller.alerts.send import send
+from controller.alerts.send import build_email, send
 from controller.alerts.types import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
+from controller.apps.provisioning import AppProvisioner
 from controller.state import keyspace
+from controller.state.store import ControllerStore
 from discovery.client import Store
-from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.types import Condition
+from router.client import Routes
 from tests.controller.conftest import running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import running_loop
 from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, MailReceiver, hook_receiver, mail_receiver
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
+from tests.support.web import serving
 
 pytestmark = pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")  # aiosmtpd sets it itself
 DISK = Condition("disk", "The disk is full <!channel>.", "Free some space.")
@@ -159,3 +168,123 @@ async def test_silent_receiver_times_out_and_removal_leaves_nothing(
             await api.request("POST", "/alert-channels/silent/test")
     await api.request("DELETE", "/alert-channels/silent")
     assert not [item.key for item in (await raw_store.range("/")).items if "alert" in item.key]
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"url": "https:///a"},
+        {"url": "https://a:0"},
+        {"url": "ftp://a", "sender": "a@b", "recipients": ("a@b",)},
+        {"sender": "a@b"},
+        {"recipients": ("a@b",)},
+        {"username": "a"},
+        {"password": "a"},
+        {"url": "smtp://a", "sender": "a@b", "recipients": ("a@b",), "username": "a"},
+    ],
+)
+def test_each_unusable_setting_is_refused_on_its_own(fields: dict[str, Any]) -> None:
+    with pytest.raises(Invalid):
+        channels.validate_channel(replace(NewAlertChannel(name="a", url="https://a"), **fields))
+
+
+def test_resolved_mail_has_a_stable_id_and_no_advice() -> None:
+    channel = AlertChannel(id="1", name="a", url="smtp://a", sender="from@a.test", recipients=("b@b.test", "c@b.test"))
+    alert = Alert(id="7", event="ended", problem=replace(from_condition(DISK), started_at=60), created_at=0)
+    mail = build_email(SendRequest(channel=channel, alert=alert, cluster="c", dashboard_url="https://d"))
+    assert (mail["From"], mail["To"], mail["Message-ID"]) == ("from@a.test", "b@b.test, c@b.test", "<7@a.test>")
+    assert mail.get_content().strip().split("\n\n") == [
+        f"[c] Resolved: {DISK.message}",
+        "Started at 1970-01-01 00:01:00 UTC.",
+        "https://d",
+    ]
+
+
+class InProcessChannels(channels.AlertChannels):
+    """Channels that call the real sender without starting a Python process for each message."""
+
+    async def send(self, channel: AlertChannel, alert: Alert) -> SendResult:
+        return await asyncio.to_thread(send, SendRequest(channel=channel, alert=alert, cluster="c"))
+
+
+async def test_channels_are_unique_and_limited_and_removed_with_their_alerts(store: ControllerStore) -> None:
+    service = channels.AlertChannels(store, AppProvisioner(store, Routes(store.raw), ""))
+    new = mail_channel(MailReceiver(url="smtp://host"), skips_test=True)
+    for index in range(channels.CHANNELS_MAX):
+        info = await service.add(replace(new, name=str(index)))
+    assert (info.kind, info.destination, info.signing_secret) == ("email", "ops@example.test via smtp://host", "")
+    for name, reason in (("0", "exists"), ("more", "already 10"), ("/", "invalid")):
+        with pytest.raises(ServiceError, match=reason):
+            await service.add(replace(new, name=name))
+    stored = await store.get(keyspace.ALERT_CHANNELS_PREFIX + "0", AlertChannel)
+    assert stored
+    await store.raw.put(channels.alerts_prefix(stored[0]) + "a", b"{}")
+    await service.remove("0")
+    await service.record_health(*stored, "a late failure")
+    for prefix in (keyspace.ALERTS_PREFIX, keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX):
+        assert not (await store.raw.range(prefix)).items
+
+
+async def test_critical_alert_goes_first_but_does_not_block_the_others(store: ControllerStore) -> None:
+    service, debouncer = InProcessChannels(store, AppProvisioner(store, Routes(store.raw), "")), ProblemDebouncer()
+    problems = {problem.id: problem for problem in map(from_condition, (DISK, Condition("node-down", "")))}
+    for now_s in (0, 30):
+        debouncer.observe(problems, now_s)
+    async with hook_receiver() as hook:
+        hook.status = 300
+        await service.add(NewAlertChannel(name="a", url=hook.url, skips_test=True))
+        async with running_loop(AlertDispatcher(service, debouncer).run()):
+            await async_wait_until("one alert is refused", lambda: hook.refused_ids, 300)
+            hook.status = 200
+            await async_wait_until("both alerts arrive", lambda: len(hook.requests) == 2, 300)
+            await asyncio.sleep(2)
+    assert hook.events() == [("started", "disk"), ("started", "node-down")]
+    assert hook.refused_ids == [hook.requests[1][0]["webhook-id"]]
+
+
+async def test_webhook_keeps_its_path_and_query_and_never_falls_back_to_plain_text() -> None:
+    targets: list[tuple[str, str, str]] = []
+
+    async def respond(request: Request) -> Response:
+        targets.append((request.url.path, request.url.query, (await request.json())["cluster"]))
+        return Response(status_code=204)
+
+    async with serving(respond) as port:
+        urls = (f"http://127.0.0.1:{port}/a?b=c", f"http://127.0.0.1:{port}", f"https://127.0.0.1:{port}")
+        results = [await send_once(NewAlertChannel(name="a", url=url)) for url in urls]
+    assert [(result.is_delivered, bool(result.error)) for result in results] == [
+        (True, False),
+        (True, False),
+        (False, True),
+    ]
+    assert targets == [("/a", "b=c", "cluster.test"), ("/", "", "cluster.test")]
+
+
+class RefusingChannels(channels.AlertChannels):
+    """Channels whose receiver is down."""
+
+    attempt_count = 0
+
+    async def send(self, channel: AlertChannel, alert: Alert) -> SendResult:
+        self.attempt_count += 1
+        return SendResult(False, "down")
+
+
+async def test_failing_channel_backs_off_limits_its_backlog_and_stops_when_removed(store: ControllerStore) -> None:
+    service, debouncer = RefusingChannels(store, AppProvisioner(store, Routes(store.raw), "")), ProblemDebouncer()
+    await service.add(NewAlertChannel(name="a", url="http://a", skips_test=True))
+    with pytest.raises(Conflict):
+        await service.test("a")
+    assert "down" in (await service.describe_all())[0].error
+    service.attempt_count = 0
+    problems = [from_condition(Condition("cron-failed", "", subject=str(index))) for index in range(BACKLOG_MAX + 2)]
+    debouncer.observe({problem.id: problem for problem in problems}, 0)
+    async with running_loop(AlertDispatcher(service, debouncer).run()):
+        await asyncio.sleep(30)
+        assert (service.attempt_count, (await service.describe_all())[0].pending_count) == (3, BACKLOG_MAX + 2)
+        debouncer.observe({}, 1000)
+        await asyncio.sleep(2)
+        assert (await service.describe_all())[0].pending_count == BACKLOG_MAX
+        await service.remove("a")
+        await asyncio.sleep(30)
+        assert service.attempt_count == 3

@@ -2,23 +2,44 @@
 
 from __future__ import annotations
 
+import asyncio
+from typing import Any
+
 import pytest
 from msgspec.structs import replace
 
 from controller.alerts.debounce import ProblemDebouncer
-from controller.alerts.problems import failed_deploys, from_condition, merge_by_id
-from controller.alerts.types import NodeList, Problem
-from controller.ci.types import Delivery
+from controller.alerts.monitor import ProblemMonitor, current_problems
+from controller.alerts.nodes import NodeChecker, describe_nodes, set_draining
+from controller.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
+from controller.alerts.types import NodeJob, NodeList, NodeUsage, Problem
+from controller.ci.types import Delivery, DeliveryQueue
 from controller.state import keyspace
-from controller.state.store import ControllerStore
-from controller.types import App, Deployment, Event, NewDeployment, NewSchedule, Scale
+from controller.state.store import ControllerStore, encode
+from controller.types import (
+    App,
+    Deployment,
+    Event,
+    NewDeployment,
+    NewSchedule,
+    RestartPlan,
+    Scale,
+    Schedule,
+    ScheduleRun,
+)
+from discovery.client import Services
+from discovery.types import Delete
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
-from hostd.types import Condition, Node
+from hostd.types import PROBLEMS_PREFIX, Condition, Node, NodeReport
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, DEPLOYMENT
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 
@@ -134,3 +155,140 @@ def test_debouncing(kind: str, is_inherited: bool, present_s: range, expected_s:
             is_reported = not is_reported
             message_times_s.append(now_s)
     assert message_times_s == expected_s
+
+
+def test_id_identifies_the_incident_and_the_worst_severity_wins() -> None:
+    base = Condition("app-waiting", "A.", app="shop")
+    first, later = from_condition(base, "1"), from_condition(Condition("app-failing", "B.", app="renamed"), "1")
+    for order, message in (((first, later, first), "A. B."), ((later, first), "B. A.")):
+        assert merge_by_id(order) == {first.id: replace(later, message=message)}
+    assert (
+        len(
+            {
+                from_condition(replace(base, **{field: "x"})).id
+                for field in ("kind", "node", "app", "subject", "message")
+            }
+        )
+        == 5
+    )
+    assert from_condition(replace(base, hint="a\nb")).hint == "a b"
+
+
+def test_failed_deploy_lasts_until_another_one_finishes_and_names_its_last_job() -> None:
+    apps = {APP.id: replace(APP, release_id="r1")}
+    failed = replace(DEPLOYMENT, status="failed", error="crashed.", created_at=2, finished_at=3)
+    others = [replace(failed, status="complete", created_at=1), replace(DEPLOYMENT, created_at=4)]
+    jobs = [
+        web_job(id, {"release": release}, ended_at=index)
+        for index, (id, release) in enumerate((("a", "r2"), ("b", "r2"), ("c", "r1")))
+    ]
+    (problem,) = failed_deploys(
+        apps, [failed, *others], {APP.id: Delivery(event="push", state="deployed", received_at=9)}, jobs
+    )
+    assert (problem.message, problem.job_id, problem.log_at) == ("The last deploy of app shop failed: crashed.", "b", 3)
+    assert "restart" not in problem.hint
+    restart = replace(failed, old_processes={"web": 1}, restart=RestartPlan(job_ids=()))
+    for meta, advice in (({}, "`flynn -a shop restart`."), ({"system": "true"}, "`make up` again.")):
+        (problem,) = failed_deploys({APP.id: replace(apps[APP.id], meta=meta)}, [restart], {}, [])
+        assert problem.message.startswith("The last restart")
+        assert problem.hint.endswith(advice)
+    assert not list(failed_deploys(apps, [replace(failed, old_release_id="r0")], {}, []))
+
+
+@pytest.mark.parametrize(
+    ("states", "outcomes"),
+    [
+        (["running"], []),
+        (["done", "failed"], []),
+        (["running", "failed"], ["failed: x."]),
+        (["missed", "done"], ["was missed: x."]),
+    ],
+)
+def test_last_finished_run_decides_whether_a_schedule_fails(states: list[Any], outcomes: list[str]) -> None:
+    runs = tuple(ScheduleRun(due_at=0, state=state, reason="x") for state in states)
+    schedule = Schedule(name="a", cron_expression="", args=(), app_id=APP.id, due_at=0, runs=runs)
+    assert [item.message.partition("shop ")[2] for item in failed_runs({APP.id: APP}, [schedule])] == outcomes
+
+
+async def test_monitor_follows_stored_conditions_and_finished_webhook_deploys(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async def kinds() -> list[str]:
+        await asyncio.sleep(2)
+        return [problem.kind for problem in await current_problems(store)]
+
+    await store.create_app(APP)
+    failed = Delivery(event="push", action="deploy", state="failed")
+    deliveries = failed, replace(failed, action="review", state="deployed"), replace(failed, state="running")
+    await store.raw.put(keyspace.webhook_queue(APP.id), encode(DeliveryQueue(deliveries=deliveries)))
+    async with tracking(store, host) as state, running_loop(ProblemMonitor(store, *state, "").run()):
+        assert await kinds() == ["leader", "deploy-failed"]
+        await store.raw.put(PROBLEMS_PREFIX + "a", encode([Condition("disk", "")]))
+        assert await kinds() == ["leader", "disk", "deploy-failed"]
+        await store.raw.txn([], [Delete(PROBLEMS_PREFIX + "a"), Delete(keyspace.webhook_queue(APP.id))])
+        assert await kinds() == ["leader"]
+
+
+async def test_node_list_has_usage_and_active_jobs_and_a_failing_check_is_reported(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await report_jobs(host, web_job("a", started_at=5), web_job("b", status="done"))
+    async with tracking(store, host) as (_, hosts), Services(host.discoverd) as services:
+        checker = NodeChecker(store, hosts, "")
+        async with running_loop(checker.run()):
+            await set_draining(store, "one", True)
+            (node,) = (await describe_nodes(store, hosts)).nodes
+            assert node.usage
+            assert (node.state, node.usage.disk_bytes, node.usage.disk_percent) == ("draining", 2**40, 0)
+            assert node.jobs == (
+                NodeJob(id="a", app="shop", type="web", state="starting", started_at=5, pin_reason=""),
+            )
+            host.conditions = (Condition("disk", "full"),)
+            await asyncio.sleep(3)
+            await services.deregister("hostd", "one")
+            for kinds in (["disk"], ["disk", "monitor"]):
+                await asyncio.sleep(45)
+                assert [finding.kind for finding in checker.findings or ()] == kinds
+
+
+def test_only_a_crash_loop_names_the_last_failed_job_of_its_type() -> None:
+    jobs = [
+        web_job("a", ended_at=1),
+        web_job("b", {"type": "worker"}, ended_at=2),
+        web_job("c", {"app": "other"}, ended_at=3),
+    ]
+    conditions = [Condition(kind, "", app="shop", node="one", subject="web") for kind in ("app-failing", "app-waiting")]
+    assert [(item.node, item.job_id, item.log_at) for item in from_conditions(conditions, {APP.id: APP}, jobs)] == [
+        ("one", "a", 1),
+        ("one", "", 0),
+    ]
+
+
+async def test_new_finding_is_rechecked_soon_and_usage_alone_causes_no_event(
+    store: ControllerStore, discovery: MemoryDiscovery
+) -> None:
+    report = NodeReport(
+        host_id="one", version="1", disk_bytes=200, disk_free_bytes=150, memory_bytes=10, memory_available_bytes=4
+    )
+
+    class ReportingHost(FakeHost):
+        async def report(self, _: RequestContext) -> NodeReport:
+            return report
+
+    host = ReportingHost("one", discovery.directory, discovery.address)
+    host.lost_nodes = (Node(id="two", address="10.0.0.2"),)
+    async with host.serve(), host.register(), tracking(store, host) as (_, hosts):
+        checker = NodeChecker(store, hosts, "")
+        async with running_loop(checker.run()):
+            assert [finding.kind for finding in checker.findings or ()] == ["node-unreachable"]
+            host.lost_nodes = ()
+            await asyncio.sleep(8)
+            assert checker.findings == []
+            report = replace(report, disk_free_bytes=100)
+            for delay_s, percent in ((15, 25), (20, 50)):
+                await asyncio.sleep(delay_s)
+                (node,) = (await describe_nodes(store, hosts)).nodes
+                assert (node.version, node.address) == ("1", "127.0.0.1")
+                assert node.usage == NodeUsage(disk_bytes=200, disk_percent=percent, memory_bytes=10, memory_percent=60)
+    await set_draining(store, "one", True)
+    assert [event.object_id for event in await store.list_of(keyspace.EVENTS_PREFIX, Event)] == ["", "", "one"]

@@ -5,11 +5,17 @@ from __future__ import annotations
 import asyncio
 
 from controller.api import changes
+from controller.daemon import ControllerDaemon
 from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace
+from controller.types import NewJob
 from discovery.client import Services, Store
 from hostd.client import NodeRecords
 from router.client import LOAD_PREFIX
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import running_app
+from tests.controller.fake_host import FakeHost
+from tests.controller.resources.test_primary import in_background
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -34,3 +40,26 @@ async def test_change_of_an_app_reaches_only_its_clients(raw_store: Store, disco
         await async_wait_until("the initial notices, which reach all clients, are over", wakes_only_its_clients)
         for task in tasks:
             task.cancel()
+
+
+async def test_feed_announces_jobs_shared_records_and_samples(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app, topics = await running_app(client, host, 1), list[str]()
+
+    async def follow() -> None:
+        async for notice in controller.backend.changes.notices(app.id):
+            topics.append(notice.topic)
+
+    async with in_background(follow()):
+        await asyncio.sleep(changes.TOPIC_INTERVALS_S["sample"] + 2)
+        assert topics.count("sample") in (1, 2)
+        assert "usage" not in topics
+        for change in (
+            controller.backend.directory.add_team("a"),
+            client.run_job(app.id, NewJob(args=("serve",))),
+        ):
+            topics.clear()
+            await change
+            await asyncio.sleep(2)
+            assert "state" in topics

@@ -17,9 +17,11 @@ from controller.daemon import ControllerDaemon
 from controller.state.registries import change_registry
 from controller.types import (
     BUILD_COMMAND,
+    POSTDEPLOY_PURPOSE,
     PULL_COMMAND,
     RELEASE_COMMAND,
     REVIEW_TEMPLATE_META_KEY,
+    STAGED_ON_META_KEY,
     NewApp,
     NewArtifact,
     NewDeployment,
@@ -31,7 +33,7 @@ from controller.types import (
 from discovery.wire.errors import Forbidden
 from hostd.types import LayerRef, Port, VolumeMount
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import PUSH_KEY, new_release
+from tests.controller.conftest import PUSH_KEY, new_release, running_app
 from tests.controller.fake_host import DIGEST, FakeHost
 
 LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
@@ -159,3 +161,41 @@ async def test_push_key_deletes_only_review_apps(
     with pytest.raises(Forbidden):
         await push_client.delete_app(parent.id)
     assert await client.apps() == [parent]
+
+
+async def test_push_key_cannot_extend_a_job_or_stage_settings(
+    client: FullControllerClient, push_client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await client.create_app(NewApp(name="new"))
+    release = await new_release(client, app)
+    slug = await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
+    build = NewJob(
+        args=BUILD_COMMAND,
+        inherits_env=False,
+        artifact_ids=release.artifact_ids,
+        is_detached=True,
+        volumes=(VolumeMount(name="build-cache", path="/cache"),),
+        labels={"purpose": "build"},
+    )
+    script = NewJob(args=("seed",), release_id=release.id, is_detached=True, labels={"purpose": POSTDEPLOY_PURPOSE})
+    changes = {
+        "is_detached": False,
+        "has_tty": True,
+        "working_dir": "/a",
+        "user": "a",
+        "inherits_env": True,
+        "artifact_ids": (slug.id,),
+    }
+    for job in (
+        *(replace(build, **{name: value}) for name, value in changes.items()),
+        replace(script, env={"A": "b"}),
+        replace(script, args=RELEASE_COMMAND, labels={"purpose": "release"}),
+    ):
+        with pytest.raises(Forbidden):
+            await push_client.run_job(app.id, job)
+    await push_client.run_job(app.id, script)
+    with pytest.raises(Forbidden):
+        await push_client.create_release(app.id, NewRelease(artifact_ids=(), meta={STAGED_ON_META_KEY: ""}))
+    deployed = await running_app(client, host, 1)
+    with pytest.raises(Forbidden):
+        await push_client.run_job(deployed.id, replace(script, release_id=deployed.release_id))

@@ -58,3 +58,16 @@ def test_error_has_the_position_and_not_the_value(text: bytes, message: str) -> 
     with pytest.raises(Invalid, match=message) as error:
         parse_config(text, "f")
     assert "hunter2" not in error.value.message + error.value.hint
+
+
+def test_first_merged_mapping_wins_and_modes_are_octal() -> None:
+    text = b"{env: {<<: [{A: 1}, {A: 2, B: =}]}, routes: null, processes: {a: {files: [{path: /a, mode: 0640}]}}}"
+    config = parse_config(text, "f")
+    assert (config.env, config.routes, config.processes["a"].files[0].mode) == ({"A": "1", "B": "="}, (), 0o640)
+    for text, message in (
+        (b"routes: a", "a list"),
+        (b"name: [a]", "single value"),
+        (b"env: {A: a, [B]: b}", "mapping"),
+    ):
+        with pytest.raises(Invalid, match=message):
+            parse_config(text, "f")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
 import pytest
@@ -9,13 +10,13 @@ from msgspec.structs import replace
 
 from controller.appconfig.diff import diff, for_app, resolve
 from controller.appconfig.document import parse_config
-from controller.appconfig.planning import plan
-from controller.appconfig.snapshot import AppSnapshot
-from controller.appconfig.types import PRUNABLE_SECTIONS, AppConfig, ProcessConfig
+from controller.appconfig.planning import RESTART_META_KEY, plan
+from controller.appconfig.snapshot import AppSnapshot, exported_config, target_release
+from controller.appconfig.types import PRUNABLE_SECTIONS, AppConfig, ProcessConfig, SourceConfig
 from controller.resources.types import ResourceInfo
-from controller.types import App, ProcessType, Release
+from controller.types import App, AutoscaleRule, ProcessType, Release
 from discovery.wire.errors import Invalid
-from hostd.types import VolumeMount
+from hostd.types import Resources, SecretFile, VolumeMount
 from router.types import Route
 
 
@@ -138,3 +139,160 @@ def test_plan_notes_what_it_keeps_or_reuses() -> None:
     ):
         with pytest.raises(Invalid, match=message):
             plan(snapshot, config(text))
+
+
+NEW_APP = AppSnapshot(app=App(id="", name="shop"), domain="c.test")
+DEPLOYED_APP = AppSnapshot(
+    app=App(id="1", name="shop", release_id="r"),
+    domain="c.test",
+    counts={"web": 2},
+    release=Release(
+        id="r",
+        app_id="1",
+        number=1,
+        artifact_ids=("a",),
+        env={"A_URL": "a"},
+        processes={"web": ProcessType()},
+        meta={"source.digest": "same"},
+    ),
+    routes=[Route(id="1", kind="http", owner="1", service="shop-web", domain="shop.c.test")],
+)
+
+
+@pytest.mark.parametrize(
+    ("digest", "variable", "is_built"),
+    [
+        ("same", "A", False),
+        ("other", "A", True),
+        ("same", "APP_BASE", True),
+        ("same", "DOCKERFILE_PATH", True),
+        ("", "APP_BASE", False),
+    ],
+)
+def test_source_is_built_if_it_or_its_build_settings_changed(digest: str, variable: str, is_built: bool) -> None:
+    wanted = config(f"env: {{{variable}: x}}\n" + ("source: {directory: .}" if digest else ""))
+    assert plan(DEPLOYED_APP, wanted, source_digest=digest).deploys_source == is_built
+
+
+@pytest.mark.parametrize(
+    ("text", "has_default_route", "domains"),
+    [
+        ("{}", True, [""]),
+        ("{}", False, []),
+        ("processes: {web: {command: a}}", True, [""]),
+        ("processes: {worker: {command: a}, clock: }", True, []),
+        ("routes: [{domain: A.test}]", False, ["a.test"]),
+    ],
+)
+def test_only_a_web_app_without_routes_gets_the_default_one(
+    text: str, has_default_route: bool, domains: list[str]
+) -> None:
+    wanted = replace(config(text), source=SourceConfig(image="a"))
+    for snapshot in (NEW_APP, DEPLOYED_APP):
+        result = plan(snapshot, wanted, prune=["routes"], has_default_route=has_default_route)
+        assert [route.domain for route in result.target.routes] == domains
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("routes: [{certificate: a}]", "not part of"),
+        ("routes: [{private_key: a}]", "not part of"),
+        ("routes: [{service: other-web}]", "does not belong"),
+        ("processes: {web: {autoscale: {min_count: 2, max_count: 1}}}", "invalid range"),
+        ("deploy_timeout_s: 3601", "out of range"),
+        ("deploy_timeout_s: 0", "out of range"),
+        ("sleep_after_s: 2592001", "out of range"),
+        ("resources: {A_URL: {provider: redis}}", "also sets"),
+        ("resources: {PATH: {provider: redis}}", "resources.PATH"),
+        ("resources: {B_URL: {provider: redis, memory_bytes: 1}}", "resources.B_URL"),
+        ("resources: {B_URL: {provider: postgres, volume_bytes: 2G}}", "whole server"),
+        (
+            "{processes: {web: {volumes: [{name: a, path: /a}]}}, volume_backups: {a: {interval_s: 1}}}",
+            "volume_backups.a",
+        ),
+    ],
+)
+def test_invalid_change_of_a_deployed_app_is_refused(text: str, message: str) -> None:
+    with pytest.raises(Invalid, match=message):
+        plan(DEPLOYED_APP, config(text), prune=["env"])
+
+
+def test_plan_reports_early_postponed_and_unfinished_steps() -> None:
+    for text, is_early in (
+        ("processes: {web: {count: 0}}", True),
+        ("processes: {a: {count: 0, command: a}}", False),
+        ("deploy_timeout_s: 1", True),
+        ("deploy_timeout_s: 3600", True),
+        ("sleep_after_s: 1", False),
+    ):
+        assert plan(DEPLOYED_APP, config(text)).has_early_changes == is_early
+    wanted = config("processes: {web: {autoscale: {min_count: 1, max_count: 2}}}")
+    assert not plan(NEW_APP, wanted).target.processes["web"].autoscale
+    assert plan(NEW_APP, replace(wanted, source=SourceConfig(image="a"))).target.processes["web"].autoscale
+    interrupted = dataclasses.replace(DEPLOYED_APP, app=replace(DEPLOYED_APP.app, meta={RESTART_META_KEY: "r"}))
+    assert [
+        change.path for change in plan(interrupted, config("review_apps: {is_enabled: false, template: x}")).changes
+    ] == ["jobs"]
+    with pytest.raises(Invalid, match="the limit is"):
+        plan(NEW_APP, AppConfig(name="shop", env={"A": "a" * 110_000}))
+
+
+def test_export_has_every_setting_and_applying_it_changes_nothing() -> None:
+    web = ProcessType(
+        args=("a",),
+        command=("c",),
+        entrypoint=("e",),
+        hostname="h",
+        files=(SecretFile(path="/f"),),
+        resources=Resources(memory_bytes=2**28),
+        initial_count=1,
+    )
+    own = ResourceInfo(
+        name="own",
+        provider="postgres",
+        state="ready",
+        appliance="",
+        is_dedicated=True,
+        memory_bytes=2**30,
+        volume_bytes=2**31,
+        attachments={"shop": "B_URL"},
+    )
+    snapshot = dataclasses.replace(
+        DEPLOYED_APP,
+        app=replace(
+            DEPLOYED_APP.app,
+            deploy_timeout_s=7,
+            meta={"review.template": "2", "review.copy": "own", "build.memory_bytes": str(2**30)},
+        ),
+        app_names={"2": "staging"},
+        release=replace(DEPLOYED_APP.release, processes={"web": web}, meta={"image.reference": "nginx"}),
+        routes=[
+            replace(DEPLOYED_APP.routes[0], certificate="pem", private_key="pem"),
+            Route(id="2", kind="tcp", service="x"),
+        ],
+        resources=[own, replace(own, name="shared", is_dedicated=False, attachments={"shop": "C_URL", "x": "X_URL"})],
+        autoscale_rules=[AutoscaleRule(app_id="1", type="web", min_count=1, max_count=3)],
+        sleep_after_s=60,
+        has_access_log=True,
+    )
+    expected = """
+source: {image: nginx}
+env: {A_URL: a}
+processes:
+  web: {count: 2, command: [c], entrypoint: [e], hostname: h, files: [{path: /f}], limits: {memory_bytes: 256M},
+        ports: [{service: shop-web}], autoscale: {min_count: 1, max_count: 3}}
+resources:
+  B_URL: {provider: postgres, is_dedicated: true, memory_bytes: 1G, volume_bytes: 2G}
+  C_URL: {provider: postgres, name: shared}
+routes: [{}]
+review_apps: {template: staging, copy_data: B_URL}
+sleep_after_s: 60
+deploy_timeout_s: 7
+build_memory_bytes: 1G
+has_access_log: true
+"""
+    assert exported_config(snapshot) == config(expected)
+    result = plan(snapshot, config(expected), prune=PRUNABLE_SECTIONS)
+    assert (result.changes, result.notes) == ([], [])
+    assert target_release(snapshot, result.target).processes == snapshot.release.processes

@@ -14,14 +14,18 @@ from controller.state.store import ControllerStore
 from controller.types import (
     POSTDEPLOY_PURPOSE,
     STAGED_ON_META_KEY,
+    App,
     AppSetup,
+    AppSetupResult,
     NewApp,
     NewDeployment,
     NewJob,
     NewRelease,
     ProcessType,
+    Release,
 )
 from discovery.wire.errors import Conflict, Forbidden, Invalid
+from hostd.types import VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY, running_app
 from tests.controller.fake_host import FakeHost
@@ -127,3 +131,22 @@ async def test_setup_cannot_evade_the_limits(
     await store.change_app(app.id, lambda app: replace(app, release_id=release.id))
     with pytest.raises(Invalid, match="the limit is"):
         await pusher.set_up_app(app.id, setup)
+
+
+async def test_setup_at_the_limits_respects_process_settings_and_is_summarized(
+    pusher: FullControllerClient, store: ControllerStore
+) -> None:
+    mounts = (VolumeMount(name="1.data", path="/data"),)
+    processes = {"a": ProcessType(initial_count=0, volumes=mounts), "b": ProcessType(is_singleton=True, volumes=mounts)}
+    await store.create_app(App(id="1", name="shop", release_id="r"))
+    await store.create_release(
+        Release(id="r", app_id="1", number=0, artifact_ids=(), env={"OWN": "a"}, processes=processes)
+    )
+    setup = AppSetup(
+        defaults={"OWN": "b", "MODE": "b"}, generated=("KEY",), required={"OWN": ""}, counts=dict.fromkeys("abcd", 4)
+    )
+    summary = ("Default values: MODE", "Generated secrets: KEY", "Already set: OWN", "Formation: a=0, b=1, c=4, d=4")
+    assert await pusher.set_up_app("1", setup) == AppSetupResult(summary=summary)
+    assert (await store.releases("1"))[0].processes["c"].volumes == mounts
+    await pusher.set_up_app("1", AppSetup(is_postdeploy_done=True))
+    assert await pusher.set_up_app("1", setup) == AppSetupResult(summary=summary, is_postdeploy_done=True)

@@ -56,3 +56,12 @@ def test_references_to_resources_expand_to_placeholders() -> None:
     new = NewJob(args=BUILD_COMMAND, env={"APP_ENV": '{"A": "${{DATABASE_URL.password}}:${{DATABASE_URL.port}}"}'})
     job = builds.complete_build_job(new, MIB, {"DATABASE_URL": "postgres://user:secret@host:5432/name"})
     assert json.loads(job.env["APP_ENV"]) == {"A": "build:1"}
+
+
+def test_unknown_node_size_and_separate_variables_have_usable_defaults() -> None:
+    assert [builds.memory_limit_bytes(size, 0) for size in (0, MIB)] == [2048 * MIB, MIB]
+    assert [builds.placeholder(name, "x") for name in ("PGHOST", "PGPORT", "PGUSER")] == [
+        builds.PLACEHOLDER_HOST,
+        "1",
+        "build",
+    ]

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from controller.apps import cron
 from controller.apps.cron import Cron, ScheduleStore, build_schedule, next_due_at, with_run
+from controller.apps.jobs import AppJobs
 from controller.daemon import ControllerDaemon
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.state import keyspace
@@ -19,9 +20,11 @@ from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
+from tests.controller.apps.test_jobs import app_with_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
@@ -221,3 +224,92 @@ async def test_manual_run_overlaps_no_other_run_and_keeps_the_due_time(
         await schedules.run_now(app, schedule.name, controller.jobs)
     advance_hours(1)
     assert (await wait_for_runs(controller, "running", wait_reason="has not ended")).due_at == schedule.due_at
+
+
+@pytest.mark.parametrize(
+    ("expression", "job_id", "now_s", "due_s"),
+    [
+        ("0 4 * * *", "j", 7200, 100800),
+        ("0 4 * * *", "j", 3600, 14400),
+        ("0 4 * * *", "", 7200, 14400),
+        ("@hourly", "j", 14000, 14400),
+        ("@hourly", "j", 14390, 18000),
+    ],
+)
+def test_small_step_back_of_the_clock_does_not_repeat_a_run(
+    expression: str, job_id: str, now_s: float, due_s: float
+) -> None:
+    schedule = build_schedule(replace(HOURLY_SCHEDULE, cron_expression=expression), APP, 1e6)
+    assert (
+        cron.corrected_due_at(with_run(schedule, ScheduleRun(due_at=14400, state="done", job_id=job_id)), now_s)
+        == due_s
+    )
+
+
+async def test_schedules_are_limited_and_not_overwritten_from_a_stale_copy(store: ControllerStore) -> None:
+    app, schedules = await store.create_app(APP), ScheduleStore(store)
+    for index in range(cron.SCHEDULES_MAX):
+        schedule = await schedules.add(app, replace(HOURLY_SCHEDULE, name=str(index), timeout_s=1))
+    with pytest.raises(Invalid, match="already has"):
+        await schedules.add(app, HOURLY_SCHEDULE)
+    await schedules.remove(app, schedule.name)
+    with pytest.raises(Conflict):
+        await schedules.record(schedule, ScheduleRun(due_at=0, state="done"))
+
+
+@pytest.mark.parametrize(
+    ("command", "end", "reasons"),
+    [
+        ("launch-error", {}, ["no layer"] * 2),
+        ("invalid-spec", {}, ["the job spec is invalid"]),
+        ("serve", {"status": "crashed"}, ["its node went down"]),
+        ("serve", {"status": "done", "exit_status": 0, "is_stop_requested": True}, ["it was stopped"]),
+    ],
+)
+async def test_only_a_failed_launch_is_repeated_on_another_node(
+    advance_hours: AdvanceClock,
+    store: ControllerStore,
+    host: FakeHost,
+    command: str,
+    end: dict[str, Any],
+    reasons: list[str],
+) -> None:
+    app, schedules = await app_with_code(store), ScheduleStore(store)
+    await schedules.add(app, replace(HOURLY_SCHEDULE, args=(command,)))
+    advance_hours(1)
+    other_host = FakeHost("two", host.run_dir / "two", host.discoverd)
+    async with (
+        other_host.serve(),
+        other_host.register(),
+        tracking(store, host) as (desired, hosts),
+        running_loop(Cron(store, desired, hosts, AppJobs(store, hosts)).run()),
+    ):
+        await asyncio.sleep(2)
+        await report_jobs(host, *(replace(job, **end) for job in host.up_jobs()))
+        await asyncio.sleep(5)
+    (schedule,) = await schedules.list_schedules(app)
+    assert [(run.state, run.reason) for run in schedule.runs] == [("failed", reason) for reason in reasons]
+
+
+async def test_cron_pauses_after_a_clock_jump(
+    advance_hours: AdvanceClock, store: ControllerStore, host: FakeHost
+) -> None:
+    await ScheduleStore(store).add(await app_with_code(store), HOURLY_SCHEDULE)
+    async with (
+        tracking(store, host) as (desired, hosts),
+        running_loop(Cron(store, desired, hosts, AppJobs(store, hosts)).run()),
+    ):
+        advance_hours(1)
+        await asyncio.sleep(cron.CLOCK_JUMP_PAUSE_S - 2)
+        assert not host.starts
+        await asyncio.sleep(5)
+    assert [(spec.has_stdin, spec.labels["schedule"]) for spec in host.starts] == [(False, "cleanup")]
+
+
+async def test_refused_manual_run_is_recorded_as_failed(store: ControllerStore, host: FakeHost) -> None:
+    app, schedules = await app_with_code(store), ScheduleStore(store)
+    await schedules.add(app, replace(HOURLY_SCHEDULE, args=("invalid-spec",)))
+    async with tracking(store, host) as (_, hosts):
+        with pytest.raises(Invalid):
+            await schedules.run_now(app, "cleanup", AppJobs(store, hosts))
+    assert [run.state for run in (await schedules.list_schedules(app))[0].runs] == ["failed"]

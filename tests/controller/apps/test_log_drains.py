@@ -2,15 +2,32 @@
 
 from __future__ import annotations
 
-import pytest
+import asyncio
 
-from controller.apps.log_drains import DRAINS_MAX, check_drain
+import pytest
+from msgspec.structs import replace
+
+from controller.apps.log_drains import (
+    DRAINS_MAX,
+    add_drain,
+    check_drain,
+    describe,
+    list_drains,
+    remove_drain,
+    report_failures,
+)
 from controller.daemon import ControllerDaemon
-from controller.types import NewApp, NewLogDrain
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from controller.state.store import ControllerStore
+from controller.types import LogDrainInfo, NewApp, NewLogDrain
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
-from hostd.types import LOG_DRAINS_PREFIX
+from discovery.wire.http.server import Endpoint, RequestContext
+from hostd.types import LOG_DRAINS_PREFIX, PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
+from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import running_loop, tracking
+from tests.controller.state.test_store import APP
+from tests.support.memory_store import MemoryDiscovery
 
 
 @pytest.mark.parametrize(
@@ -45,3 +62,87 @@ async def test_drains_hide_secrets_and_end_with_their_app(controller: Controller
         assert all(item.key.startswith(LOG_DRAINS_PREFIX) for item in items if b"hunter2" in item.value)
         await http.request("DELETE", "/apps/shop?purge")
         assert not (await controller.store.raw.range(LOG_DRAINS_PREFIX)).items
+
+
+def test_drain_is_connected_only_if_every_reporting_node_is() -> None:
+    drain = LogDrain(id="1", app_id="", url="https://a.test?secret")
+    good = LogDrainProgress(has_connected=True, sent_line_count=1, pending_bytes=2, dropped_bytes=3)
+    assert describe(drain, {"a": good, "b": replace(good, error="refused"), "c": None}) == LogDrainInfo(
+        id="1",
+        url="https://a.test/***",
+        state="failing",
+        errors={"b": "refused"},
+        missing_nodes=("c",),
+        sent_line_count=2,
+        pending_bytes=4,
+        dropped_bytes=6,
+    )
+    assert describe(drain, {"a": good, "b": None}).state == "connected"
+    assert describe(drain, {"a": good, "b": LogDrainProgress()}).state == describe(drain, {}).state == "connecting"
+
+
+async def test_only_valid_and_distinct_drains_of_existing_apps_are_stored(store: ControllerStore) -> None:
+    new = NewLogDrain(url="http://a:65535")
+    first, second = await asyncio.gather(
+        add_drain(store, "", new), add_drain(store, "", replace(new, headers={"A": "b"}))
+    )
+    for app_id, refused, reason in (
+        ("", new, "already has"),
+        ("deleted", new, "their app"),
+        ("", replace(new, ca_pem="x"), "not encrypted"),
+        ("", replace(new, ca_pem="x" * 2**15), "larger"),
+        ("", replace(new, headers={"A:": "b"}), "header"),
+        ("", NewLogDrain(url="syslog+tls://a", headers={"A": "b"}), "no headers"),
+    ):
+        with pytest.raises(ServiceError, match=reason):
+            await add_drain(store, app_id, refused)
+    await remove_drain(store, "", first.id)
+    assert [drain.id for drain in (await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]))[0]] == [second.id]
+    await remove_drain(store, "", second.id)
+    assert not (await store.raw.range(LOG_DRAINS_PREFIX)).items
+
+
+async def test_failing_drains_are_problems_until_they_are_removed(
+    store: ControllerStore, discovery: MemoryDiscovery
+) -> None:
+    progress: dict[str, LogDrainProgress] = {}
+
+    class ShippingHost(FakeHost):
+        def endpoints(self) -> list[Endpoint]:
+            return [*super().endpoints(), Endpoint("GET", "/log-drains", self.drains, "")]
+
+        async def drains(self, _: RequestContext) -> dict[str, LogDrainProgress]:
+            return progress
+
+    async def problems() -> dict[str, Condition]:
+        await asyncio.sleep(35)
+        return {item.subject: item for items in await store.list_of(PROBLEMS_PREFIX, list[Condition]) for item in items}
+
+    await store.create_app(APP)
+    host = ShippingHost("one", discovery.directory, discovery.address)
+    async with (
+        host.serve(),
+        host.register(),
+        tracking(store, host) as (_, hosts),
+        running_loop(report_failures(store, hosts)),
+    ):
+        own, shared, good = [
+            (await add_drain(store, app_id, NewLogDrain(url=f"https://{name}/secret"))).id
+            for app_id, name in ((APP.id, "a"), ("", "b"), ("", "c"))
+        ]
+        progress.update(dict.fromkeys((own, shared), LogDrainProgress(error="refused")))
+        progress[good] = LogDrainProgress(has_connected=True)
+        found = await problems()
+        assert {id: (item.app, item.message) for id, item in found.items()} == {
+            own: ("shop", "node one cannot send the logs of shop to https://a/***: refused"),
+            shared: ("", "node one cannot send the logs of all apps to https://b/***: refused"),
+        }
+        assert "-a shop" in found[own].hint
+        assert "--all-apps" in found[shared].hint
+        assert [(info.state, info.missing_nodes) for info in await list_drains(store, hosts, "")] == [
+            ("failing", ("two",)),
+            ("connected", ("two",)),
+        ]
+        for app_id, id in ((APP.id, own), ("", shared), ("", good)):
+            await remove_drain(store, app_id, id)
+        assert (await problems(), await list_drains(store, hosts, "")) == ({}, [])

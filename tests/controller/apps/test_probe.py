@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import closing
 
 import pytest
@@ -140,3 +141,52 @@ async def test_sleeping_app_needs_its_workers_but_no_web_job() -> None:
 async def test_only_a_limited_number_of_3xx_responses_is_followed(status: int, redirects: int) -> None:
     result, requests = await probe(b"HTTP/1.1 %d x\r\nLocation: /loop#top\r\n\r\n" % status)
     assert (result.status, requests.count(b"GET /loop ")) == (status, redirects)
+
+
+@pytest.mark.parametrize(
+    ("types", "expected"), [("clock web", "web"), ("release worker sync", "sync"), ("release", "web")]
+)
+async def test_stopped_app_names_the_type_to_scale(types: str, expected: str) -> None:
+    release = replace(RELEASE, processes=dict.fromkeys(types.split(), ProcessType()))
+    formation = Formation(app_id="a", release_id="r", processes={})
+    assert await probe_release(release, formation, jobs=[], routes=[], urls=[], is_asleep=False) == AppProbe(
+        stopped_type=expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("check", "is_listening", "tcp_service", "error"),
+    [
+        (HealthCheck(kind="tcp"), False, "web", "the connection was refused"),
+        (HealthCheck(kind="http", path="/api"), True, "web", "no response in 20 s"),
+        (HealthCheck(kind="command"), True, "other", "no response in 20 s"),
+        (HealthCheck(kind="command"), True, "web", ""),
+    ],
+)
+async def test_silence_is_accepted_only_from_a_port_with_another_protocol(
+    check: HealthCheck, is_listening: bool, tcp_service: str, error: str
+) -> None:
+    spec = JobSpec(
+        id="j",
+        layers=(),
+        args=(),
+        ports=(Port(service="web", check=check),),
+        labels={"app": "a", "release": "r", "type": "web"},
+    )
+    url = RouteUrl(route_id="1", url="https://shop.test/api")
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if is_listening:
+            server.listen()
+        job = Job(
+            spec=spec, host_id="h", status="running", is_up=True, host_ip="127.0.0.1", ports=(server.getsockname()[1],)
+        )
+        routes = [Route(id="1", kind="http", service="web"), Route(id="2", kind="tcp", service=tcp_service)]
+        formation = Formation(app_id="a", release_id="r", processes={"web": 1})
+        result = await probe_release(RELEASE, formation, jobs=[job], routes=routes, urls=[url], is_asleep=False)
+    assert result == (AppProbe(url=url, path="/api", error=error) if error else AppProbe())
+
+
+async def test_port_without_a_url_need_not_speak_http() -> None:
+    assert await probe(OK, HealthCheck(kind="tcp"), route_ids="") == (AppProbe(), b"")
+    assert (await probe(b"220 mail\r\n", route_ids=""))[0] == AppProbe()

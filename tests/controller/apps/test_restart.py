@@ -2,15 +2,31 @@
 
 from __future__ import annotations
 
-import pytest
+import asyncio
 
+import pytest
+from msgspec.structs import replace
+
+from controller.apps.restart import plan_restart
 from controller.errors import AppJobNotFound, DeploymentInProgress, NothingToRestart
-from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Scale
+from controller.types import (
+    App,
+    AppChange,
+    AppJob,
+    Formation,
+    NewApp,
+    NewDeployment,
+    NewJob,
+    ProcessType,
+    RestartPlan,
+    Scale,
+)
 from discovery.wire.errors import Invalid
 from tests.controller.apps.test_rollout import min_jobs_up, wait_finished
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.state.test_store import RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -87,3 +103,41 @@ async def test_invalid_targets_are_refused(client: FullControllerClient, host: F
     for target, error in (("wbe", AppJobNotFound), (one_off.id, Invalid), ("web", NothingToRestart)):
         with pytest.raises(error):
             await client.restart(app.id, target)
+
+
+def test_plan_counts_each_job_of_a_global_type_in_the_current_release() -> None:
+    release = replace(RELEASE, processes={"agent": ProcessType(is_global=True)})
+    formation = Formation(app_id="a", release_id="r1", processes={"agent": 1})
+    jobs = [
+        AppJob(id=id, app_id="a", release_id=release_id, type="agent", host_id=id, state="up")
+        for id, release_id in (("a", "r1"), ("b", "r1"), ("c", "r0"))
+    ]
+    assert plan_restart(release, formation, jobs, "") == ({"agent": 2}, RestartPlan(job_ids=("a", "b")))
+    assert plan_restart(release, formation, jobs, "a") == (
+        {"agent": 1},
+        RestartPlan(job_ids=("a",), kept_job_ids=("b",)),
+    )
+    assert plan_restart(release, formation, [], "")[0] == {"agent": 1}
+
+
+async def test_unhealthy_job_is_replaced_first_and_all_have_ended_on_completion(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host, 2)
+    healthy, unhealthy = host.up_jobs()
+    host.emit("down", replace(unhealthy, is_up=False))
+    host.stop_delay_s = 1
+    await asyncio.sleep(0.1)
+    _, events = await wait_finished(client, await client.restart(app.id))
+    assert [event.job_id for event in events if event.job_state == "down"] == [unhealthy.spec.id, healthy.spec.id]
+    assert host.jobs[healthy.spec.id].status == "done"
+
+
+async def test_restart_of_a_crash_loop_starts_a_job_at_once_and_reports_its_failure(
+    client: FullControllerClient,
+) -> None:
+    app = await deployed_app(client, web=(ProcessType(args=("crash", "7")), 0))
+    await client.change_app(app.id, AppChange(deploy_timeout_s=2))
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    await asyncio.sleep(2)
+    assert "status 7" in (await wait_finished(client, await client.restart(app.id)))[0].error

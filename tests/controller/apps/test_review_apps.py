@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from controller.apps.review_apps import REVIEW_APPS_MAX, candidate_names, initial_release
+from controller.apps.provisioning import AppProvisioner
+from controller.apps.review_apps import REVIEW_APPS_MAX, ReviewApps, candidate_names, initial_release
 from controller.errors import AppProtected
 from controller.state.store import ControllerStore
 from controller.types import (
@@ -21,10 +22,11 @@ from controller.types import (
 )
 from discovery.client import Store
 from discovery.wire.errors import Conflict
-from hostd.types import SecretFile
+from hostd.types import Port, SecretFile, VolumeMount
 from router.client import Routes, basic_auth_digest
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
+from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
 
 
 @pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])
@@ -95,3 +97,37 @@ def test_mounted_files_are_copied_only_from_a_template(is_template: bool) -> Non
     parent = Release(app_id="1", number=1, artifact_ids=(), processes={"web": web})
     release = initial_release(App(id="2", name="review"), parent, copy_env=is_template)
     assert bool(release.processes["web"].files) == is_template
+
+
+def test_review_app_gets_its_own_volumes_and_port_and_no_secret_variables() -> None:
+    web = ProcessType(
+        env={"KEY": "secret"},
+        initial_count=3,
+        volumes=(VolumeMount(name=f"{APP.id}.data", path="/d"),),
+        ports=(Port(number=81, service="shop-web"), Port(number=82)),
+    )
+    parent = replace(RELEASE, env={"KEY": "secret", "PORT": "81"}, processes={"web": web})
+    release = initial_release(App(id="2", name="review"), parent, copy_env=False)
+    assert release.env == {"PORT": "81"}
+    assert release.processes["web"] == ProcessType(
+        volumes=(VolumeMount(name="2.data", path="/d"),), ports=(Port(service="review-web"),)
+    )
+
+
+async def test_review_app_stays_in_the_team_of_its_parent_and_is_set_up_once(store: ControllerStore) -> None:
+    parent = await store.create_app(
+        replace(APP, team_id="t", release_id="r1", deploy_timeout_s=7, meta={REVIEW_TEMPLATE_META_KEY: ""})
+    )
+    await store.create_release(replace(RELEASE, env={"KEY": "secret"}))
+    await store.create_app(OTHER_APP)
+    reviews = ReviewApps(store, AppProvisioner(store, Routes(store.raw), "").create_app)
+    for _ in range(2):
+        review = await reviews.ensure(parent, "fix")
+    assert (review.team_id, review.deploy_timeout_s, [item.env for item in await store.releases(review.id)]) == (
+        "t",
+        7,
+        [{}],
+    )
+    for template_id, reason in ((OTHER_APP.id, "another team"), ("x", "deleted")):
+        with pytest.raises(Conflict, match=reason):
+            await reviews.ensure(replace(parent, meta={REVIEW_TEMPLATE_META_KEY: template_id}), "other")

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from controller.apps.rollout import LAUNCH_TIMEOUT_S, is_noop, plan
+from controller.apps.deployer import Deployer
+from controller.apps.restart import begin_restart
+from controller.apps.rollout import LAUNCH_TIMEOUT_S, begin, is_noop, plan
 from controller.daemon import ControllerDaemon
 from controller.errors import DeploymentInProgress
+from controller.scheduler.loop import Scheduler
+from controller.state import keyspace
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore, encode
 from controller.types import (
     App,
     AppChange,
+    Artifact,
     Deployment,
     DeploymentEvent,
     Formation,
@@ -25,11 +35,15 @@ from controller.types import (
     Release,
     Scale,
 )
+from discovery.types import Put
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck, Port, VolumeMount
+from hostd.types import Condition, HealthCheck, Port, VolumeMount
+from router.client import Routes
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -347,3 +361,156 @@ async def test_crash_beside_an_old_job_with_the_same_volume_suggests_a_singleton
         deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id, processes={"web": 1}))
         errors.append((await wait_finished(client, deployment))[0].error)
     assert ["flynn scale web=singleton" in error for error in errors] == [False, False, True]
+
+
+NEW_LABELS = {"release": "r2"}
+
+
+@asynccontextmanager
+async def rolling_out(
+    store: ControllerStore, host: FakeHost, old_count: int = 0, slug: str = "old", **fields: Any
+) -> AsyncIterator[None]:
+    """Deploy one web job of `r2`. No scheduler runs, so the test reports the jobs. The block ends with the result."""
+    app = await store.create_app(replace(APP, release_id="r1"))
+    for id, artifact_id in (("r1", "old"), ("r2", slug)):
+        await store.create_artifact(Artifact(id=artifact_id, kind="slug", layers=()))
+        await store.create_release(
+            replace(RELEASE, id=id, artifact_ids=(artifact_id,), processes={"web": ProcessType(**fields)})
+        )
+    old = await store.set_formation(app.id, "r1", lambda _: {"web": old_count})
+    deployments = DeploymentStore(store)
+    await deployments.begin(
+        app, replace(DEPLOYMENT, processes={"web": 1}, old_processes=old.processes, timeout_s=5), []
+    )
+    async with tracking(store, host) as state:
+        deployer = Deployer(store, *state, Scheduler(store, *state, Routes(store.raw)))
+        async with running_loop(deployer.run()), asyncio.timeout(300):
+            yield
+            async for _ in deployments.watch_events(DEPLOYMENT.id):
+                pass
+
+
+async def rollout_result(store: ControllerStore) -> str:
+    deployment = await DeploymentStore(store).get(DEPLOYMENT.id)
+    return deployment.error or deployment.status
+
+
+@pytest.mark.parametrize(
+    ("ends", "is_global", "result"),
+    [
+        ([{"status": "failed"}], False, "complete"),
+        ([{"status": "crashed", "end_reason": "lost"}], False, "complete"),
+        ([{"status": "done", "is_stop_requested": True}] * 2, False, "complete"),
+        ([{"status": "failed"}] * 2, False, "ended with an unknown status"),
+        (
+            [{"status": "done", "exit_status": 0, "started_at": 1, "ended_at": 3}],
+            False,
+            "status 0 after 2.0 s; it wrote no output",
+        ),
+        ([], True, "a new web job did not answer"),
+    ],
+)
+async def test_cluster_rollout_tolerates_only_one_fault_of_a_node(
+    store: ControllerStore, host: FakeHost, ends: list[dict[str, Any]], is_global: bool, result: str
+) -> None:
+    await report_jobs(host, web_job("earlier-attempt", NEW_LABELS, status="crashed"))
+    other_host = FakeHost("two", host.run_dir / "two", host.discoverd)
+    async with other_host.serve(), other_host.register(), rolling_out(store, host, is_global=is_global):
+        await report_jobs(host, web_job("new", NEW_LABELS, is_up=True))
+        await report_jobs(host, *(web_job(f"j{index}", NEW_LABELS, **fields) for index, fields in enumerate(ends)))
+    assert result in await rollout_result(store)
+
+
+@pytest.mark.parametrize(
+    ("slug", "crash_count", "is_stop_requested", "is_checked"),
+    [("old", 2, False, False), ("new", 2, False, True), ("old", 1, False, True), ("old", 2, True, True)],
+)
+async def test_only_a_config_change_in_a_crash_loop_skips_the_health_check(
+    store: ControllerStore, host: FakeHost, slug: str, crash_count: int, is_stop_requested: bool, is_checked: bool
+) -> None:
+    await report_jobs(host, web_job("clean", status="done", exit_status=0))
+    for index in range(crash_count):
+        await report_jobs(
+            host, web_job(f"j{index}", status="crashed", exit_status=1, is_stop_requested=is_stop_requested)
+        )
+    async with rolling_out(store, host, 1, slug):
+        pass
+    assert [(item.release_id, item.processes) for item in await store.formations(APP.id)] == [
+        ("r1" if is_checked else "r2", {"web": 1})
+    ]
+
+
+async def test_app_that_recovered_from_crashes_keeps_its_job_until_the_new_one_is_up(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await report_jobs(
+        host, web_job("stable", is_up=True), *(web_job(id, status="crashed", exit_status=1) for id in "ab")
+    )
+    async with rolling_out(store, host, 1):
+        assert (await store.formation(APP.id, "r1")).processes == {"web": 1}
+
+
+@pytest.mark.parametrize(("is_singleton", "result"), [(True, "did not stop within 5 s"), (False, "complete")])
+async def test_only_a_singleton_waits_for_the_end_of_a_stopping_job(
+    store: ControllerStore, host: FakeHost, is_singleton: bool, result: str
+) -> None:
+    await report_jobs(host, web_job("old", status="stopping"), web_job("new", NEW_LABELS, is_up=True))
+    async with rolling_out(store, host, 1, is_singleton=is_singleton):
+        pass
+    assert result in await rollout_result(store)
+
+
+async def test_rollback_of_a_singleton_ends_the_new_job_first(store: ControllerStore, host: FakeHost) -> None:
+    async with rolling_out(store, host, 1, is_singleton=True):
+        await report_jobs(host, web_job("new", NEW_LABELS))
+        await asyncio.sleep(10)
+        assert [item.processes for item in await store.formations(APP.id)] == [{}, {}]
+        host.end("new")
+        await asyncio.sleep(1)
+        assert [item.processes for item in await store.formations(APP.id)] == [{"web": 1}, {}]
+        assert await rollout_result(store) == "pending"
+
+
+async def test_reason_for_waiting_is_reported_once_and_in_the_error(client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    release = await new_release(client, app, processes={"web": ProcessType(args=("serve",), tags={"ssd": "1"})})
+    new = NewDeployment(release_id=release.id, processes={"web": 1}, timeout_s=2)
+    deployment, events = await wait_finished(client, await client.create_deployment(app.id, new))
+    (reason,) = [event.wait_reason for event in events if event.wait_reason]
+    assert deployment.error == f"no web job could start within 2 s: {reason}"
+
+
+def test_plan_keeps_running_counts_and_caps_a_new_singleton() -> None:
+    release = replace(RELEASE, id="r2", processes={"web": ProcessType(), "clock": ProcessType(is_singleton=True)})
+    old = Formation(app_id=APP.id, release_id="r1", processes={"web": 2, "clock": 3})
+    new = NewDeployment(release_id="r2", processes={"web": 5})
+    assert plan(replace(APP, release_id="r1"), release, [old], new, id="d", now_s=0).processes == {"web": 2, "clock": 1}
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+async def test_concurrent_scaling_causes_a_new_plan(
+    store: ControllerStore, discovery: MemoryDiscovery, host: FakeHost, is_restart: bool
+) -> None:
+    app = await store.create_app(replace(APP, release_id="r1"))
+    release = await store.create_release(replace(RELEASE, processes={"web": ProcessType()}))
+    scaled = replace(await store.set_formation(APP.id, "r1", lambda _: {"web": 1}), processes={"web": 3})
+    async with (
+        racing(discovery, Put(keyspace.formation(APP.id, "r1"), encode(scaled))) as slow,
+        tracking(store, host) as (_, hosts),
+    ):
+        if is_restart:
+            await begin_restart(slow, hosts, app)
+        else:
+            await begin(slow, app, replace(release, id="r2"), NewDeployment(release_id="r2"))
+    assert [item.processes for item in await DeploymentStore(store).list_deployments(APP.id)] == [{"web": 3}]
+
+
+async def test_crash_on_an_unhealthy_node_is_retried_and_a_command_check_is_named(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    job, other_host = web_job("new", NEW_LABELS), FakeHost("two", host.run_dir / "two", host.discoverd)
+    await host.report_conditions(Condition("disk", "full", blocks_placement=True))
+    async with other_host.serve(), other_host.register(), rolling_out(store, host):
+        spec = replace(job.spec, ports=(Port(check=HealthCheck(kind="command")),))
+        await report_jobs(host, web_job("first", NEW_LABELS, status="crashed"), replace(job, spec=spec))
+    assert await rollout_result(store) == "web job new did not pass its health check within 5 s; it wrote no output"

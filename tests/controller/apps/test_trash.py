@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from controller.admin.backup.save import portable_records
 from controller.apps import trash
@@ -15,17 +16,20 @@ from controller.errors import AppExists, AppNotFound
 from controller.scheduler import gc
 from controller.state import keyspace
 from controller.state.store import ControllerStore
-from controller.types import PLACEHOLDER_PROCESS, App, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
+from controller.types import PLACEHOLDER_PROCESS, App, Link, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
+from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
 from router.client import Certificates, Routes, certificate_record
 from router.errors import RouteExists
+from router.types import CertificateRecord, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_gc import app_with_volume
+from tests.controller.state.test_store import RELEASE, VOLUME, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
@@ -203,3 +207,52 @@ async def test_restore_under_a_new_name_continues_the_release_numbers(
     assert (await controller.store.release(app.id, restored.release_id)).number == 3
     assert [formation.release_id for formation in await client.formations(app.id)] == [restored.release_id]
     assert (await new_release(client, restored)).number == 4
+
+
+async def test_restore_under_a_new_name_renames_volumes_and_links(store: ControllerStore) -> None:
+    link, volume = Link(hostname="a", port=1, service="example--db"), replace(VOLUME, app_id=APP.id, app_name=APP.name)
+    await store.create_app(replace(APP, links=(link,), release_id="r1"))
+    await store.create_release(replace(RELEASE, app_id=APP.id, rollback_to=1))
+    await store.swap_volumes((None, volume))
+    await AppTrash(store).delete(APP.id, "alice")
+    assert (await AppTrash(store).restore(APP.id, "new")).app.links == (replace(link, service="new--db"),)
+    assert [(item.app_name, item.name_on_host) for item in (await store.volumes(APP.id)).values()] == [
+        ("new", volume.name_on_host)
+    ]
+    release, _ = await store.history(APP.id)
+    assert (release.outcome, release.rollback_to, await store.trashed_apps()) == ("served", 0, [])
+
+
+async def test_deletion_and_restore_leave_the_names_of_other_apps_alone(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    route = await Routes(store.raw).add(Route(id="1", kind="http", service="s", domain=f"{APP.id}.test", owner="other"))
+    await Certificates(store.raw).put(
+        CertificateRecord(
+            name=route.domain,
+            source="custom",
+            certificate="",
+            private_key="",
+            issuer="",
+            issued_at=0,
+            expires_at=1,
+            owner=APP.id,
+        )
+    )
+    await AppTrash(store).delete(APP.id, "alice")
+    assert await Routes(store.raw).list() == [route]
+    await AppTrash(store).restore(APP.id)
+    assert await Certificates(store.raw).get(route.domain) is None
+
+
+async def test_restore_yields_to_a_concurrent_purge_or_claim_of_the_name(
+    store: ControllerStore, discovery: MemoryDiscovery
+) -> None:
+    app = await store.create_app(App(id="1", name="shop"))
+    await AppTrash(store).delete(app.id, "ann")
+    async with racing(discovery, Put(keyspace.app_name("shop"), b"2")) as slow:
+        with pytest.raises(AppExists):
+            await AppTrash(slow).restore(app.id)
+    async with racing(discovery, Delete(keyspace.trashed_app(app.id))) as slow:
+        with pytest.raises(AppNotFound):
+            await AppTrash(slow).restore(app.id, "other")
+    assert await store.apps() == []

@@ -9,7 +9,7 @@ from starlette.requests import HTTPConnection
 
 from controller.audit.types import AuditEntry, AuditPage
 from controller.daemon import ControllerDaemon
-from controller.types import NewJob
+from controller.types import NewApp, NewJob
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.http import forwarded
 from discovery.wire.http.client import HttpClient
@@ -85,3 +85,15 @@ def test_forwarded_header_of_a_job_is_ignored(
     monkeypatch.setattr(forwarded, "_job_networks", lambda: [IPv4Network("10.88.0.0/16")])
     connection = HTTPConnection({"type": "http", "client": peer, "headers": [(b"x-forwarded-for", header.encode())]})
     assert forwarded.client_address(connection) == expected
+
+
+async def test_each_filter_selects_its_entries(controller: ControllerDaemon, client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="shop"))
+    first = AuditEntry(timestamp=1, actor="ann", action="x1", outcome="ok", address="a", app="former", app_id=app.id)
+    second = AuditEntry(timestamp=2, actor="bob", action="x2", outcome="failed", address="b", app="blog")
+    for entry in (first, second):
+        controller.backend.audit.add(entry)
+    for name, value in {"actor": "ann", "outcome": "ok", "address": "a", "app_name": "shop", "before": "2"}.items():
+        assert await audit(controller, KEY, action="x", **{name: value}) == [first], name
+    for name, value in {"since": "2", "limit": "1", "app_name": "blog"}.items():
+        assert await audit(controller, KEY, action="x", **{name: value}) == [second], name

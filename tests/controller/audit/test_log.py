@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from controller.audit.recorder import AuditRecorder
 from controller.audit.types import AuditEntry
 from controller.state import keyspace
 from discovery.client import Store
+from tests.controller.resources.test_primary import in_background
 from tests.support.memory_store import MemoryDiscovery
 
 
@@ -102,3 +104,49 @@ async def test_webhooks_of_a_team_share_a_quota(raw_store: Store) -> None:
     partitions = [recorder.add(entry(1, actor=f"webhook:app{number}", team_id="a")) for number in range(1000)]
     assert (partitions[0], partitions[-1]) == ("history", "excess")
     assert recorder.add(entry(1, actor="webhook:shop", team_id="b")) == "history"
+
+
+async def test_buffered_entries_are_written_compacted_and_flushed_at_exit(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage, "SEGMENT_BATCHES_MAX", 1)
+    recorder = AuditRecorder(raw_store)
+    async with in_background(recorder.run()):
+        assert recorder.add(entry(1, outcome="failed")) == "unsuccessful"
+        await asyncio.sleep(2 * recorder_module.FLUSH_INTERVAL_S)
+        assert (await raw_store.range(keyspace.AUDIT_PREFIX + "segments/")).items
+        recorder.add(entry(2, actor="\x1b", credential="\n", error="é"))
+    page = await storage.read_page(raw_store, lambda _: True, 2, since=1)
+    assert (page.entries, page.next_cursor) == (
+        [entry(2, actor="?", credential="?", error="?"), entry(1, outcome="failed")],
+        "",
+    )
+
+
+async def test_identical_reads_are_recorded_once_per_period(raw_store: Store) -> None:
+    recorder = AuditRecorder(raw_store)
+    for timestamp in range(3):
+        await recorder.record(entry(timestamp), is_read=True)
+        await asyncio.sleep(0.6 * recorder_module.READ_PERIOD_S)
+    assert await read_all(raw_store) == [entry(2), entry(0)]
+
+
+async def test_draft_is_recorded_by_its_kind_actor_and_outcome(raw_store: Store) -> None:
+    recorder = AuditRecorder(raw_store)
+    for draft, error in (
+        (AuditDraft(action="anonymous"), None),
+        (AuditDraft(action="reported", outcome="refused"), None),
+        (AuditDraft(action="left", kind="read"), ConnectionError),
+        (AuditDraft(action="finished", outcome="ok"), ConnectionError),
+        (AuditDraft(action="bug"), KeyError),
+    ):
+        with suppress(ConnectionError, KeyError):
+            async with draft.recorded(recorder):
+                if error:
+                    raise error
+    await recorder.flush()
+    assert {item.action: item.outcome for item in await read_all(raw_store)} == {
+        "reported": "refused",
+        "finished": "ok",
+        "bug": "failed",
+    }

@@ -16,10 +16,18 @@ from starlette.types import Message
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import CHUNK_BYTES
-from controller.blobstore.errors import BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage, TicketRefused
+from controller.blobstore.errors import (
+    BlobMalformed,
+    BlobNotFound,
+    BlobTooLarge,
+    DigestMismatch,
+    InsufficientStorage,
+    TicketRefused,
+)
 from controller.blobstore.types import Blob
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
+from tests.support.virtual_time import step_wall_clock
 from tests.support.web import HttpSession
 
 CONTENT = b"x" * 3_000_000
@@ -191,3 +199,28 @@ async def test_download_is_not_resumed_if_the_server_ignores_the_range(base_url:
         with pytest.raises(Unavailable, match="cannot resume the download"):
             await BlobClient(proxy_url, "new").fetch(digest, tmp_path / "fetched")
     assert (tmp_path / "fetched").stat().st_size <= 300_000
+
+
+async def test_temporary_blob_needs_credentials_and_is_deleted_by_a_read_or_with_its_parts(
+    base_url: str, tmp_path: Path
+) -> None:
+    client = BlobClient(base_url, "new,unknown")
+    for name in ("some-slug", "some-slug--0", "some-source"):
+        await client.put_temp(base_url, name, _body(b"1"))
+    for method in ("GET", "PUT"):
+        assert (await _request_with_ticket(method, f"{base_url}/temp/some-slug"))[0] == 401
+    with pytest.raises(BlobMalformed):
+        await client.read_temp(base_url, "some-source", str)
+    await client.delete_temp(base_url, "some-slug")
+    for keeps_blob in (True, False):
+        url = await client.create_ticket(base_url, "GET", "some-source", ttl_s=60, keeps_blob=keeps_blob)
+        assert await _request_with_ticket("GET", url) == (200, b"1")
+    assert list((tmp_path / "temp").iterdir()) == []
+
+
+async def test_expired_temporary_blob_is_deleted_in_the_background(base_url: str, tmp_path: Path) -> None:
+    await BlobClient(base_url, "new").put_temp(base_url, "some-slug", _body(b"1"))
+    for step_s, count in ((3000, 1), (600, 0)):
+        step_wall_clock(step_s)
+        await asyncio.sleep(daemon.CLEANUP_INTERVAL_S + 1)
+        assert len(list((tmp_path / "temp").iterdir())) == count

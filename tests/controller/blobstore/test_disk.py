@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from controller.blobstore.disk import BlobDisk, parse_hex_digest, parse_temp_name
 from controller.blobstore.errors import BlobExists, BlobNotFound, BlobTooLarge, DigestMismatch, InsufficientStorage
 from discovery.wire.errors import Invalid
+from hostd.types import MIB
 
 CONTENT = b"content"
 DIGEST_HEX = hashlib.sha256(CONTENT).hexdigest()
@@ -159,3 +162,68 @@ def test_disk_without_free_inodes_reports_no_space(tmp_path: Path) -> None:
     script = 'mount -t tmpfs -o size=1m,nr_inodes=100 t "$1" && exec "$2" -c "$3" "$1"'
     command = ["unshare", "-m", "sh", "-c", script, "sh", str(tmp_path), sys.executable, _NO_INODES_SCRIPT]
     subprocess.run(command, cwd=Path(__file__).parents[3], check=True, timeout=60)
+
+
+def test_blob_keeps_its_latest_time_and_is_deleted_only_if_it_is_older(disk: BlobDisk) -> None:
+    for stored_at in (100, 200, 150):
+        with disk.begin_upload() as upload:
+            upload.write(CONTENT)
+            disk.commit(upload, DIGEST_HEX, stored_at=stored_at)
+    disk.delete(DIGEST_HEX, stored_before_s=200)
+    assert disk.find(DIGEST_HEX).stat().st_mtime == 200
+    os.utime(disk.find(DIGEST_HEX), (4e9, 4e9))
+    disk.delete(DIGEST_HEX, stored_before_s=200)
+    assert 200 < disk.find(DIGEST_HEX).stat().st_mtime < 4e9
+
+
+def test_idle_uploads_and_blobs_from_a_clock_that_was_ahead_expire(disk: BlobDisk) -> None:
+    for name, time_s in {
+        "incoming/a": 89,
+        "incoming/b": 90,
+        "temp/a": 99,
+        "temp/b": 100,
+        "temp/c": 120,
+        "temp/d": 121,
+    }.items():
+        (disk.directory / name).touch()
+        os.utime(disk.directory / name, (time_s, time_s))
+    assert disk.delete_expired(100, 10) == 3
+    assert _files(disk.directory) == ["incoming/b", "temp/b", "temp/c"]
+
+
+def test_permanent_blob_is_synced_before_it_is_visible_and_its_directory_afterwards(
+    disk: BlobDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[Path] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(f"/proc/self/fd/{fd}").readlink()))
+    with disk.begin_upload() as upload:
+        upload.write(CONTENT)
+        disk.commit(upload, DIGEST_HEX)
+        assert disk.find(DIGEST_HEX).read_bytes() == CONTENT
+    directory = disk.find(DIGEST_HEX).parent
+    assert synced == [upload.path, directory.parent, directory]
+    with disk.begin_upload() as upload:
+        upload.write(CONTENT)
+        disk.store_temp(upload, "some-slug", expires_at=1)
+    temporary = disk.find_temp("some-slug")
+    disk.commit_temp("some-slug")
+    assert synced[3:] == [temporary, directory]
+
+
+def test_reserve_is_five_percent_up_to_2_gib_and_also_stops_a_running_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, status = BlobDisk(tmp_path), SimpleNamespace(f_frsize=MIB, f_bavail=3000)
+    monkeypatch.setattr(os, "statvfs", lambda _: status)
+    for status.f_blocks, status.f_files, status.f_favail, free_bytes in (
+        (4000, 10**6, 999, -1),
+        (4000, 0, 0, 2800 * MIB),
+        (10**6, 10**6, 1000, 952 * MIB),
+    ):
+        assert disk.status().free_bytes == free_bytes
+    with pytest.raises(InsufficientStorage):
+        disk.begin_upload(size_bytes=952 * MIB + 1)
+    with disk.begin_upload(size_bytes=952 * MIB) as upload:
+        status.f_bavail = 2047
+        with pytest.raises(InsufficientStorage):
+            upload.write(bytes(9 * MIB))

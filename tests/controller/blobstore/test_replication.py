@@ -14,6 +14,7 @@ from unittest.mock import Mock, create_autospec
 
 import pytest
 
+from controller.admin.backup.records import as_request_body
 from controller.blobstore import replication
 from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import BlobDisk
@@ -191,3 +192,39 @@ async def test_upload_fails_if_every_other_disk_is_full(stores: BlobStoreCluster
     await stores.start("three")
     await store_blob(stores.url("one"), SMALL_CONTENT)
     assert stores.instances_with(SMALL_DIGEST) == {"one", "three"}
+
+
+async def test_lost_replica_is_replaced_only_after_the_delay_and_keeps_its_age(stores: BlobStoreCluster) -> None:
+    for name in ("one", "two"):
+        await stores.start(name)
+    await BlobClient(stores.url("one"), "key").store(SMALL_DIGEST, as_request_body(iter([SMALL_CONTENT])), timeout_s=60)
+    os.utime(stores.blob_path("one", SMALL_DIGEST), (5, 5))
+    (replica := stores.blob_path("two", SMALL_DIGEST)).unlink()
+    await asyncio.sleep(replication.REPAIR_DELAY_S - 5)
+    assert not replica.exists()
+    await async_wait_until("the replica is replaced", replica.exists, REPAIR_TIMEOUT_S)
+    assert replica.stat().st_mtime == 5
+
+
+async def test_replica_goes_to_the_emptiest_disk_with_the_first_key(
+    stores: BlobStoreCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    usage = os.statvfs(tmp_path)
+    monkeypatch.setattr(os, "statvfs", lambda _: usage)  # Other tests write to the same disk.
+    await stores.start("one", key="key,next")
+    for name, reserve_mib in (("fuller", 2), ("emptiest", 1), ("fullest", 3)):
+        await stores.start(name, reserve_mib=reserve_mib)
+    await store_blob(stores.url("one"), SMALL_CONTENT)
+    assert stores.instances_with(SMALL_DIGEST) == {"one", "emptiest"}
+
+
+async def test_upload_waits_for_an_unreachable_disk_but_not_for_a_full_one(stores: BlobStoreCluster) -> None:
+    await stores.start("one")
+    await stores.start("full", reserve_mib=2**30)
+    stores.ports["down"] = 1
+    upload = asyncio.ensure_future(store_blob(stores.url("one"), SMALL_CONTENT))
+    await asyncio.sleep(2)
+    assert not upload.done()
+    del stores.ports["down"]
+    with pytest.raises(InsufficientStorage):
+        await asyncio.wait_for(upload, 2)

@@ -13,7 +13,12 @@ import pytest
 from controller.admin.blobstore import move_to_disks
 from controller.blobstore import replication
 from controller.blobstore.client import BlobClient
-from controller.blobstore.errors import BlobNotFound
+from controller.blobstore.disk import BlobDisk
+from controller.blobstore.errors import BlobCorrupt, BlobNotFound
+from controller.blobstore.s3 import Bucket
+from controller.errors import EngineFailed
+from controller.resources.providers.restic import ResticRepository
+from controller.resources.types import RepositoryAccess
 from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
@@ -21,8 +26,11 @@ from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster, store_blob
 from tests.controller.blobstore.test_daemon import truncating_proxy
+from tests.controller.resources.programs import ProgramExit, ScriptedPrograms
+from tests.controller.resources.programs import programs as programs
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import async_wait_until
+from tests.support.web import HttpSession
 
 pytestmark = pytest.mark.real_time  # The S3 client has threads of its own.
 CONTENT = random.Random(1).randbytes(12_000_000)  # more than one part of an upload
@@ -157,3 +165,60 @@ async def test_download_from_the_bucket_is_resumed(stores: BlobStoreCluster, s3:
             proxy_url + await stores.path_with_ticket(DIGEST), DIGEST, len(CONTENT)
         )
     assert (tmp_path / "blob").read_bytes() == path.read_bytes() == CONTENT
+
+
+async def test_bucket_keeps_the_newest_version_and_deletes_only_below_its_prefix(s3: S3Server, tmp_path: Path) -> None:
+    disk, hex_digest = BlobDisk(tmp_path, reserve_bytes=0), SMALL_DIGEST.removeprefix("sha256:")
+    bucket, neighbor = Bucket(s3.access(prefix="ab")), Bucket(s3.access(prefix="a"))
+    for stored_at in (100, 200, 150):
+        with disk.begin_upload() as upload:
+            upload.write(SMALL_CONTENT)
+            disk.commit(upload, hex_digest, stored_at=stored_at)
+        await bucket.move_from_disk(disk, hex_digest)
+    await neighbor.delete_all()
+    assert (list(s3.objects()), disk.list(), await bucket.is_empty()) == ([f"ab/sha256/{hex_digest}/200"], [], False)
+    await bucket.delete_all()
+    assert await bucket.is_empty()
+
+
+async def test_interrupted_restic_init_loses_its_key_only_if_the_repository_has_no_content(
+    s3: S3Server, programs: ScriptedPrograms, tmp_path: Path
+) -> None:
+    kept = {"a/keys/1", "a/snapshots/1", "b/keys/1", "b/index/1", "c/data/1"}
+    for name in (*kept, "c/keys/1"):
+        s3.put(name, b"content")
+    programs.reply(" snapshots ", ProgramExit(status=10))
+    programs.reply(" init", ProgramExit("repository already contains keys"))
+    for prefix in "abc":
+        access = RepositoryAccess(name=prefix, passphrase="", bucket=s3.access(prefix=prefix))
+        with pytest.raises(EngineFailed):
+            await ResticRepository(access, tmp_path).back_up_directory(tmp_path)
+    assert s3.objects().keys() == kept
+
+
+async def test_newest_version_is_served_with_its_range_and_is_verified(stores: BlobStoreCluster, s3: S3Server) -> None:
+    access, path = s3.access(prefix="p"), "/" + SMALL_DIGEST.replace(":", "/")
+    s3.put(f"p{path}/9", b"old")
+    s3.put(f"p{path}/10", SMALL_CONTENT)
+    await stores.start("one", bucket=encode_access(access))
+    headers = {"Authorization": "Bearer key", "Range": "bytes=2-"}
+    for method, expected in (("GET", (206, "3", "bytes 2-4/5")), ("HEAD", (200, "5", None))):
+        async with HttpSession().request(method, stores.url("one") + path, headers=headers) as response:
+            assert (
+                response.status,
+                response.headers["content-length"],
+                response.headers.get("content-range"),
+            ) == expected
+    s3.put(f"p{path}/11", b"wrong")
+    _, chunks = await Bucket(access).read(SMALL_DIGEST.removeprefix("sha256:"))
+    with pytest.raises(BlobCorrupt):
+        _ = [chunk async for chunk in chunks]
+
+
+async def test_draining_store_lists_and_deletes_the_blobs_on_its_disk(stores: BlobStoreCluster, s3: S3Server) -> None:
+    await stores.start("one", bucket=encode_access(s3.access(is_draining=True)))
+    client = BlobClient(stores.url("one"), "key")
+    await store_blob(client.address, SMALL_CONTENT)
+    assert await client.all_digests() == {SMALL_DIGEST}
+    await client.delete(client.address, SMALL_DIGEST, min_age_s=0)
+    assert await client.all_digests() == set()

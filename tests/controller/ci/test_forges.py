@@ -6,13 +6,14 @@ from dataclasses import replace
 from itertools import permutations
 from urllib.parse import urlencode
 
+import msgspec
 import pytest
 
 from controller.ci import forges, queue
 from controller.ci.builds import check_git_branch
 from controller.ci.types import DeliveryQueue
 from controller.types import GitBranch
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Invalid, Unavailable
 from tests.support.forge import FORGES, ForgeRequest, pull_event, push_event
 
 GIT = GitBranch(url="https://git.example.test/Team/shop.git")
@@ -94,3 +95,31 @@ def test_unsafe_repository_is_refused_without_repeating_credentials(url: str) ->
     with pytest.raises(Invalid) as error:
         check_git_branch(GitBranch(url=url, token="secret"))
     assert "secret" not in error.value.message
+
+
+def test_running_delivery_precedes_the_app_which_precedes_review_apps() -> None:
+    review = pull_event("github", "opened")
+    state = queue.start_next(received(review, push_event()))
+    assert [(item.state, item.attempt_count) for item in state.deliveries] == [("queued", 0), ("running", 1)]
+    state = queue.start_next(received(push_event(), state=queue.start_next(received(review))))
+    assert [(item.state, item.attempt_count) for item in state.deliveries] == [("running", 2), ("queued", 0)]
+
+
+def test_full_queue_refuses_another_branch() -> None:
+    state = received(*(pull_event("github", "opened", branch=f"b{n}", number=n) for n in range(queue.PENDING_MAX)))
+    with pytest.raises(Unavailable):
+        received(push_event(), state=state)
+
+
+def test_close_is_not_prevented_by_closed_or_unrelated_pull_requests() -> None:
+    others = pull_event("github", "closed", number=8), pull_event("github", "opened", branch="b", number=9)
+    assert pending(*others, pull_event("github", "opened"), pull_event("github", "closed")) == ["review b", "close fix"]
+
+
+def test_plain_http_is_allowed_without_a_token_or_to_a_private_address() -> None:
+    private = GitBranch(url="http://10.0.0.1/a", token="t", branch="b" * 240)
+    check_git_branch(private)
+    check_git_branch(GitBranch(url="http://1.1.1.1/a"))
+    for fields in ({"url": "http://1.1.1.1/a"}, {"branch": ""}, {"branch": "b" * 241}, {"token": "a b"}):
+        with pytest.raises(Invalid):
+            check_git_branch(msgspec.structs.replace(private, **fields))

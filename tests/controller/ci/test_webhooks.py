@@ -10,17 +10,23 @@ import pytest
 from starlette.responses import Response
 
 from controller.admin.domain import set_domain
+from controller.apps.provisioning import AppProvisioner
+from controller.audit.types import AuditPage
 from controller.ci import builds, runner
-from controller.ci.types import DeliveryLog, WebhookInfo
+from controller.ci.types import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
+from controller.ci.webhooks import WebhookService
 from controller.daemon import ControllerDaemon
 from controller.edge.acme.names import select_names
+from controller.errors import WebhookNotFound
+from controller.state import keyspace
+from controller.state.store import ControllerStore
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, BuildEvent, BuildOutcome, GitBranch, NewBuild
 from discovery.client import Services
 from discovery.types import Instance
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
-from router.client import read_settings
+from router.client import Routes, read_settings
 from router.types import AcmeSettings
 from tests.controller.conftest import DOMAIN, KEY
 from tests.support.forge import FORGES, TOKEN, ForgeRequest, pull_event, push_event
@@ -161,3 +167,74 @@ async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
     assert review_id not in {route.owner for route in await controller.routes.list()}
     await http.request("PUT", "/apps/shop/webhook", body={"url": GIT.url, "branch": "other"})
     assert not (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries
+
+
+async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(store: ControllerStore) -> None:
+    await store.create_app(App(id="id-git", name="gitreceive"))
+    app, routes = await store.create_app(App(id="1", name="shop")), Routes(store.raw)
+    service, event = WebhookService(store, routes, AppProvisioner(store, routes, DOMAIN)), push_event()
+    with pytest.raises(Invalid):
+        await service.put(app, GitBranch(url="file:///etc"))
+    headers = event.headers((await service.put(app, GIT)).secret)
+    delivery = await service.receive(app.id, headers, lambda: asyncio.sleep(0, event.body))
+    assert delivery.received_at
+    with pytest.raises(DeadlineExceeded):
+        await service.receive(app.id, headers, lambda: asyncio.sleep(60, event.body))
+    await service.save_output(app.id, 1, "output")
+    await service.put(app, GitBranch(url=GIT.url, token="new"))
+    assert await service.delivery_log(app.id, "1") == DeliveryLog(delivery=delivery, output="output")
+    await service.change_queue(app.id, lambda _: DeliveryQueue())
+    assert await store.raw.get(keyspace.webhook_output(app.id, 1)) is None
+    await service.remove(app)
+    await service.save_output(app.id, 1, "late")
+    with pytest.raises(WebhookNotFound):
+        await service.change_queue(app.id, lambda _: DeliveryQueue(deliveries=(delivery,)))
+    assert not (await store.raw.range("/controller/webhook")).items
+
+
+@pytest.mark.usefixtures("secret", "build_requests")
+async def test_interrupted_delivery_is_resumed_until_its_attempts_are_used(controller: ControllerDaemon) -> None:
+    deliveries = tuple(
+        Delivery(number=n, event="push", action="deploy", branch=branch, state="running", attempt_count=count)
+        for n, (branch, count) in enumerate(
+            (("main", runner.ATTEMPTS_MAX), ("main", runner.ATTEMPTS_MAX - 1), ("broken", 0))
+        )
+    )
+    await controller.backend.webhooks.change_queue("id-shop", lambda _: DeliveryQueue(deliveries=deliveries))
+    await asyncio.sleep(2)
+    state = await controller.backend.webhooks.queue("id-shop")
+    assert [(item.state, item.commit) for item in state.deliveries] == [
+        ("failed", ""),
+        ("deployed", "c1"),
+        ("failed", ""),
+    ]
+    assert state.commits == {"id-shop": "c1"}
+    for new in (NewBuild(), NewBuild(git=GIT, image_reference="a"), NewBuild(git=GitBranch(url="file:///etc"))):
+        with pytest.raises(Invalid):
+            controller.backend.builds.build(App(id="1", name="shop"), new, "")
+
+
+async def test_settings_are_described(http: HttpClient, secret: str) -> None:
+    info = await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)
+    assert info.url.endswith("/webhooks/id-shop")
+    assert (info.has_token, info.has_review_apps, info.has_public_certificate) == (True, False, False)
+    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
+    info = await http.request("PUT", "/apps/shop/webhook", body=GitBranch(url=GIT.url, branch="live"), into=WebhookInfo)
+    assert (info.repository_url, info.branch, info.has_token, info.has_review_apps) == (GIT.url, "live", False, True)
+
+
+async def test_only_a_signed_delivery_is_audited_as_the_webhook(http: HttpClient, secret: str) -> None:
+    event = push_event()
+    for key in (secret, "forged"):
+        await post(http, event.headers(key), event.body)
+    entries = (await http.request("GET", "/audit?action=receive_delivery", into=AuditPage)).entries
+    assert {(entry.actor, entry.app, entry.outcome) for entry in entries} == {
+        ("webhook:shop", "shop", "ok"),
+        ("anonymous", "shop", "refused"),
+    }
+
+
+async def test_delivery_does_not_reveal_whether_an_app_exists(http: HttpClient) -> None:
+    for app in ("id-shop", "shop", "unknown"):
+        with pytest.raises(WebhookNotFound):
+            await http.request("POST", f"/webhooks/{app}")

@@ -3,25 +3,45 @@
 from __future__ import annotations
 
 import io
+import json
+import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
-from controller.alerts.types import AlertChannelInfo, NodeJob, NodeList, NodeSummary, Problem
+from controller.alerts.types import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
 from controller.audit.types import AuditEntry, AuditPage
 from controller.auth.types import TOKEN_PREFIX, PrincipalKind
 from controller.ci.types import Delivery, DeliveryLog, WebhookInfo
 from controller.cli import config, cron
 from controller.resources.types import StoredBackup
 from controller.resources.volume_backups.types import VolumeBackupReport
-from controller.types import AppVolume, ImageRegistry, LogDrainInfo, Schedule, ScheduleRun
+from controller.types import (
+    REVIEW_BRANCH_META_KEY,
+    AccessLogSetting,
+    App,
+    AppRestored,
+    AppVolume,
+    CaCertificate,
+    CertificateInfo,
+    DeletedApp,
+    ImageRegistry,
+    LogDrainInfo,
+    RouteUrl,
+    Schedule,
+    ScheduleRun,
+)
 from discovery.wire import clock
-from discovery.wire.errors import Unauthorized, Unavailable
+from discovery.wire.errors import Invalid, Unauthorized, Unavailable
+from hostd.types import ExecSpec
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.scripted import ScriptedController, rows
+from tests.controller.cli.test_outcomes import DATABASE
 
 pytestmark = pytest.mark.usefixtures("instant_sleep")
 DOWN = Unavailable("restarting")
@@ -265,3 +285,281 @@ def test_cron_run_returns_the_exit_status_once_the_run_is_recorded_or_after_a_ti
         started_s = clock.monotonic_s()
         assert flynn("cron", "run", "clean").code == 5
         assert clock.monotonic_s() - started_s == wait_s
+
+
+def test_options_and_their_defaults_reach_the_request(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    Path("key.pem").write_text("KEY")
+    controller.add_release("shop")
+    controller.script("GET /registries/r", ImageRegistry(host="r", mirror="m"))
+    cases: dict[str, dict[str, dict[str, object]]] = {
+        "POST /apps/shop/schedules": {
+            "cron add a @daily -z Asia/Tokyo --timeout 5 x": {"time_zone": "Asia/Tokyo", "timeout_s": 5, "args": ["x"]},
+            "cron add a @daily x": {"name": "a", "cron_expression": "@daily", "time_zone": "UTC", "timeout_s": 86400},
+        },
+        "POST /alert-channels": {
+            "alert add a smtp://m --from a@b --user c@d --no-test": {
+                "url": "smtp://m",
+                "sender": "a@b",
+                "skips_test": True,
+            },
+            "alert add a https://m": {"password": "", "ca_pem": ""},
+            "alert add a smtp://m --user bot": {"sender": "", "password": "second"},
+        },
+        "PUT /apps/shop/autoscaling/web": {
+            "autoscale web 2..3 --cpu 40": {"metric": "cpu", "target": 40, "min_count": 2, "max_count": 3},
+            "autoscale --requests 8 web 1..2": {"metric": "requests", "target": 8, "down_after_s": 300},
+        },
+        "POST /apps/shop/certificates": {
+            "cert add ca.pem key.pem --name a --name b": {
+                "certificate": "PEM",
+                "private_key": "KEY",
+                "names": ["a", "b"],
+            },
+        },
+        "DELETE /apps/shop/certificates/a.test": {"cert remove a.test": {}},
+        "POST /apps/shop/routes": {
+            "route add http a.test --cert ca.pem --key key.pem -s b": {
+                "certificate": "PEM",
+                "private_key": "KEY",
+                "service": "b",
+            },
+            "route add tcp --proxy-protocol v2 -p 3001": {"proxy_protocol": "v2", "port": 3001},
+        },
+        "POST /registries/r": {
+            "registry remove r": {"username": "", "password": "", "mirror": "", "is_insecure": False, "ca_pem": ""},
+            "registry add r --insecure": {"is_insecure": True},
+        },
+        "PUT /apps/shop/webhook": {"webhook add https://git": {"branch": "main", "token": ""}},
+        "PUT /apps/shop/volumes/a/backup-policy": {"volume backups enable a --no-failover": {"has_failover": False}},
+        "POST /apps/shop/jobs": {"run -l --user ann x": {"has_log": True, "user": "ann", "is_detached": False}},
+    }
+    for request, commands in cases.items():
+        controller.script(request, Invalid("recorded"))
+        for line, fields in commands.items():
+            assert "recorded" in flynn(*line.split()).err, line
+            ((received, body),) = controller.changes()
+            assert (received, {name: body[name] for name in fields}) == (request, fields), line
+
+
+def test_json_option_prints_the_response(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    webhook = WebhookInfo(
+        url="u", repository_url="r", branch="b", has_public_certificate=False, has_token=False, has_review_apps=True
+    )
+    for line, request, response, text in (
+        ("node add", "POST /join-tokens", JoinCommand(command="join now", expires_at=1), "\njoin now\n"),
+        ("node", "GET /nodes", NodeList(), "not been checked"),
+        ("registry", "GET /registries", [ImageRegistry(host="r.test")], "r.test"),
+        ("cert ca", "GET /cluster/ca", CaCertificate(name="n", certificate="PEM"), "PEM"),
+        ("access-log", "GET /apps/shop/access-log", AccessLogSetting(is_enabled=True), "on"),
+        ("webhook", "GET /apps/shop/webhook", webhook, "No deliveries yet"),
+        ("webhook add u", "PUT /apps/shop/webhook", webhook, "(without a token)"),
+        (
+            "webhook log 7",
+            "GET /apps/shop/webhook/deliveries/7",
+            DeliveryLog(delivery=Delivery(event="push"), output=""),
+            "7: queued\n",
+        ),
+        (
+            "alert add a u --no-test",
+            "POST /alert-channels",
+            AlertChannelInfo(name="a", kind="email", destination="d"),
+            "alert test a",
+        ),
+    ):
+        controller.script(request, response)
+        assert json.loads(flynn.ok(*line.split(), "--json")) == json.loads(msgspec.json.encode(response)), line
+        assert text in flynn.ok(*line.split())
+    shown = flynn("webhook")
+    assert ("Review apps:|enabled" in rows(shown.out), "Secret" in shown.out, "no publicly trusted" in shown.err) == (
+        True,
+        False,
+        True,
+    )
+
+
+def test_audit_filters_are_sent_and_reading_stops_at_the_number(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("FLYNN_APP")
+    entry = AuditEntry(timestamp=1, actor="ann", address="ip", action="scale", app="shop", outcome="refused", error="e")
+    controller.script("GET /audit", AuditPage(entries=[entry], next_cursor="next"))
+    started_at = clock.now_s()
+    text = flynn.ok("audit", "--action=scale", "--outcome=refused", "--address=ip", "--since=1h", "-n1")
+    assert rows(text)[1:] == ["1970-01-01T00:00:01Z|ann|ip|scale|shop|refused|error=e"]
+    query = controller.received[0].query
+    assert started_at <= float(query.pop("since")) + 3600 <= clock.now_s()
+    assert query == {"action": "scale", "outcome": "refused", "address": "ip", "limit": "1"}
+
+
+def test_certificates_are_listed_with_their_expiry_and_errors(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    expired = CertificateInfo(
+        name="a", app="shop", certificate_name="*", source="cluster_ca", issuer="CA", expires_at=1, error="bad"
+    )
+    controller.script("GET /certificates", [expired, replace(expired, source="", issuer="", next_attempt_at=60)])
+    assert rows(flynn.ok("cert", "--all"))[1:] == [
+        "shop|a|cluster-ca|CA|1970-01-01 (expired)|bad",
+        "shop|a|none yet|bad (next attempt by 1970-01-01 00:01 UTC)",
+    ]
+
+
+def test_registries_are_listed_and_a_login_carries_its_tls_options(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    plain = ImageRegistry(host="r")
+    controller.script(
+        "GET /registries",
+        [plain, replace(plain, username="u", ca_pem="PEM"), replace(plain, mirror="m", is_insecure=True)],
+    )
+    assert rows(flynn.ok("registry"))[1:] == ["r|-|-|TLS", "r|u|-|TLS, private CA", "r|-|m|insecure"]
+    for method in ("GET", "POST"):
+        controller.script(f"{method} /registries/r", plain)
+    assert flynn("registry", "remove", "r").code == flynn("registry", "add", "r", "--ca-file=missing").code == 66
+    flynn.ok("registry", "login", "r", "-u", "u", "--password-stdin", "--insecure", "--ca-file=ca.pem")
+    assert [(body["is_insecure"], body["ca_pem"]) for _, body in controller.changes()] == [(True, "PEM")]
+
+
+def test_restore_names_the_routes_that_it_skipped(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    app = App(id="1", name="old")
+    controller.script("GET /deleted-apps", [DeletedApp(app=app, deleted_at=1, deleted_by="ann", expires_in_s=1)])
+    controller.script("POST /deleted-apps/1/restore", AppRestored(app=app, skipped_routes=("a.test",)))
+    assert "a.test was not restored" in flynn("trash", "restore", "old", "--skip-conflicts").err
+    assert "remote add" not in flynn.ok("trash", "restore", "old")
+    assert [body["skips_conflicts"] for _, body in controller.changes()] == [True, False]
+
+
+def test_review_apps_are_listed_with_their_own_urls(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    controller.script(
+        "GET /apps/shop/review-apps", [App(id="id", name="shop-fix", meta={REVIEW_BRANCH_META_KEY: "fix"})]
+    )
+    controller.script("GET /apps/id/urls", [RouteUrl(route_id="r", url="http://fix.test")])
+    assert rows(flynn.ok("review"))[1:] == ["fix|shop-fix|http://fix.test"]
+
+
+def test_health_check_options_are_stored_and_reset(flynn: FlynnRunner, controller: ScriptedController) -> None:
+    controller.add_release("shop")
+    flynn.ok("healthcheck", "set", "web", "--path=/up", "--failures=7", "--interval=8", "--timeout=9")
+    assert "every 8 s with a timeout of 9 s, and is down after 7 failures" in flynn.ok("healthcheck")
+    flynn.ok("healthcheck", "set", "web", "--command=")
+    assert "is checked" not in flynn.ok("healthcheck")
+
+
+def test_terminal_is_allocated_only_if_both_streams_are_one(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    specs: list[dict[str, Any]] = []
+
+    def attach(*_: object, first_message: str, has_tty: bool, **__: object) -> int:
+        specs.append(msgspec.structs.asdict(msgspec.json.decode(first_message, type=ExecSpec)))
+        assert has_tty == specs[-1]["has_tty"]
+        return 0
+
+    controller.add_release("shop")
+    controller.add_job("shop")
+    controller.script("POST /apps/shop/jobs", Invalid("recorded"))
+    monkeypatch.setattr("discovery.wire.terminal.attach", attach)
+    monkeypatch.setattr("discovery.wire.terminal.window_size", lambda: (50, 120))
+    monkeypatch.setenv("TERM", "vt100")
+    both = ("stdin", "stdout")
+    for command in ("run", "exec web", "run -T", "run -d", "exec -T web"):
+        for terminals in (both, both[:1], both[1:]):
+            master_fd, slave_fd = os.openpty()
+            with (
+                os.fdopen(master_fd),
+                os.fdopen(slave_fd, "w") as tty,
+                Path(os.devnull).open("r+") as null,
+                monkeypatch.context() as patch,
+            ):
+                for stream in both:
+                    patch.setattr(f"sys.{stream}", tty if stream in terminals else null)
+                flynn(*command.split(), "x")
+            spec = specs.pop() if command.startswith("exec") else controller.changes()[0][1]
+            has_tty = terminals == both and "-" not in command
+            expected = (True, 50, 120, {"TERM": "vt100"}) if has_tty else (False, 24, 80, {})
+            assert (spec["has_tty"], spec["rows"], spec["columns"], spec["env"]) == expected, (command, terminals)
+
+
+def test_job_is_stopped_if_attaching_is_refused_but_not_after_an_outage(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [Unavailable("lost"), Invalid("refused")]
+
+    def attach(*_: object, **__: object) -> int:
+        raise errors.pop(0)
+
+    controller.add_release("shop")
+    job = controller.add_job("shop", "")
+    controller.script("POST /apps/shop/jobs", job)
+    monkeypatch.setattr("discovery.wire.terminal.attach", attach)
+    monkeypatch.setattr("sys.stdin.fileno", lambda: 0)
+    for text, state in ((f"flynn kill {job.id}", "up"), ("refused", "down")):
+        assert text in flynn("run", "x").err
+        assert controller.jobs[job.id].state == state
+
+
+def test_prompted_route_password_must_be_repeated(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = iter("abcc")
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("getpass.getpass", lambda _: next(answers))
+    controller.script("POST /apps/shop/routes", Invalid("recorded"))
+    for text in ("passwords differ", "recorded"):
+        assert text in flynn("route", "add", "http", "a.test", "--basic-auth=ann", "--password-stdin").err
+    assert [body["basic_auth"] for _, body in controller.changes()] == [{"ann": "c"}]
+
+
+def test_database_options_reach_the_request(
+    flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    controller.resources["shop-db"] = DATABASE
+    monkeypatch.setattr("sys.stdin", io.StringIO("postgres://a/b\n"))
+    monkeypatch.setattr("discovery.wire.terminal.window_size", lambda: (50, 120))
+    jobs, sizes = "POST /apps/shop/resources/shop-db/jobs", {"memory_bytes": 2**30, "volume_bytes": 2**31}
+    cases: list[tuple[str, str, Mapping[str, object]]] = [
+        (
+            "pg psql -- -c x",
+            jobs,
+            {"operation": "console", "args": ["-c", "x"], "has_tty": False, "term": "", "rows": 50},
+        ),
+        ("pg diagnose", jobs, {"operation": "diagnose"}),
+        ("pg restore --from-url", jobs, {"source_url": "postgres://a/b", "replaces_data": False}),
+        ("pg restore -f ca.pem --clean -y", jobs, {"source_url": "", "replaces_data": True}),
+        ("pg fork --memory 1G --disk 2G", "POST /apps/shop/resources", sizes),
+        (
+            "resource add redis --memory 1G --disk 2G --dedicated",
+            "POST /apps/shop/resources",
+            sizes | {"is_dedicated": True},
+        ),
+        ("resource attach shop-db --as A --force", "PUT /apps/shop/resources/shop-db", {"may_displace": True}),
+    ]
+    for line, request, fields in cases:
+        controller.script(request, Invalid("recorded"))
+        assert "recorded" in flynn(*line.split()).err, line
+        ((_, body),) = controller.changes()
+        assert {name: body[name] for name in fields} == fields, line
+
+
+def test_app_is_created_in_a_team_and_an_older_release_is_scaled(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    old, _ = (controller.add_release("shop") for _ in range(2))
+    for line, request, field, value in (
+        ("create blog --team squad", "POST /apps", "team", "squad"),
+        ("scale web=1 --release v1", "PUT /apps/shop/scale", "release_id", old.id),
+        ("scale web=1", "PUT /apps/shop/scale", "release_id", ""),
+    ):
+        controller.script(request, Invalid("recorded"))
+        flynn(*line.split())
+        assert [body[field] for _, body in controller.changes()] == [value]
+
+
+def test_cluster_options_are_saved(flynn: FlynnRunner, url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    key = config.load().clusters[0].key
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{key}\n"))
+    assert "(default)" in flynn.ok("cluster", "add", "other", url, "-", "--default", "--git=git.test:22")
+    saved = config.load().find("")
+    assert (saved.key, saved.git_address) == (key, "git.test:22")
+    assert json.loads(flynn.ok("cluster", "default", "--json")) == {"name": "other"}
+    assert [item["is_default"] for item in json.loads(flynn.ok("cluster", "--json"))] == [False, True]

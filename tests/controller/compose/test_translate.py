@@ -13,8 +13,8 @@ from controller.compose.keys import JOB_CAPABILITIES
 from controller.compose.reader import find_compose, read_project
 from controller.compose.report import format_new_app, format_remarks
 from controller.compose.translate import translate_project
-from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation
-from controller.types import NewRoute
+from controller.compose.types import ComposeProject, DeployedApp, LocalFile, LocalPath, ProjectState, ProjectTranslation
+from controller.types import PROCESS_FILES_MAX, RELEASE_FILES_MAX_BYTES, NewRoute
 from discovery.wire.errors import Invalid, NotFound
 from hostd.admission import DEFAULT_CAPABILITIES
 from hostd.types import ImageDefaults
@@ -219,3 +219,15 @@ def test_builds_tasks_and_start_order_are_translated_and_summarized() -> None:
         f"+ shop-web from {Path.cwd()}",
         "    service web: web=1, port 3000 (public as HTTP), port 9 (private)",
     ]
+
+
+def test_directory_is_read_recursively_and_within_the_limits() -> None:
+    for name in ("site/sub/run", "site/.gitkeep", "large/a", *(f"many/{n}" for n in range(PROCESS_FILES_MAX + 1))):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).touch(0o700)
+    Path("large/a").write_bytes(bytes(RELEASE_FILES_MAX_BYTES + 1))
+    project = read(a={"volumes": ["./site:/site", "./large:/large", "./many:/many"], "user": "$NOT_SET", "x-a": 1})
+    paths = {Path(path).name: local for path, local in project.paths.items()}
+    assert paths.pop("site") == LocalPath("directory", (LocalFile("sub/run", b"", is_executable=True),))
+    assert all("more than" in local.problem for local in paths.values())
+    assert "NOT_SET" in "".join(project.warnings)

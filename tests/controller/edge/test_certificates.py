@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -15,18 +16,24 @@ from msgspec.structs import replace
 
 from controller.edge.certificates import plan
 from controller.edge.certificates.cluster_ca import ensure_ca
+from controller.edge.certificates.manager import CertificateManager
 from controller.edge.certificates.plan import DAY_S
+from controller.edge.certificates.service import CertificateService
+from controller.scheduler.desired import DesiredState
 from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
-from controller.types import NewApp, NewCertificate, NewRoute, RouteChange
+from controller.state.store import ControllerStore, encode
+from controller.types import App, NewApp, NewCertificate, NewRoute, RouteChange
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.tls import certificates
 from hostd.types import Condition
-from router.client import ACME_STATUS_PREFIX, Certificates, Routes, update_acme_settings
+from router.client import ACME_STATUS_PREFIX, Certificates, Routes, update_acme_settings, update_settings
 from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
+from tests.controller.scheduler.test_hosts import running_loop
+from tests.controller.state.test_store import APP
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
@@ -254,3 +261,135 @@ async def test_listing_shows_the_last_acme_error(client: FullControllerClient, r
     await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
     errors = {name: (info.error, info.next_attempt_at) for name, info in (await client.certificates("shop")).items()}
     assert errors == {f"shop.{DOMAIN}": ("refused", 5), "shop.localhost": ("", 0)}
+
+
+def test_cluster_ca_renews_120_days_early_and_replaces_any_other_record() -> None:
+    own = replace(record("a.test", "cluster_ca", expires_at=200 * DAY_S), issued_at=0)
+    assert [plan.is_due(own, "", day * DAY_S) for day in (-1, 0, 79, 80)] == [True, False, False, True]
+    assert plan.is_due(replace(own, source="acme"), "", 0)
+
+
+def test_shared_certificate_and_the_last_days_of_a_wildcard_are_kept() -> None:
+    wildcard = record("*.c.test", "acme")
+    assert plan.grace_period_s(wildcard, {}, by_name(wildcard), 89 * DAY_S) == math.inf
+    assert plan.grace_period_s(record("*.c.test", "custom"), {}, {}, 999 * DAY_S) == math.inf
+    assert plan.grace_period_s(record("a.test", "custom", "a"), {"a.test": "b"}, {}, 0) == 0
+
+
+@pytest.mark.parametrize(
+    ("lifetime_days", "days", "state"),
+    [
+        (90, 22, ""),
+        (90, 21, "expires in 21 days."),
+        (8, 3, ""),
+        (8, 2, "expires in 2 days."),
+        (8, 1.5, "expires within two days."),
+        (8, 0.5, "expires within two days."),
+    ],
+)
+def test_warning_starts_in_the_last_three_weeks_or_the_last_quarter(
+    lifetime_days: int, days: float, state: str
+) -> None:
+    shared = replace(record("a.test", "custom", expires_at=0), issued_at=-lifetime_days * DAY_S)
+    warning = plan.expiry_warning(shared, "", -days * DAY_S)
+    assert (warning.message.partition("a.test ")[2] if warning else "") == state
+    assert not warning or "`flynn cert add --shared" in warning.hint
+
+
+async def test_shared_certificate_in_one_file_serves_apps_and_acme_records_cannot_be_removed(raw_store: Store) -> None:
+    await update_settings(raw_store, lambda _: EdgeSettings(domain="c.test"))
+    for owner in "abc":
+        await Routes(raw_store).add(Route(id=owner, kind="http", service="s", owner=owner, domain=f"{owner}.c.test"))
+    service, new = CertificateService(raw_store), new_certificate("*.c.test")
+    await service.add(None, NewCertificate(certificate=new.certificate + new.private_key, names=("*.C.test.",)))
+    await Certificates(raw_store).put(record("b.c.test", "acme"))
+    for name in ("*.c.test", "b.c.test"):
+        await raw_store.put(ACME_STATUS_PREFIX + name, encode(AcmeStatus(name=name, error="x", renew_at=5)))
+    infos = await service.describe([App(id=id, name=id) for id in "ab"], includes_shared=True)
+    assert [(info.app, info.certificate_name, info.error, info.renew_at) for info in infos] == [
+        ("", "*.c.test", "", 0),
+        ("a", "*.c.test", "", 0),
+        ("b", "b.c.test", "x", 5),
+    ]
+    with pytest.raises(CertificateNotFound):
+        await service.remove("", "b.c.test")
+
+
+def test_alias_yields_to_any_route_with_that_domain() -> None:
+    default = Route(id="1", kind="http", service="s", owner="a", domain="a.c.test")
+    other = replace(default, id="2", owner="b", domain="a.localhost")
+    assert plan.name_owners([default, other], SETTINGS)["a.localhost"] == "b"
+    assert "a.localhost" not in plan.name_owners(
+        [default, replace(other, kind="tcp", tls_mode="passthrough")], SETTINGS
+    )
+
+
+async def test_manager_recovers_from_a_broken_ca_and_keeps_an_unrouted_certificate_for_a_while(
+    store: ControllerStore,
+) -> None:
+    await store.create_app(APP)
+    await store.create_app(App(id="system", name="router", meta={"system": "true"}))
+    for name, owner in (("new.test", APP.id), ("own.test", APP.id), ("system.test", "system")):
+        await Routes(store.raw).add(Route(id=name, kind="http", service="s", owner=owner, domain=name))
+    kept = by_name(
+        record("own.test", "custom", APP.id),
+        record("system.test", "custom", "system"),
+        record("*.c.test", "custom"),
+        record("acme.test", "acme"),
+    )
+    for item in (*kept.values(), record("unrouted.test", "custom", APP.id)):
+        await Certificates(store.raw).put(item)
+    await store.raw.put(CLUSTER_CA_KEY, b"malformed")
+    desired = DesiredState(store.raw)
+    async with running_loop(desired.run()), running_loop(CertificateManager(store.raw, desired).run()):
+        (problems,) = await store.list_of(CERTIFICATE_PROBLEMS_KEY, list[Condition])
+        assert [(item.app, item.subject) for item in problems] == [("", "*.c.test"), ("shop", "own.test")]
+        await store.raw.delete(CLUSTER_CA_KEY)
+        issued = (await wait_for_names(store.raw, *kept, "new.test", "unrouted.test"))["new.test"]
+        assert (issued.issued_at, issued.expires_at) == pytest.approx(
+            (clock.now_s() - 365 * DAY_S, clock.now_s() + 365 * DAY_S), abs=3600
+        )
+        await asyncio.sleep(plan.UNROUTED_GRACE_S)
+        step_wall_clock(3600)
+        assert await wait_for_names(store.raw, *kept, "new.test") == kept | by_name(issued)
+
+
+async def test_renewal_reuses_the_inline_key_and_leaves_other_routes_alone(raw_store: Store) -> None:
+    service, new = CertificateService(raw_store), new_certificate("a.test", "b.test")
+    for id in "ab":
+        await Routes(raw_store).add(
+            Route(
+                id=id,
+                kind="http",
+                service="s",
+                owner=APP.id,
+                domain=f"{id}.test",
+                certificate=new.certificate,
+                private_key=new.private_key,
+            )
+        )
+    with pytest.raises(CertificateNotFound):
+        await service.remove("other", "a.test")
+    with pytest.raises(InvalidCertificate, match="no DNS names"):
+        await service.add(APP, NewCertificate(certificate=PUBLIC_CA.certificate_pem.decode()))
+    assert await service.add(APP, replace(new, private_key="", names=("a.test",))) == ["a.test"]
+    assert [route.domain for route in await Routes(raw_store).list() if route.private_key] == ["b.test"]
+    assert [round((info.expires_at - clock.now_s()) / DAY_S) for info in await service.describe([APP])] == [90, 90]
+
+
+async def test_only_an_apps_wildcard_that_acme_should_cover_has_an_eligibility_error(raw_store: Store) -> None:
+    async def failing_names() -> list[str]:
+        return [
+            info.name
+            for info in await CertificateService(raw_store).describe([APP], includes_shared=True)
+            if info.error
+        ]
+
+    await update_settings(raw_store, lambda _: EdgeSettings(domain="c.org"))
+    for name in ("*.a.org", "*.own.org", "a.test"):
+        await Routes(raw_store).add(Route(id=name.lstrip("*."), kind="http", service="s", owner=APP.id, domain=name))
+    for item in (record("*.own.org", "custom", APP.id), record("*.a.org", "cluster_ca")):
+        await Certificates(raw_store).put(item)
+    assert await failing_names() == []
+    await update_acme_settings(raw_store, lambda _: AcmeSettings(cas=(AcmeCa(directory="https://ca"),)))
+    assert await failing_names() == ["*.a.org"]

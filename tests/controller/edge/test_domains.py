@@ -5,15 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from controller.edge.domains import choose_address
-from controller.types import NewApp, NewRoute
+from controller.edge.dashboard import dashboard_origins
+from controller.edge.domains import choose_address, route_urls, with_aliases
+from controller.state.store import ControllerStore
+from controller.types import App, NewApp, NewRoute
 from discovery.client import Store
 from discovery.wire import clock
 from hostd.client import NodeRecords
 from hostd.types import NODES_PREFIX, Node
-from router.client import Certificates, read_settings, update_settings
+from router.client import Certificates, Routes, read_settings, update_settings
 from router.errors import RouteExists
-from router.types import CertificateRecord
+from router.types import CertificateRecord, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
 from tests.support.waiting import async_wait_until
@@ -102,3 +104,47 @@ async def test_other_spellings_and_broader_wildcards_do_not_claim_an_apps_names(
     for route in (NewRoute(domain=name), NewRoute(kind="tcp", domain=name, tls_mode="terminate")):
         with pytest.raises(RouteExists):
             await client.add_route("thief", route)
+
+
+async def test_urls_of_the_whole_app_precede_paths_and_redirects(raw_store: Store) -> None:
+    route = Route(id="1", kind="http", service="s", domain="a.org", certificate="pem")
+    default = replace(route, domain=f"shop.{DOMAIN}")
+    routes = [
+        replace(route, domain="b.org", redirect_host="a.org"),
+        replace(route, path="/x/"),
+        replace(route, kind="tcp"),
+        default,
+        route,
+    ]
+    for settings, address, name in (
+        (EdgeSettings(domain=DOMAIN), "127.0.0.1", "localhost"),
+        (EdgeSettings(domain="new.org", previous_domains=(DOMAIN,)), "10.0.0.1", "new.org"),
+    ):
+        urls = await route_urls(raw_store, routes, with_aliases(settings, []), address)
+        assert [url.url for url in urls] == [
+            "https://a.org",
+            f"http://shop.{name}",
+            "https://a.org/x/",
+            "https://b.org",
+        ]
+        assert not any(url.local_url for url in urls)
+
+
+def test_superseded_node_has_no_alias_or_url() -> None:
+    nodes = [Node(id="a", address="1.1.1.1", is_superseded=True)]
+    assert with_aliases(EdgeSettings(domain="localhost"), nodes).alias_domains == ()
+    assert choose_address(nodes, {"a"}) == "127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("is_system", "owner", "is_trusted"), [("true", "1", True), ("", "1", False), ("true", "2", False)]
+)
+async def test_only_the_route_of_the_system_app_is_a_dashboard_origin(
+    store: ControllerStore, is_system: str, owner: str, is_trusted: bool
+) -> None:
+    await update_settings(store.raw, lambda _: EdgeSettings(domain="new.org", previous_domains=("old.org",)))
+    await store.create_app(App(id="1", name="dashboard", meta={"system": is_system}))
+    await Routes(store.raw).add(
+        Route(id="1", kind="http", service="dashboard", domain="dashboard.old.org", owner=owner)
+    )
+    assert ("https://dashboard.new.org" in await dashboard_origins(store)) == is_trusted

@@ -7,16 +7,21 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from controller.edge import sleep
+from controller.edge.load import LoadTracker
 from controller.errors import AppProtected
+from controller.scheduler.backoff import CrashHistory
 from controller.state import keyspace
-from controller.state.store import ControllerStore
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore, encode
 from controller.types import (
     DEFAULT_SLEEP_AFTER_S,
     REVIEW_TEMPLATE_META_KEY,
     App,
     AppChange,
+    Event,
     Link,
     NewApp,
     NewDeployment,
@@ -28,12 +33,15 @@ from controller.types import (
 )
 from discovery.client import Services, Store
 from discovery.types import Instance
+from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
-from router.client import LOAD_PREFIX, Routes, read_policy, update_policy
+from router.client import LOAD_PREFIX, POLICIES_PREFIX, ROUTES_PREFIX, Routes, read_policy, update_policy
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -245,3 +253,78 @@ async def test_system_apps_and_invalid_idle_times_are_refused(
     for after_s in (-1, 0.1, 1e9):
         with pytest.raises(Invalid, match="out of range"):
             await set_sleep(client, app, after_s)
+
+
+async def test_app_fails_only_in_a_recent_crash_loop_and_short_requests_keep_it_awake(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await store.create_app(APP)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 2, "worker": 9})
+    await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
+    await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=3))
+    await report_jobs(host, web_job("worker", {"type": "worker"}, is_up=True), web_job("unhealthy"))
+    load, crashes = LoadTracker(store.raw), CrashHistory()
+    async with (
+        tracking(store, host) as state,
+        Services(host.discoverd) as services,
+        running_loop(load.run()),
+        running_loop(sleep.SleepManager(store, services, *state, load, lambda _: crashes).run()),
+    ):
+        for count, age_s, is_up, expected in (
+            (5, 0, False, "awake"),
+            (6, 0, False, "failing"),
+            (6, 61, False, "awake"),
+            (6, 0, True, "awake"),
+        ):
+            crashes = CrashHistory(count, clock.monotonic_s() - age_s)
+            await report_jobs(host, web_job("web", is_up=is_up))
+            await asyncio.sleep(1)
+            assert await phase(store.raw, APP) == expected
+        for count in range(3):
+            loads = {"web": ServiceLoad(app_id=APP.id, request_count=count)}
+            await store.raw.put(LOAD_PREFIX + "a", encode(LoadReport(host_ip="10.0.0.1", services=loads)))
+            await asyncio.sleep(2)
+            assert await phase(store.raw, APP) == "awake"
+        await wait_for_phase(store.raw, APP, "draining")
+
+
+def test_one_busy_router_or_no_report_is_not_quiet() -> None:
+    idle = {("a", "10.0.0.1", "web"): ServiceLoad(app_id="a")}
+    busy = {("b", "10.0.0.2", "web"): ServiceLoad(app_id="a", concurrent_requests=1)}
+    assert sleep.is_quiet(idle, {"10.0.0.1"})
+    assert not sleep.is_quiet(idle | busy, {"10.0.0.1"})
+    assert not sleep.is_quiet({}, set())
+
+
+async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: ControllerStore, host: FakeHost) -> None:
+    async def phase_after(delay_s: float) -> str:
+        await asyncio.sleep(delay_s)
+        return await phase(store.raw, APP)
+
+    app, deployments, load = await store.create_app(APP), DeploymentStore(store), LoadTracker(store.raw)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "admin-web": 1})
+    await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
+    await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=6))
+    for prefix in (POLICIES_PREFIX, ROUTES_PREFIX):
+        await store.raw.put(prefix + "other", b"malformed")
+    await report(store.raw, APP)
+    await deployments.begin(app, DEPLOYMENT, [])
+    await deployments.begin(await store.create_app(OTHER_APP), replace(DEPLOYMENT, id="other", app_id=OTHER_APP.id), [])
+    crashes = {"web": CrashHistory(), "admin-web": CrashHistory(9, clock.monotonic_s())}
+    async with (
+        tracking(store, host) as state,
+        Services(host.discoverd) as services,
+        running_loop(load.run()),
+        running_loop(sleep.SleepManager(store, services, *state, load, lambda group: crashes[group.type]).run()),
+    ):
+        await asyncio.sleep(3)
+        await deployments.finish(DEPLOYMENT, error="crashed")
+        assert await phase_after(4) == "awake"
+        await store.set_formation(APP.id, "r1", lambda counts: {**counts, "web": 2})
+        await report_jobs(host, web_job("crashing", {"type": "admin-web"}, created_at=clock.now_s()))
+        assert [await phase_after(4), await phase_after(4)] == ["awake", "draining"]
+        await store.raw.delete(LOAD_PREFIX + "10.0.0.1")
+        assert await phase_after(2) == "asleep"
+    assert [event.data for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.kind == "sleep"] == [
+        {"phase": "asleep"}
+    ]

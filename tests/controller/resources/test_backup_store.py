@@ -9,6 +9,7 @@ import resource
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import asyncssh
@@ -219,3 +220,56 @@ async def test_idle_connections_cannot_lock_clients_out(
     await asyncio.wait_for(idle[0][0].read(), 10)
     for _, writer in idle:
         writer.close()
+
+
+async def test_files_are_private_and_replaced_atomically_but_never_resized(server: RunningBackupStore) -> None:
+    async with server.sftp() as sftp:
+        await sftp.mkdir("dir", asyncssh.SFTPAttrs(permissions=0))
+        await write(sftp, "old")
+        async with sftp.open("new", "w+b", asyncssh.SFTPAttrs(permissions=0o777)) as file:
+            await file.write(b"abcdef")
+            await file.write(b"X", 3)
+            await file.chmod(0)
+            data: bytes = await file.read(3, 2)
+            assert data == b"cXe"
+            with pytest.raises(asyncssh.SFTPOpUnsupported):
+                await file.truncate(0)
+        await sftp.posix_rename("new", "old")
+        with pytest.raises(asyncssh.SFTPOpUnsupported):
+            await sftp.truncate("old", 0)
+    directory = server.directory / "one"
+    assert {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()} == {"dir": 0o700, "old": 0o600}
+    assert (directory / "old").read_bytes() == b"abcXef"
+
+
+async def test_share_applies_from_four_fifths_and_counts_only_active_repositories(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = SimpleNamespace(used=1_599_999, free=400_001)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: volume)
+    async with server.sftp() as sftp:
+        await write(sftp, "large", os.urandom(MIB))
+        await write(sftp, "file")
+        volume.used, volume.free = 1_600_000, 400_000
+        with pytest.raises(asyncssh.SFTPFailure, match="no space left on device"):
+            await write(sftp, "file")
+        await server.apply(replace(DATABASE_TWO, state="disabled"))
+        await write(sftp, "file")
+
+
+async def test_new_repository_and_removals_are_synced_and_pending_logins_close_no_session(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: set[Path] = set()
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(Path(f"/proc/self/fd/{fd}").readlink()))
+    monkeypatch.setattr(backup_store, "UNAUTHENTICATED_CONNS_MAX", 1)
+    (server.directory / "one/file").touch()
+    async with server.sftp() as sftp:
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+        with contextlib.closing(writer):
+            await reader.readline()
+            await server.apply(replace(DATABASE_TWO, name="three"))
+            await sftp.remove("file")
+            assert len(server.provider.connections) == 2
+    assert synced == {server.directory, server.directory / "one"}
+    await async_wait_until("closed connections are dropped", lambda: not server.provider.connections)

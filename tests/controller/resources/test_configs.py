@@ -5,8 +5,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from controller.resources import configs, records
-from controller.resources.types import Inventory, VolumeBackupPolicy
+from controller.resources.types import Inventory, RepositoryAccess, SftpAccess, Verification, VolumeBackupPolicy
 from controller.types import BucketAccess
+from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.inventories import add_appliance, add_resource
 
 BUCKET = BucketAccess(url="https://s3.test/b", prefix="p", region="r", access_key_id="k", secret_access_key="s")
@@ -36,3 +37,28 @@ def test_restore_knows_that_a_former_repository_receives_no_wal() -> None:
     server = replace(add_appliance(inventory), repository=current, former_repository=former)
     assert not configs.appliance_config(inventory, server, BUCKET).is_repository_retired
     assert configs.appliance_config(inventory, replace(server, repository=former), BUCKET).is_repository_retired
+
+
+def test_members_get_their_own_databases_and_the_keys_of_their_repository() -> None:
+    inventory = Inventory()
+    backup_store = records.add_appliance(inventory, "backups")
+    repository = inventory.resources[records.add_repository(inventory, backup_store.name)]
+    plain, (login,) = add_appliance(inventory), repository.database.logins
+    database = add_resource(inventory, plain).database
+    server = replace(
+        plain, repository=repository.name, backup_request="now", verification=Verification(error="damaged")
+    )
+    config = configs.appliance_config(inventory, server, BUCKET, {1: "192.0.2.1"}, [2, 1])
+    sftp = SftpAccess(
+        host=INTERNAL_ROUTER_HOST,
+        port=backup_store.port,
+        username=login.username,
+        private_key=login.password,
+        host_key=backup_store.secrets.ssh_public_key,
+    )
+    assert config.repository == RepositoryAccess(name=repository.name, passphrase=repository.passphrase, sftp=sftp)
+    assert (config.databases, config.leaving_members, config.volume_bytes) == ((database,), (1, 2), server.volume_bytes)
+    assert (config.backup_request, config.needs_full_backup) == ("now", True)
+    config = configs.appliance_config(inventory, plain, BUCKET)
+    assert (config.repository, config.needs_full_backup, config.is_repository_retired) == (None, False, False)
+    assert configs.repository_access(inventory, records.add_repository(inventory, ""), None) is None

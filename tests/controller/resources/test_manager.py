@@ -7,14 +7,18 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
-from controller.resources import background, inventory, manager, planning, store_keys
+from controller.errors import ResourceNotReady
+from controller.resources import background, inventory, manager, planning, records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.types import (
+    JOB_UID,
     Appliance,
+    ApplianceConfig,
     ApplianceResize,
     BackupHistory,
     CopySource,
@@ -23,9 +27,13 @@ from controller.resources.types import (
     MemberReport,
     NewAttachment,
     NewResource,
+    NewResourceJob,
     ResourceInfo,
     StoredBackup,
+    TaskRequest,
+    VolumeBackupPolicy,
 )
+from controller.state import keyspace
 from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import NewApp
@@ -33,7 +41,8 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.types import MIB, Job, LayerRef
+from hostd.types import MIB, PROBLEMS_PREFIX, REDUNDANT_VOLUMES_KEY, UPDATE_LOCK_KEY, Condition, Job, LayerRef, LogLine
+from router.client import internal_route_key, primary_prefix
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -304,3 +313,222 @@ async def test_purge_of_an_app_keeps_only_its_shared_resources(
     await resources.attach(await client.create_app(NewApp(name="other")), "shop-shared", NewAttachment())
     await resources.purge_unshared(app.id)
     assert [info.name for info in await resources.list_resources()] == ["shop-shared"]
+
+
+async def published_config(servers: ManagedServers, appliance: Appliance) -> ApplianceConfig:
+    await asyncio.sleep(1)
+    stored = await servers.store.get(store_keys.config_key(appliance.id), ApplianceConfig)
+    assert stored
+    return stored[0]
+
+
+async def test_only_volumes_of_standbys_are_redundant_and_only_those_of_retired_members_are_deleted(
+    servers: ManagedServers,
+) -> None:
+    async def redundant_ids() -> list[str]:
+        await asyncio.sleep(1)
+        stored = await servers.store.get(REDUNDANT_VOLUMES_KEY, list[str])
+        assert stored
+        return stored[0]
+
+    appliance = await servers.add("db", member_count=2)
+    first, second = (await servers.store.volumes(appliance.id)).values()
+    await servers.report(appliance, 2, role="standby")
+    assert await redundant_ids() == []
+    await servers.report(appliance, 1, role="primary")
+    assert await redundant_ids() == [second.id]
+    servers.host.has_stuck_volumes = True
+    await servers.change(appliance, members={1: "one"})
+    assert await redundant_ids() == [second.id]
+    servers.host.has_stuck_volumes = False
+    await servers.finish_pass()
+    assert (servers.host.volumes, list(servers.jobs(appliance))) == ({first.name_on_host}, ["member-1"])
+    assert list((await servers.store.volumes(appliance.id)).values()) == [first]
+    assert len(await servers.client.releases(appliance.id)) == 1
+
+
+async def test_member_runs_with_its_own_keys_until_its_database_is_removed(servers: ManagedServers) -> None:
+    appliance, store = await servers.add("db"), servers.store.raw
+    spec = servers.jobs(appliance)["member-1"].spec
+    assert spec.store_prefixes == (
+        f"/appliances/{appliance.id}/",
+        f"/patroni/{appliance.id}/",
+        primary_prefix(appliance.name),
+    )
+    assert (spec.env["MEMBER"], len(spec.ports), spec.volumes[0].is_exclusive) == ("1", 2, True)
+    assert int(spec.env["MEMORY_BYTES"]) == spec.resources.memory_bytes == appliance.memory_bytes
+    await store.put(store_keys.heartbeat_key(appliance.id, 1), encode(MemberReport(job_id=spec.id, role="primary")))
+    assert (await published_config(servers, appliance)).leaving_members == ()
+    await store.put(UPDATE_LOCK_KEY, b"one")
+    assert (await published_config(servers, appliance)).leaving_members == (1,)
+    assert (await servers.inventory.status(appliance.id)).has_primary
+    assert await store.get(internal_route_key(appliance.port))
+
+    await servers.inventory.update(lambda i: i.resources.update(db=records.disabled(i.resources["db"])))
+    await async_wait_until("the member has stopped", lambda: not servers.jobs(appliance))
+    await servers.finish_pass()
+    assert ((await servers.inventory.status(appliance.id)).members, len(servers.host.volumes)) == ({}, 1)
+    await servers.inventory.update(lambda i: i.resources.update(db=records.deleted(i.resources["db"])))
+    await servers.finish_pass()
+    current = await servers.inventory.read()
+    assert (current.appliances, "db" in current.resources) == ({}, False)
+    for key in (keyspace.app(appliance.id), store_keys.config_key(appliance.id), internal_route_key(appliance.port)):
+        assert await store.get(key) is None
+
+
+async def test_failover_gets_a_grace_period_before_it_is_reported_or_members_restart(servers: ManagedServers) -> None:
+    appliance = await servers.add("db", member_count=2)
+    await servers.report(appliance, 1, volume_used_percent=90)
+    await servers.change(appliance, restart_request="now")
+    for delay_s, kinds, stop_count in ((1, ["database-volume"], 0), (30, ["database-down", "database-volume"], 2)):
+        await asyncio.sleep(delay_s)
+        await servers.finish_pass()
+        stored = await servers.store.get(PROBLEMS_PREFIX + "resources", list[Condition])
+        assert stored
+        assert ([problem.kind for problem in stored[0]], len(servers.host.stops)) == (kinds, stop_count)
+
+
+async def finish_task(servers: ManagedServers, exit_status: int) -> TaskRequest:
+    """End the only running task, check that it is not repeated, and return its request."""
+
+    def running_ids() -> list[str]:
+        return [job.spec.id for job in servers.host.up_jobs() if "task" in job.spec.labels]
+
+    (job_id,) = await async_wait_until("a task runs", running_ids)
+    servers.host.end(job_id, status="crashed" if exit_status else "done", exit_status=exit_status)
+    await asyncio.sleep(1)
+    assert not running_ids()
+    (secret,) = next(spec.secrets for spec in servers.host.starts if spec.id == job_id)
+    return msgspec.json.decode(secret.content, type=TaskRequest)
+
+
+async def test_only_a_successful_test_restore_counts_as_a_verification(servers: ManagedServers) -> None:
+    appliance = await servers.add("db")
+    backups = tuple(StoredBackup(id=id, kind="full", finished_at=1) for id in "12")
+    await servers.store.raw.put(
+        store_keys.appliance_prefix(appliance.id) + "backups",
+        encode(BackupHistory(backups=backups, repository=appliance.repository)),
+    )
+    await asyncio.sleep(1)
+    assert len(servers.host.starts) == 1
+    await servers.report(appliance, 1, role="primary")
+    assert (await finish_task(servers, 0)).operation == "verify"
+    passed = (await servers.inventory.read()).appliances[appliance.name].verification
+    assert (passed.backup_id, passed.error, passed.verified_at > 0) == ("2", "", True)
+    await servers.change(appliance, verification_request="again")
+    await finish_task(servers, 3)
+    failed = (await servers.inventory.read()).appliances[appliance.name].verification
+    assert (failed.request, "exited with 3" in failed.error, failed.verified_at) == ("again", True, passed.verified_at)
+
+
+async def test_copy_starts_once_its_database_exists_and_is_finished_only_by_success(servers: ManagedServers) -> None:
+    async def copy(name: str, source: CopySource, exit_status: int) -> tuple[TaskRequest, Inventory]:
+        start_count = len(servers.host.starts)
+        target = await servers.inventory.update(
+            lambda i: add_resource(i, appliance, name, attachments={}, source=source)
+        )
+        await asyncio.sleep(1)
+        assert len(servers.host.starts) == start_count
+        await servers.store.raw.put(
+            store_keys.appliance_prefix(appliance.id) + "databases", encode(applied_status(target).databases)
+        )
+        request, current = await finish_task(servers, exit_status), await servers.inventory.read()
+        assert (request.url, request.is_initial_copy, request.replaces_data) == (
+            inventory.resource_url(current, target),
+            True,
+            True,
+        )
+        target = current.resources[name]
+        assert (target.source, bool(target.copy_error)) == ((source, True) if exit_status else (None, False))
+        assert bool(current.appliances[appliance.name].backup_request) == (exit_status == 0)
+        return request, current
+
+    appliance = await servers.add("db")
+    await servers.report(appliance, 1, role="primary")
+    request, current = await copy("fork", CopySource(resource="db"), 1)
+    assert (request.operation, request.source_url) == ("load", inventory.resource_url(current, current.resources["db"]))
+    request, current = await copy("restored", CopySource(resource="db", is_from_backup=True, target_at=5), 0)
+    assert (request.operation, request.database, request.target_at) == (
+        "restore",
+        current.resources["db"].database.name,
+        5,
+    )
+
+
+async def test_client_job_gets_its_request_and_terminal_but_no_log_or_app_variables(servers: ManagedServers) -> None:
+    app = await servers.client.create_app(NewApp(name="shop"))
+    await servers.inventory.set_image("valkey", servers.image)
+    new = NewResourceJob(operation="load", args=("-x",), source_url="redis://source", replaces_data=True)
+    new = replace(new, has_tty=True, term="vt100", rows=11, columns=22)
+    async with HttpClient(servers.client.address, key=KEY) as http:
+        resource, path = NewResource(provider="redis", memory_bytes=2**31, volume_bytes=2**33), "/apps/shop/resources"
+        await http.request("POST", path, body=resource)
+        with pytest.raises(ResourceNotReady):
+            await http.request("POST", f"{path}/shop-redis/jobs", body=new)
+        current = await servers.inventory.read()
+        (appliance,), status = current.appliances.values(), applied_status(current.resources["shop-redis"])
+        await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
+        await servers.report(appliance, 1, role="primary")
+        await http.request("POST", f"{path}/shop-redis/jobs", body=new)
+    (spec,) = [spec for spec in servers.host.starts if spec.labels["app"] == app.id]
+    url, (secret,) = (await servers.store.resource_env(app.id))["REDIS_URL"], spec.secrets
+    assert msgspec.json.decode(secret.content, type=TaskRequest) == TaskRequest(
+        provider="redis", operation="load", url=url, args=("-x",), source_url="redis://source", replaces_data=True
+    )
+    assert (secret.uid, spec.env["TERM"], "REDIS_URL" in spec.env, spec.has_log) == (JOB_UID, "vt100", False, False)
+    assert (spec.has_tty, spec.rows, spec.columns) == (True, 11, 22)
+    limits = spec.resources
+    assert (limits.memory_bytes, limits.temp_disk_bytes, limits.cpu_weight) == (2**31, 2**34, 1000)
+
+
+async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(servers: ManagedServers) -> None:
+    appliance = await servers.add("db")
+    history = BackupHistory(
+        backups=(StoredBackup(id="1", kind="full", finished_at=1),), repository=appliance.repository
+    )
+    await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + "backups", encode(history))
+    await servers.report(appliance, 1, role="primary")
+    await asyncio.sleep(1)
+    await servers.leader.aclose()
+    await servers.start_leader()
+    await servers.finish_pass()
+    (spec,) = [spec for spec in servers.host.starts if "task" in spec.labels]
+    servers.host.lines[spec.id] = [
+        LogLine(job_id=spec.id, sequence=sequence, timestamp=1, stream=stream, text=text)
+        for sequence, stream, text in ((1, 2, "warning"), (2, 2, "bad page"), (3, 1, "output"))
+    ]
+    await finish_task(servers, 1)
+    verification = (await servers.inventory.read()).appliances[appliance.name].verification
+    assert (verification.error, spec.resources.cpu_weight) == ("bad page", 100)
+
+
+async def test_no_task_runs_for_an_orphaned_or_removed_copy_or_tests_its_incomplete_server(
+    servers: ManagedServers,
+) -> None:
+    def add_copies(current: Inventory) -> dict[str, object]:
+        orphan = add_resource(current, appliance, "orphan", attachments={}, source=CopySource(resource="gone"))
+        removed = add_resource(current, appliance, "removed", attachments={}, source=CopySource(resource="db"))
+        current.resources["removed"] = removed = records.disabled(removed)
+        return {**applied_status(orphan).databases, **applied_status(removed).databases}
+
+    appliance = await servers.add("db")
+    history = BackupHistory(
+        backups=(StoredBackup(id="1", kind="full", finished_at=1),), repository=appliance.repository
+    )
+    for name, report in (("databases", await servers.inventory.update(add_copies)), ("backups", history)):
+        await servers.store.raw.put(store_keys.appliance_prefix(appliance.id) + name, encode(report))
+    await servers.report(appliance, 1, role="primary")
+    await asyncio.sleep(1)
+    assert (await servers.inventory.read()).resources["orphan"].copy_error == "its source no longer exists"
+    assert len(servers.host.starts) == 1
+
+
+async def test_image_is_built_on_request_and_for_the_first_volume_backup(servers: ManagedServers) -> None:
+    appliance = await servers.add("db")
+    await servers.inventory.set_image("postgres", replace(servers.image, is_update_requested=True))
+    await async_wait_until("the update was attempted", lambda: has_failed_build(servers))
+    assert await servers.inventory.image("restic") == ImageStatus()
+    policy = VolumeBackupPolicy(app_id=appliance.id, name="data", interval_s=60)
+    await servers.inventory.update(lambda current: current.volume_policies.update({f"{appliance.id}.data": policy}))
+    await asyncio.sleep(1)
+    assert "failed to build" in (await servers.inventory.image("restic")).error

@@ -15,7 +15,7 @@ from controller.state.store import ControllerStore
 from controller.types import App, AppChange, Link, NetworkPeer, NewApp, NewDeployment, ProcessType, Scale
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
-from hostd.types import NETWORK_POLICY_KEY, NetworkPolicy, Port
+from hostd.types import NETWORK_POLICY_KEY, PLATFORM_CLIENT, NetworkPolicy, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.resources.inventories import add_appliance, add_resource
@@ -85,3 +85,14 @@ async def test_policy_follows_teams_and_rules(
     assert (await store.app("shop")).allowed_clients is msgspec.UNSET
     await store.change_app(blog.id, lambda app: replace(app, team_id="red"))
     await expect(blog, ports)
+
+
+def test_only_system_apps_are_platform_clients_and_gaps_between_ports_stay_closed() -> None:
+    apps = {"shop": App(id="shop", name="shop"), "router": App(id="router", name="router", meta={"system": "true"})}
+    reservations = [
+        PortReservation(first=first, last=last, app_id=id)
+        for first, last, id in ((1, 4, "shop"), (2, 2, "shop"), (5, 5, "router"), (6, 6, "shop"), (7, 7, "deleted"))
+    ]
+    policy = build_policy(apps, reservations, Inventory(), ())
+    assert (reachable_ports(policy, "shop"), policy.fixed_ports) == ({1, 2, 3, 4, 6}, ((1, 7),))
+    assert policy.clients["router"] == (PLATFORM_CLIENT,)

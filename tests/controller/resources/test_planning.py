@@ -6,6 +6,7 @@ import itertools
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from controller.resources import records
 from controller.resources.observed import ObservedMember
@@ -17,7 +18,15 @@ from controller.resources.planning import (
     retire_lost_members,
     should_run,
 )
-from controller.resources.types import RETENTION_S, Inventory
+from controller.resources.types import (
+    RETENTION_S,
+    ApplianceStatus,
+    BackupHistory,
+    Inventory,
+    StoredBackup,
+    Verification,
+    VolumeBackupPolicy,
+)
 from discovery.wire.errors import Conflict
 from tests.controller.resources.inventories import add_appliance, add_resource, applied_status, member
 
@@ -285,3 +294,80 @@ def test_repository_is_kept_while_the_data_is_unavailable(inventory: Inventory) 
         after = planned_destination(inventory, lost, abandoned_hosts="b", has_bucket=True, elapsed_s=RETENTION_S)
         assert after == (name, "b")
     assert inventory.resources[name].database.state == "active"
+
+
+def test_first_member_prefers_its_node_and_a_draining_one_is_replaced() -> None:
+    appliance = add_appliance(Inventory(), preferred_host_id="b")
+    for hosts, host_id in (("ab", "b"), ("ac", "a")):
+        assert plan_members(appliance, [], PlanningInput(usable_hosts=hosts)).members == {1: host_id}
+    members = [PRIMARY, member(2), member(3, is_draining=True)]
+    assert list(planned_members(members, usable_hosts="d")) == [1, 2, 3, 4]
+    assert list(planned_members([*members, member(4)])) == [1, 2, 4]
+    draining = member(1, "primary", is_draining=True)
+    assert list(planned_members([draining, member(2), member(3), member(4)])) == [1, 2, 3, 4]
+    assert list(planned_members([draining], "redis", usable_hosts="b")) == [1]
+
+
+def test_shared_resource_runs_while_one_of_its_apps_is_not_in_the_trash() -> None:
+    inventory = Inventory()
+    appliance = add_appliance(inventory, is_shared=True)
+    resource = add_resource(inventory, appliance, attachments={"a": "A_URL", "b": "B_URL"})
+    plan(inventory, PlanningInput(trashed_app_ids=["a", "b"]))
+    assert should_run(inventory, appliance)
+    plan(inventory, PlanningInput(trashed_app_ids=["a"]))
+    assert inventory.resources["db"] == resource
+
+
+@pytest.mark.parametrize(
+    ("days", "error", "is_moving", "kept"),
+    [
+        ([], "", False, "former"),
+        ([1, 6.9], "", False, "former"),
+        ([1, 7], "damaged", False, "former"),
+        ([1, 7], "", False, ""),
+        ([], "", True, "former"),
+        ([1], "", True, "current"),
+    ],
+)
+def test_last_repository_with_backups_is_kept_until_its_successor_covers_a_week(
+    inventory: Inventory, days: list[float], error: str, is_moving: bool, kept: str
+) -> None:
+    (name,), names = inventory.appliances, {key: records.add_repository(inventory, "") for key in ("current", "former")}
+    inventory.appliances[name] = replace(
+        inventory.appliances[name],
+        repository=names["current"],
+        former_repository=names["former"],
+        verification=Verification(error=error),
+    )
+    backups = tuple(StoredBackup(id="1", kind="full", finished_at=day * 86400) for day in days)
+    status = ApplianceStatus(history=BackupHistory(backups=backups, repository=names["current"]))
+    planned_destination(inventory, [PRIMARY], statuses={name: status}, usable_hosts="a", has_bucket=not is_moving)
+    assert inventory.appliances[name].former_repository == names.get(kept, "")
+    assert inventory.resources[names["former"]].database.state == ("active" if kept == "former" else "disabled")
+
+
+def test_volume_backups_use_an_intact_store_on_another_node_and_keep_their_last_repository() -> None:
+    inventory = Inventory(volume_policies={"shop.data": VolumeBackupPolicy(app_id="shop", name="data", interval_s=60)})
+    stores = [member(1), member(2, is_volume_missing=True), member(3), member(4), member(5)]
+    members = {add_appliance(inventory, item, provider="backups").name: [item] for item in stores}
+    repositories = [records.add_repository(inventory, name) for name in members]
+    inventory.resources[repositories[3]] = records.deleted(inventory.resources[repositories[3]])
+    plan(
+        inventory,
+        PlanningInput(
+            members=members,
+            usable_hosts="abcde",
+            abandoned_hosts="c",
+            volume_hosts={"shop.data": "a"},
+            retained_repositories=repositories[:1],
+        ),
+    )
+    chosen = inventory.resources[inventory.volume_policies["shop.data"].repository]
+    assert members[chosen.appliance] == [member(5)]
+    assert {name for name, item in inventory.resources.items() if item.database.state == "active"} == {
+        repositories[0],
+        chosen.name,
+    }
+    assert not any(appliance.repository for appliance in inventory.appliances.values())
+    plan(inventory, PlanningInput(deleted_app_ids=["shop"]))
+    assert inventory.volume_policies == {}

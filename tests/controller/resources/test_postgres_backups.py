@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 
@@ -10,12 +11,15 @@ from msgspec.structs import replace
 
 from controller.errors import EngineFailed
 from controller.resources.providers.base import LocalMember
+from controller.resources.providers.postgres.pgbackrest import PgBackRest
 from controller.resources.providers.postgres.provider import PostgresProvider
 from controller.resources.types import RepositoryAccess
 from discovery.wire import clock
+from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.inventories import BUCKET, local_member
 from tests.controller.resources.programs import ProgramExit, ScriptedProcess, ScriptedPrograms
 from tests.controller.resources.programs import programs as programs
+from tests.controller.resources.test_restic import ACCESS
 
 PROVIDER, REPOSITORY = PostgresProvider(), RepositoryAccess(name="repo", passphrase="phrase", bucket=BUCKET)
 URL = "postgres://app:secret@target/db_2"
@@ -136,3 +140,55 @@ async def test_restore_reaches_its_time_or_names_the_last_time_before_a_gap(
     restores = programs.find(" restore --archive-mode=off")
     assert [item.text.partition("--target=1970-01-01 ")[2][:8] or "end" for item in restores] == targets
     assert [item.env["PGDATABASE"] for item in programs.find("^pg_dump|ANALYZE")] == ["db_1", "db_2"]
+
+
+def test_pgbackrest_pins_the_host_key_or_the_ca_of_its_repository(tmp_path: Path) -> None:
+    def options(repository: RepositoryAccess) -> dict[str, str]:
+        PgBackRest(tmp_path, tmp_path).configure(repository)
+        return dict(
+            line.removeprefix("repo1-").partition("=")[::2]
+            for line in (tmp_path / "pgbackrest.conf").read_text().split()
+        )
+
+    sftp = options(ACCESS)
+    assert [sftp[f"sftp-host{name}"] for name in ("", "-port", "-user", "-fingerprint")] == [
+        "store.test",
+        "22",
+        "user",
+        hashlib.sha256(bytes(3)).hexdigest(),
+    ]
+    assert Path(sftp["sftp-private-key-file"]).read_text() == "PRIVATE"
+    assert "archive-push-queue-max" not in sftp
+    s3 = options(replace(REPOSITORY, bucket=replace(BUCKET, url="https://b.s3.test", ca_pem="CA")))
+    assert [s3[f"s3-{name}"] for name in ("bucket", "endpoint", "uri-style", "region")] == ["b", "s3.test", "host", "r"]
+    assert Path(s3["storage-ca-file"]).read_text() == "CA"
+
+
+async def test_only_managed_servers_are_dumped_with_the_dump_login(programs: ScriptedPrograms) -> None:
+    for url in (URL.replace("target", INTERNAL_ROUTER_HOST), URL + "?sslmode=verify-full"):
+        await PROVIDER.dump(url, 1)
+    assert [(item.env["PGUSER"], item.env.get("PGSSLROOTCERT")) for item in programs.processes] == [
+        ("app_dump", None),
+        ("app", "system"),
+    ]
+    assert not programs.find("--compress=none")
+
+
+async def test_restore_reports_a_failed_load_or_recovery(programs: ScriptedPrograms, member: LocalMember) -> None:
+    def restore_without_a_server(process: ScriptedProcess) -> str:
+        Path(process.args[1].removeprefix("--config=")).with_name("pgdata").mkdir()
+        return ""
+
+    programs.reply("FROM marker WHERE token", "0")  # The marker is newer than the target time.
+    programs.reply("SELECT EXISTS", "t")
+    programs.reply("ON_ERROR_STOP=1\n", ProgramExit("disk full"))
+    with pytest.raises(EngineFailed, match="the restore failed: disk full"):
+        await PROVIDER.restore(member.config, "db_1", 1500, URL)
+    programs.reply("^pgbackrest.* restore ", restore_without_a_server)
+    for log, message in (
+        ("FATAL: recovery ended before configured recovery target", "do not cover that time"),
+        ("LOG: a\nFATAL: b", "did not start: FATAL: b$"),
+    ):
+        programs.reply("^postgres ", ProgramExit(log))
+        with pytest.raises(EngineFailed, match=message):
+            await PROVIDER.restore(member.config, "db_1", 1500, URL)

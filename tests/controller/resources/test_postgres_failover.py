@@ -190,3 +190,34 @@ async def test_fence_ends_the_wal_receiver_and_no_other_server_process(rig: Fail
         await rig.end_heartbeat(PRIMARY)
         await async_wait_until("the primary is deposed", is_primary_deposed)
     assert (receiver.returncode, checkpointer.returncode) == (-signal.SIGTERM, 0)
+
+
+async def test_member_ignores_the_end_of_its_own_heartbeat(rig: FailoverRig) -> None:
+    await rig.start_revokers(2)
+    await rig.end_heartbeat(2)
+    await asyncio.sleep(1)
+    assert await rig.registered_members() == {1, 2, 3}
+
+
+async def test_votes_of_an_earlier_failover_do_not_count(rig: FailoverRig, raw_store: Store) -> None:
+    await rig.depose_primary()
+    await rig.elect(PRIMARY)
+    await raw_store.put(store_keys.heartbeat_key(rig.id, PRIMARY), b"{}")
+    await asyncio.sleep(1)
+    rig.tasks[-1].cancel()
+    await rig.end_heartbeat(PRIMARY)
+    await asyncio.sleep(1)
+    assert await rig.has_leader()
+    votes = (await raw_store.range(store_keys.appliance_prefix(rig.id) + "fences/")).items
+    assert {bool(item.lease) for item in votes} == {True}
+
+
+async def test_cancelled_vote_is_not_overturned_by_a_late_member(rig: FailoverRig, raw_store: Store) -> None:
+    await rig.start_revokers(2)
+    await rig.end_heartbeat(PRIMARY)
+    await asyncio.sleep(1)
+    (vote,) = (await raw_store.range(store_keys.appliance_prefix(rig.id) + "fences/")).items
+    await raw_store.put(vote.key.removesuffix("2") + "decision", b"cancel")
+    await raw_store.put(vote.key.removesuffix("2") + "3", b"")
+    await asyncio.sleep(1)
+    assert (await rig.has_leader(), rig.fenced_members()) == (True, set())

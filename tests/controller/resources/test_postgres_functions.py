@@ -20,7 +20,7 @@ from controller.resources.types import Inventory
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from hostd.types import MIB
-from tests.controller.resources.inventories import add_appliance
+from tests.controller.resources.inventories import add_appliance, local_member
 
 
 def segment(number: int, timeline: int = 1) -> str:
@@ -167,3 +167,30 @@ def test_patroni_and_a_stopping_server_do_not_retry_a_failed_repository(tmp_path
     assert archive(from_patroni, 0) == 0
     (tmp_path / "postmaster.pid").write_text("38\nstopping\n")
     assert [archive(from_server, 0), archive(from_server, 103), archive(from_server, 0)] == [0, 103, 1]
+
+
+def test_members_authenticate_each_other_and_replication_can_be_fenced(tmp_path: Path) -> None:
+    member, env = (
+        local_member(tmp_path),
+        {"STORE_URL": "https://store:1", "STORE_CA": "ca", "STORE_CERT": "cert", "STORE_KEY": "key"},
+    )
+    config = settings.patroni_config(member, env, [])
+    api, server, shared = config["restapi"], config["postgresql"], config["bootstrap"]["dcs"]
+    assert [config["etcd3"][key] for key in ("hosts", "cacert", "cert", "key")] == [["store:1"], "ca", "cert", "key"]
+    for section, port in ((server, 5000), (api, 5001)):
+        assert (section["listen"], section["connect_address"]) == (f"0.0.0.0:{port}", f"192.0.2.1:{port}")
+    assert api["cafile"] == api["certfile"] == server["parameters"]["ssl_cert_file"] == f"{member.run_dir}/tls.crt"
+    assert api["keyfile"] == server["parameters"]["ssl_key_file"] == f"{member.run_dir}/tls.key"
+    replication = server["authentication"]["replication"]
+    assert (api["verify_client"], replication["sslmode"]) == ("required", "verify-ca")
+    assert replication["sslrootcert"] == str(settings.replication_ca_file(member))
+    assert (shared["failsafe_mode"], shared["synchronous_node_count"], shared["postgresql"]["use_pg_rewind"]) == (
+        True,
+        1,
+        True,
+    )
+    assert [server["parameters"][key] for key in ("shared_buffers", "maintenance_work_mem", "work_mem")] == [
+        "256MB",
+        "64MB",
+        "4MB",
+    ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import ssl
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.errors import EngineFailed
 from controller.resources import store_keys
 from controller.resources.providers.base import LocalMember
 from controller.resources.providers.postgres.patroni import REINITIALIZE_AFTER_S
@@ -122,3 +124,67 @@ async def test_standby_is_copied_again_when_stuck_and_takes_over_only_as_the_las
     assert await patroni.configure(1) == [("/failover", {"candidate": "member_1"})]
     await patroni.set("members/member_1", None)
     assert await patroni.configure(1) == []
+
+
+@pytest.mark.parametrize(
+    ("leader", "state", "copy_count"),
+    [
+        (PRIMARY, "start failed", 1),
+        (PRIMARY, "creating replica", 0),
+        (PRIMARY | {"state": "stopped"}, "running", 0),
+        (STANDBY, "running", 0),
+    ],
+)
+async def test_stuck_standby_is_copied_once_and_only_from_a_running_primary(
+    patroni: FakePatroni, leader: dict[str, object], state: str, copy_count: int
+) -> None:
+    await patroni.set("members/member_2", leader)
+    await patroni.set("leader", "member_2")
+    await patroni.set("members/member_1", PRIMARY | {"role": "replica", "state": state}, REINITIALIZE_AFTER_S + 45)
+    assert (len(patroni.requests), patroni.member.is_promotable) == (copy_count, state == "running")
+
+
+async def test_data_of_a_standby_that_makes_progress_or_of_the_leader_is_never_replaced(
+    patroni: FakePatroni, programs: ScriptedPrograms
+) -> None:
+    programs.reply("pg_is_in_recovery", ProgramExit("timeout"))
+    await patroni.set("members/member_2", PRIMARY)
+    await patroni.set("leader", "member_2")
+    for position in (1, 2):
+        await patroni.set("members/member_1", STANDBY | {"xlog_location": position}, REINITIALIZE_AFTER_S - 30)
+    await patroni.set("members/member_1", PRIMARY)
+    await patroni.set("leader", "member_1", REINITIALIZE_AFTER_S + 25)
+    assert patroni.requests == []
+
+
+async def test_primary_keeps_its_role_while_it_renews_its_keys_but_not_after_a_demotion(
+    patroni: FakePatroni, programs: ScriptedPrograms
+) -> None:
+    assert await patroni.set("leader", "member_1") == "primary"
+    await patroni.configure(1, 2)
+    programs.reply("pg_is_in_recovery", ProgramExit("too many connections"))
+    for key, value in (("members/member_1", PRIMARY), ("members/member_1", None), ("leader", None)):
+        assert await patroni.set(key, value) == "primary"
+    assert await patroni.set("members/member_1", STANDBY | {"role": "demoted"}) == "starting"
+    programs.reply("pg_is_in_recovery", "")
+    await patroni.set("leader", "member_1")
+    assert await patroni.configure(1, 2) == [("/config", False)]  # Another primary may have changed the settings.
+    await patroni.set("config", {"synchronous_mode_strict": False})
+    assert not patroni.member.requires_standby
+
+
+async def test_patroni_starts_without_its_old_lease_and_its_exit_ends_the_job(
+    raw_store: Store, programs: ScriptedPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("STORE_URL", "STORE_CA", "STORE_CERT", "STORE_KEY"):
+        monkeypatch.setenv(name, "")
+    member = local_member(tmp_path, raw_store, repository=None)
+    key = store_keys.patroni_prefix(member.config.id) + "leader"
+    await raw_store.put(key, b"member_1", lease=await raw_store.lease_grant(60))
+    programs.reply("-m patroni", "", ProgramExit(status=3))
+    async with in_background(PostgresProvider().serve(member)):
+        assert (await raw_store.get(key), member.role) == (None, "starting")
+    (process,) = programs.processes
+    assert (json.loads(Path(process.args[-1]).read_text())["name"], process.returncode) == ("member_1", -signal.SIGTERM)
+    with pytest.RaisesGroup(pytest.RaisesExc(EngineFailed, match="exited with status 3")):
+        await asyncio.wait_for(PostgresProvider().serve(member), 5)

@@ -4,8 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import itertools
+import os
+import shutil
 from collections.abc import AsyncIterator, Coroutine
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -34,8 +39,10 @@ from controller.state.store import encode
 from discovery.client import Store, compare_exists
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
+from hostd.types import MIB
 from router.client import primary_key
 from tests.controller.resources.inventories import add_appliance, local_member
+from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
@@ -244,3 +251,120 @@ async def test_initial_copy_is_resumed_but_never_repeated_or_written_over_other_
     for operation in ("restore", "verify"):
         await task.execute(provider, replace(request, operation=operation))
     assert provider.work[1:] == [("db", 5, "to"), "verify"]
+
+
+@pytest.mark.parametrize(
+    ("code", "free_bytes", "survives"),
+    [(errno.ENOSPC, MIB, True), (errno.ENOSPC, MIB + 1, False), (errno.EIO, MIB, False)],
+)
+async def test_member_survives_a_write_error_only_on_a_full_volume(
+    raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, free_bytes: int, survives: bool
+) -> None:
+    def fsync(fd: int) -> None:
+        if Path(f"/proc/self/fd/{fd}").readlink().parent == tmp_path and os.fstat(fd).st_size:
+            raise OSError(code, os.strerror(code))
+
+    member = local_member(tmp_path, raw_store)
+    monkeypatch.setattr(agent, "server_provider", lambda _: RecordingProvider())
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(shutil, "disk_usage", {tmp_path: SimpleNamespace(used=9 * MIB, free=free_bytes)}.get)
+    with contextlib.nullcontext() if survives else pytest.RaisesGroup(Conflict, flatten_subgroups=True):
+        async with in_background(agent.MemberAgent(member, "job").run()):
+            await asyncio.sleep(agent.SINGLE_HEARTBEAT_TTL_S / 4)
+            assert (await InventoryStore(raw_store).status(member.config.id)).members[1].volume_used_percent == 90
+
+
+@pytest.mark.parametrize("members_max", [1, 3])
+async def test_heartbeat_is_renewed_without_writes_and_expires_sooner_if_there_are_replicas(
+    raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, members_max: int
+) -> None:
+    member = local_member(tmp_path, raw_store)
+    key = store_keys.heartbeat_key(member.config.id, 1)
+    monkeypatch.setattr(RecordingProvider, "members_max", members_max)
+    monkeypatch.setattr(agent, "server_provider", lambda _: RecordingProvider())
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(used=0, free=1))
+    await raw_store.put(store_keys.config_key(member.config.id), encode(replace(member.config, members={})))
+    async with in_background(agent.MemberAgent(member, "job").run()):
+        first = await raw_store.get(key)
+        assert first
+        await asyncio.sleep(8)
+        assert await raw_store.get(key) == first
+        await raw_store.lease_revoke(first.lease)
+        await async_wait_until("the same report is published again", lambda: raw_store.get(key))
+    await asyncio.sleep(agent.REPLICATED_HEARTBEAT_TTL_S + 2)
+    assert (await raw_store.get(key) is None) == (members_max > 1)
+
+
+async def test_server_starts_only_once_its_member_is_listed_with_an_address(
+    discovery: MemoryDiscovery, raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served: list[LocalMember] = []
+
+    class TwoPortProvider(RecordingProvider):
+        port_count = 2
+
+        async def serve(self, member: LocalMember) -> None:
+            served.append(member)
+            await super().serve(member)
+
+    config = local_member(tmp_path).config
+    (certificate := tmp_path / "cert").write_text(config.secrets.certificate)
+    (key := tmp_path / "key").write_text(config.secrets.private_key)
+    env = {"STORE_URL": discovery.address, "STORE_CERT": str(certificate), "STORE_CA": str(certificate)}
+    env |= {"STORE_KEY": str(key), "FLYNN_APP_ID": config.id, "HOSTNAME": "job"}
+    env |= {"MEMBER": "2", "MEMORY_BYTES": "99", "PORT_0": "7", "PORT_1": "8"}
+    monkeypatch.setattr(agent, "server_provider", lambda _: TwoPortProvider())
+    monkeypatch.setattr(agent, "DATA_DIR", tmp_path)
+    monkeypatch.setattr(agent, "RUN_DIR", tmp_path / "run")
+    async with in_background(agent.serve(env)):
+        for members in ({1: "a"}, {1: "a", 2: ""}, {1: "a", 2: "b"}):
+            assert not served
+            await raw_store.put(store_keys.config_key(config.id), encode(replace(config, members=members)))
+            await asyncio.sleep(1)
+    (member,) = served
+    assert (member.host_ip, member.ports, member.memory_bytes) == ("b", (7, 8), 99)
+    assert (member.data_dir, member.run_dir) == (tmp_path, tmp_path / "run")
+    assert (await InventoryStore(raw_store).status(config.id)).members[2].job_id == "job"
+
+
+async def test_failing_backup_backs_off_and_keeps_only_the_history_of_the_same_repository(
+    raw_store: Store, tmp_path: Path
+) -> None:
+    failure_times_s: list[float] = []
+
+    class UnreadableRepositoryProvider(RecordingProvider):
+        async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
+            if self.error:
+                failure_times_s.append(clock.monotonic_s())
+                raise OSError(self.error)
+            return await super().backup_history(member, repository)
+
+    async def history_after(delay_s: float, error: str, **changes: Any) -> tuple[int, str]:
+        provider.error, member.config = error, replace(member.config, **changes)
+        failure_times_s.clear()
+        member.notifier.notify()
+        await asyncio.sleep(delay_s)
+        history = (await InventoryStore(raw_store).status(member.config.id)).history
+        return len(history.backups), history.error
+
+    member, provider = local_member(tmp_path, raw_store, databases=()), UnreadableRepositoryProvider()
+    async with in_background(PrimaryTasks(member, provider, "job").run()):
+        assert await history_after(15, "unreadable", backup_request="1") == (1, "unreadable")
+        assert [round(b - a) for a, b in itertools.pairwise(failure_times_s)] == [2, 4, 8]
+        assert await history_after(1, "", backup_request="2") == (2, "")
+        assert await history_after(3, "gone", repository=RepositoryAccess(name="new", passphrase="")) == (0, "gone")
+        assert len(failure_times_s) == 2
+
+
+async def test_primary_publishes_its_reports_after_an_outage_of_the_store(
+    discovery: MemoryDiscovery, tmp_path: Path
+) -> None:
+    async with Store(discovery.address, timeout_s=1) as store:
+        member = local_member(tmp_path, store)
+        await discovery.stop()
+        async with in_background(PrimaryTasks(member, RecordingProvider(), "job").run()):
+            await asyncio.sleep(3)
+            await discovery.start()
+            await asyncio.sleep(5)
+        status = await InventoryStore(store).status(member.config.id)
+    assert (len(status.databases), len(status.history.backups)) == (1, 1)

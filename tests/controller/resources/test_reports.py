@@ -14,6 +14,7 @@ from controller.resources.types import (
     ApplianceStatus,
     BackupHistory,
     CopySource,
+    DatabaseStatus,
     ImageStatus,
     Inventory,
     StoredBackup,
@@ -208,3 +209,69 @@ def test_tasks_that_cannot_start_are_reported() -> None:
     assert (state, message.endswith("no node has room")) == ("copying", True)
     (problem,) = reports.appliance_problems(appliance, [PRIMARY], applied_status(copy), ["db"])
     assert (problem.kind, "no node has room" in problem.message) == ("backup-test-blocked", True)
+
+
+def test_restore_uses_the_former_repository_only_for_times_that_the_current_one_lacks() -> None:
+    appliance = replace(add_appliance(Inventory()), repository="new", former_repository="old")
+    history = BackupHistory(backups=tuple(StoredBackup(id="1", kind="full", finished_at=at) for at in (10, 20)))
+    assert [reports.repository_for(appliance, history, at) for at in (0, 9, 10)] == ["new", "old", "new"]
+    assert reports.repository_for(appliance, replace(history, oldest_backup_at=5), 9) == "new"
+    assert reports.repository_for(appliance, BackupHistory(), 0) == "old"
+    assert reports.repository_for(replace(appliance, former_repository=""), history, 9) == "new"
+    assert not reports.is_verification_due(replace(appliance, backup_request="pending"), history)
+
+
+def test_state_tells_a_new_server_from_a_broken_one() -> None:
+    inventory, empty, starting = Inventory(), ApplianceStatus(), member(2, "starting")
+    resource = add_resource(inventory, add_appliance(inventory))
+    applied, refused = (
+        applied_status(resource),
+        ApplianceStatus(databases={resource.database.name: DatabaseStatus(error="locked")}),
+    )
+    for members, status, image, start in (
+        ([PRIMARY, starting], applied, BUILT, "ready"),
+        ([PRIMARY], refused, BUILT, "unavailable locked"),
+        ([starting], empty, replace(BUILT, error="update failed"), "provisioning starting the server"),
+        ([starting], applied, ImageStatus(progress="2/3"), "provisioning building the image 2/3"),
+        ([starting], applied, ImageStatus(), "unavailable"),
+        ([REMOVED, starting], empty, BUILT, "unavailable"),
+    ):
+        assert " ".join(reports.resource_state(resource, members, status, image)).startswith(start)
+
+
+def test_problems_name_the_server_and_up_to_three_resources() -> None:
+    appliance, status = (
+        add_appliance(Inventory()),
+        ApplianceStatus(databases={"a": DatabaseStatus(), "b": DatabaseStatus(error="locked.")}),
+    )
+    for names, listed in (("abc", "(a, b, c)"), ("abcd", "(a, b, c, ...)")):
+        down, refused = reports.appliance_problems(appliance, [], status, list(names))
+        assert down.message.endswith(f"{listed} accepts no writes: it has no member.")
+        assert f"flynn -a {appliance.name} log" in down.hint
+        assert (refused.kind, refused.app, refused.message[-9:]) == (
+            "database-change-failed",
+            appliance.name,
+            ": locked.",
+        )
+    for provider, command in (("postgres", "resource resize"), (BACKUP_PROVIDER, "blobstore s3")):
+        down, full = reports.appliance_problems(
+            replace(appliance, provider=provider),
+            [member(1, "down", volume_used_percent=95), REPLICA],
+            ApplianceStatus(),
+            [],
+        )
+        assert ("volume is full" in down.hint, command in full.hint) == (True, True)
+
+
+def test_descriptions_distinguish_a_down_node_from_a_lagging_member() -> None:
+    down = member(3, "down", node_state="down", requires_standby=True)
+    for others, text in (
+        ([], "as nodes join"),
+        ([REPLICA], "or lagging"),
+        ([down], "One of two"),
+        ([REPLICA, down], "Only one member is healthy. New"),
+    ):
+        assert text in reports.guarantee_of([PRIMARY, *others], 3)
+    assert reports.describe_waiting_restart([], [down]) == reports.describe_waiting_restart([1], []) == ""
+    assert reports.describe_waiting_restart([1], [REPLICA]).endswith("is lagging.")
+    assert "hostd remove" in reports.describe_waiting_restart([1], [REPLICA, down])

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import os
 from datetime import UTC, datetime
 from pathlib import Path
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.resources.providers import restic
 from controller.resources.providers.restic import (
     ResticRepository,
     ResticSnapshot,
@@ -175,3 +179,68 @@ async def test_restored_volumes_are_synced_and_a_test_restore_reads_all_data(pro
     programs.reply(" restore ", ProgramExit("no space left on device"), ProgramExit("damaged"))
     assert "a1 does not fit into volume a" in (await job.perform(request)).error
     assert (await job.perform(request)).error == "restic restore failed on repository repo: damaged"
+
+
+async def test_healthy_or_missing_repository_is_neither_pruned_nor_repaired(
+    programs: ScriptedPrograms, tmp_path: Path
+) -> None:
+    repository = ResticRepository(ACCESS, tmp_path)
+    programs.reply(LIST, NO_REPOSITORY, snapshot_listing(1))
+    await repository.repair()
+    await repository.expire()
+    assert programs.take(WRITES) == []
+
+
+async def test_errors_are_unwrapped_and_a_lock_is_explained(programs: ScriptedPrograms) -> None:
+    programs.reply(" restore ", ProgramExit('{"message": "locked"}', 11))
+    result = await job.perform(VolumeJobRequest(kind="restore", items=(VolumeJobItem(name="a", repository=ACCESS),)))
+    assert result.error.endswith("repo: locked (the lock of an interrupted job expires after 30 minutes)")
+
+
+RETRY, RECOVERY = " returned error, retrying after 1s: refused\n", " operation successful after 1 retries\n"
+
+
+@pytest.mark.parametrize(
+    ("errors", "gives_up"),
+    [
+        pytest.param(f"a{RETRY}" * 2, False, id="brief"),
+        pytest.param(f"a{RETRY}b{RECOVERY}" * 30, True, id="persistent"),
+        pytest.param(f"a{RETRY}a{RECOVERY}" * 30, False, id="recovers"),
+        pytest.param("".join(f"{n}{RETRY}" for n in range(30)), False, id="different-requests"),
+    ],
+)
+async def test_restic_is_abandoned_only_if_one_request_keeps_failing(
+    programs: ScriptedPrograms, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, errors: str, gives_up: bool
+) -> None:
+    monkeypatch.setattr(restic, "time", SimpleNamespace(monotonic=itertools.count(1000).__next__))
+    programs.reply(" check", ProgramExit(errors, 0))
+    with pytest.raises(EngineFailed, match="repo: a returned error") if gives_up else contextlib.nullcontext():
+        await ResticRepository(ACCESS, tmp_path).check()
+
+
+async def test_snapshot_is_dated_by_its_end_and_is_kept_for_the_whole_retention_time(
+    programs: ScriptedPrograms, tmp_path: Path
+) -> None:
+    listing = snapshot_listing(1, 8, 9, 10)
+    programs.reply(LIST, listing.replace('"summary": {', '"summary": {"backup_end": "1970-02-01T00:00:00Z", '))
+    repository = ResticRepository(ACCESS, tmp_path / "new/private")
+    assert {backup.finished_at for backup in await repository.backups()} == {31 * 86400}
+    assert expired_snapshots(await repository.snapshots()) == []
+    assert (tmp_path / "new/private").stat().st_mode & 0o777 == 0o700
+
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_volume_job_prints_its_result_and_exits_accordingly(
+    programs: ScriptedPrograms,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    status: int,
+) -> None:
+    request = VolumeJobRequest(kind="restore", items=(VolumeJobItem(name="a", repository=ACCESS),))
+    (tmp_path / "request").write_bytes(msgspec.json.encode(request))
+    monkeypatch.setattr(job, "REQUEST_PATH", str(tmp_path / "request"))
+    programs.reply("^sync", ProgramExit(status=status))
+    with pytest.raises(SystemExit, match=str(status)):
+        job.main()
+    assert json.loads(capsys.readouterr().out)["error"] == ("sync failed: exit status 1" if status else "")

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
+from controller.daemon import ControllerDaemon
 from controller.resources.inventory import InventoryStore
 from controller.resources.service import ResourceService
 from controller.resources.types import CopySource, Inventory, NewResource
@@ -96,3 +97,24 @@ async def test_only_a_resource_of_the_parent_is_copied(
     await store.change_app(parent.id, lambda app: replace(app, meta=app.meta | {REVIEW_COPY_META_KEY: "other-redis"}))
     with pytest.raises(Conflict, match="no longer attached"):
         await client.ensure_review_app(parent.id, "fix")
+
+
+async def test_push_keeps_the_review_apps_data_and_the_databases_that_the_operator_chose(
+    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def fail_foreign_copy(inventory: Inventory) -> None:
+        name = "shop-review-fix-postgres"
+        inventory.resources[name] = replace(inventory.resources[name], copy_error="disk full", review_app_id="")
+
+    await store.change_app(parent.id, lambda app: replace(app, meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    app = await client.ensure_review_app(parent.id, "fix")
+    release = await new_release(client, app, env={"CHOSEN_URL": "redis://elsewhere"})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await controller.backend.resources.add(parent, NewResource(provider="redis", variable="CHOSEN_URL"))
+    await InventoryStore(store.raw).update(fail_foreign_copy)
+    env = await store.resource_env(app.id)
+    await client.ensure_review_app(parent.id, "fix")
+    assert await store.resource_env(app.id) == env
+    await controller.backend.resources.detach(app, "shop-review-fix-redis")
+    assert [item.variable for item in await client.review_resources(app.id)] == ["DATABASE_URL"]
+    assert len(await client.review_resources(parent.id)) == 3  # It is not deployed yet.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import signal
 import subprocess
 import traceback
@@ -12,12 +13,14 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.resources.job import task
 from controller.resources.providers.base import COPY_STARTED, Provider
 from controller.resources.providers.mariadb import _STRIP_DEFINERS, MariadbCli, MariadbProvider
+from controller.resources.providers.snapshots import ensure_initialized
 from controller.resources.providers.valkey import ValkeyCli, ValkeyProvider
-from controller.resources.types import Database, Login
+from controller.resources.types import Database, Login, TaskRequest
 from discovery.wire.errors import Conflict, Invalid, NotFound
-from hostd.types import MIB
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
 from tests.controller.resources.inventories import local_member
 from tests.controller.resources.programs import ProgramExit, ScriptedPrograms
 from tests.controller.resources.programs import programs as programs
@@ -241,3 +244,68 @@ async def test_valkey_replaces_data_only_with_a_readable_dump_that_fits(
     steps = ["FLUSHALL", f"SET flynn:copy-marker {COPY_STARTED}", "FUNCTION RESTORE", "MIGRATE"]
     assert programs.take("FLUSHALL|SET flynn.*|FUNCTION RESTORE|MIGRATE") == steps
     assert not await ValkeyProvider().is_empty(REDIS_URL)
+
+
+def test_urls_select_the_user_tls_and_default_port() -> None:
+    assert (
+        " ".join(ValkeyCli.for_url("rediss://a%40b@host").args)
+        == "valkey-cli -h host -p 6379 --user a@b --tls --sni host"
+    )
+    assert "--port=3306" in MariadbCli.for_url("mysql://host/db").options
+    assert ValkeyProvider().url(replace(DATABASE, logins=(NEW, OLD)), 7) == f"redis://:new@{INTERNAL_ROUTER_HOST}:7"
+    for url in (
+        "redis://host/db",
+        "mysql://host:0/db",
+        "mysql://host/",
+        "mysql://host/a`b",
+        "mysql://host/db?tls=DISABLED",
+    ):
+        with pytest.raises(Invalid):
+            MariadbCli.for_url(url)
+
+
+async def test_valkey_backs_up_as_the_administrator_and_dumps_as_the_app(
+    programs: ScriptedPrograms, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    member = local_member(tmp_path)
+    programs.reply(LIST, snapshot_listing(1))
+    assert member.config.repository
+    await ValkeyProvider().back_up(member, member.config.repository, is_full=False)
+    write, backup = programs.find(" EVAL | backup ")
+    assert f"--tag=marker={write.args[-1]}" in backup.args
+    assert backup.text.endswith("--user admin --rdb -\n")
+    assert backup.env["REDISCLI_AUTH"] == member.config.secrets.admin_password
+    assert len((await ValkeyProvider().backup_history(member, member.config.repository)).backups) == 1
+    programs.reply("-h target -p 1 --rdb -", lambda process: f"dump for {process.env['REDISCLI_AUTH']}")
+    await task.execute(ValkeyProvider(), TaskRequest(provider="redis", operation="dump", url=REDIS_URL))
+    assert capfd.readouterr().out == "dump for p@ss"
+
+
+async def test_mariadb_trusts_only_known_markers_names_and_view_errors(
+    programs: ScriptedPrograms, tmp_path: Path
+) -> None:
+    provider, member = MariadbProvider(), local_member(tmp_path)
+    programs.reply("SELECT schema_comment", "'; DROP", COPY_STARTED)
+    assert [await provider.copy_marker(MYSQL_URL) for _ in range(2)] == ["", COPY_STARTED]
+    await provider.set_copy_marker(MYSQL_URL, COPY_STARTED)
+    assert programs.find(f"ALTER DATABASE `db_2` COMMENT '{COPY_STARTED}'")
+    await provider.ensure_database(member, replace(DATABASE, logins=(Login("app", "mypass"),)))
+    assert programs.find(r"'\*6C8989366EAF75BB670AD8EA7A7FC1176A95CEF4'")  # from "Password Hashing" in MySQL's manual
+    with pytest.raises(EngineFailed, match="not a valid"):
+        await provider.ensure_database(member, replace(DATABASE, name="a`b"))
+    programs.reply("information_schema.views", b"view".hex())
+    programs.reply("PREPARE", ProgramExit("connection lost"))
+    with pytest.raises(EngineFailed, match="connection lost"):
+        await provider.dump(MYSQL_URL, 1)
+
+
+async def test_new_data_directory_is_synced_before_and_after_its_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def initialize(directory: Path) -> None:
+        (directory / "file").touch()
+
+    synced: list[str] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(f"/proc/self/fd/{fd}").readlink().name))
+    await ensure_initialized(tmp_path / "data", initialize)
+    assert synced == ["file", "data.new", tmp_path.name]

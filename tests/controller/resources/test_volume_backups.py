@@ -9,17 +9,21 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from controller.cli.main import flynn as flynn_command
+from controller.errors import VolumeNotFound
+from controller.resources import records
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import ImageStatus, StoredBackup
-from controller.resources.volume_backups.service import VolumeBackupService
+from controller.resources.types import ImageStatus, StoredBackup, VolumeBackupPolicy
+from controller.resources.volume_backups.service import VolumeBackupService, check_policy, select_backup
 from controller.resources.volume_backups.types import (
     VOLUME_BACKUP_PROBLEMS_KEY,
     VOLUME_BACKUPS_PREFIX,
     NewVolumeBackupPolicy,
     NewVolumeRestore,
     VolumeBackupReport,
+    VolumeJobRequest,
     VolumeJobResult,
 )
 from controller.state import keyspace
@@ -27,11 +31,21 @@ from controller.state.store import ControllerStore, encode
 from controller.types import App, BucketAccess, NewApp
 from discovery.wire import clock
 from discovery.wire.cli import run_cli
+from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd.errors import LaunchFailed
 from hostd.types import JobSpec
 from tests.controller.cli.conftest import home as home
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.resources.test_volume_backup_planning import (
+    BACKUP,
+    DATA,
+    MOVING,
+    RESTORE_REQUEST,
+    backup_state,
+    run_of,
+)
 from tests.controller.scheduler.test_volumes import FakeCluster, deploy_shop, mounted_volumes
 from tests.controller.scheduler.test_volumes import cluster as cluster
 from tests.support.memory_store import MemoryDiscovery
@@ -213,3 +227,175 @@ async def test_move_interrupts_a_backup_and_deleting_the_app_leaves_nothing(shop
 
     await async_wait_until("the record is deleted", has_no_record)
     await shop.wait_for_doctor("")
+
+
+def job_request(host: FakeHost, job_id: str) -> VolumeJobRequest:
+    (spec,) = [spec for spec in host.starts if spec.id == job_id]
+    return msgspec.json.decode(spec.secrets[0].content, type=VolumeJobRequest)
+
+
+async def test_failed_test_restore_makes_the_next_read_only_backup_repair_the_repository(shop: BackedUpShop) -> None:
+    one, two = shop.cluster.one, shop.cluster.two
+    one.is_disk_full = two.is_disk_full = True
+    await shop.service.request(shop.app, "data", "verify")
+    await shop.wait_for_doctor("disk space to spare")
+
+    two.is_disk_full = False
+    await shop.service.request(shop.app, "data", "verify")
+    _, verify = await shop.job("verify")
+    two.end(verify.id)
+    await shop.wait_for_doctor("ended without a result (signaled, status 137)")
+    assert job_request(two, verify.id).items[0].backup_id == (await shop.report()).backups[-1].id
+
+    two.unavailable_start_count = 1
+    await shop.service.request(shop.app, "data", "backup")
+    backup = await shop.finish("backup")
+    assert job_request(two, backup.id).items[0].needs_repair
+    for spec, kind in ((verify, "verify"), (backup, "backup")):
+        assert {spec.volumes[0].is_read_only, spec.can_bind_mount, spec.args[0] == "unshare"} == {kind == "backup"}
+        assert (spec.is_singleton, spec.user, spec.read_only_paths, spec.resources.cpu_weight) == (
+            True,
+            "0",
+            ("/",),
+            100,
+        )
+        assert (spec.volumes[0].path, job_request(two, spec.id).kind) == ("/volumes/data", kind)
+
+
+async def test_restore_preempts_a_test_restore_and_its_copy_is_deleted_when_its_lost_node_returns(
+    shop: BackedUpShop,
+) -> None:
+    cluster, originals = shop.cluster, set(shop.cluster.two.volumes)
+    await shop.service.request(shop.app, "data", "verify")
+    host, verify = await shop.job("verify")
+    await shop.service.restore(shop.app, "data", NewVolumeRestore())
+    await shop.job("restore")
+    assert verify.id in host.stops
+
+    await cluster.stop_node_two()
+    await asyncio.sleep(25)
+    assert "restore" in (await shop.report()).pending
+    await shop.wait_until_ended("restore")
+    assert (await shop.report()).errors == {"restore": "node two stopped responding"}
+    await shop.finish("verify")
+    cluster.two.has_stuck_volumes = True
+    await cluster.start_node_two()
+    await asyncio.sleep(7)
+    cluster.two.has_stuck_volumes = False
+    await async_wait_until("the partial copy is deleted", lambda: cluster.two.volumes == originals)
+
+
+def test_backup_is_selected_by_a_unique_prefix_or_is_the_newest() -> None:
+    backups = [BACKUP, replace(BACKUP, id="ab")]
+    assert [select_backup(backups, "data", prefix).id for prefix in ("aa", "")] == ["aa", "ab"]
+    for prefix, error in (("a", Invalid), ("b", NotFound)):
+        with pytest.raises(error):
+            select_backup(backups, "data", prefix)
+
+
+def test_policy_durations_are_limited() -> None:
+    for interval_s, grace_s in ((60, 10), (604800, 604800)):
+        check_policy(NewVolumeBackupPolicy(interval_s=interval_s, failover_grace_s=grace_s))
+    for interval_s, grace_s in ((0, 10), (59, 10), (60, 9), (604801, 10), (60, 604801)):
+        with pytest.raises(Invalid):
+            check_policy(NewVolumeBackupPolicy(interval_s=interval_s, failover_grace_s=grace_s))
+
+
+async def test_policy_keeps_omitted_settings_until_it_is_disabled(store: ControllerStore) -> None:
+    service, app = VolumeBackupService(store), await store.create_app(App(id="id", name="shop"))
+    await store.swap_volumes((None, DATA), (None, replace(DATA, name="build-cache")))
+    for name, error in (("unknown", VolumeNotFound), ("build-cache", Invalid)):
+        with pytest.raises(error):
+            await service.enable(app, name, NewVolumeBackupPolicy())
+    await service.enable(app, "data", NewVolumeBackupPolicy(has_failover=True, failover_grace_s=20))
+    await service.enable(app, "data", NewVolumeBackupPolicy(has_failover=False))
+    assert await service.reports(app) == [VolumeBackupReport(name="data", interval_s=3600, failover_grace_s=20)]
+    assert await service.reports(App(id="other", name="other")) == []
+    with pytest.raises(NotFound, match="no backup yet"):
+        await service.request(app, "data", "verify")
+
+    await service.disable(app, "data")
+    with pytest.raises(NotFound, match="not enabled"):
+        await service.disable(app, "data")
+    with pytest.raises(NotFound, match="not enabled"):
+        await service.request(app, "data", "backup")
+    copies: dict[str, str]
+    for copies in ({}, {"old": "one"}):
+        await store.raw.put(VOLUME_BACKUPS_PREFIX + app.id, encode(backup_state(replaced_copies=copies)))
+        assert len(await service.reports(app)) == len(copies)
+
+
+async def test_busy_volume_is_not_restored(store: ControllerStore) -> None:
+    service, app = VolumeBackupService(store), await store.create_app(App(id="id", name="shop"))
+    for volume, state in (
+        (DATA, backup_state(pending_restore=RESTORE_REQUEST)),
+        (DATA, replace(backup_state(), run=run_of("failover"))),
+        (MOVING, backup_state()),
+    ):
+        await store.raw.put(keyspace.volume(app.id, "data"), encode(volume))
+        await store.raw.put(VOLUME_BACKUPS_PREFIX + app.id, encode(state))
+        await service.enable(app, "data", NewVolumeBackupPolicy())
+        with pytest.raises(Conflict, match="being moved" if volume.move else "already being restored"):
+            await service.restore(app, "data", NewVolumeRestore())
+        assert not (await service.reports(app))[0].waiting_reason
+    await service.request(app, "data", "backup")
+    assert "being moved to node two" in (await service.reports(app))[0].waiting_reason
+
+
+async def test_report_shows_whether_the_backups_share_the_disk_of_the_volume(store: ControllerStore) -> None:
+    inventory = InventoryStore(store.raw)
+    server = await inventory.update(lambda current: records.add_appliance(current, "backups"))
+    repository = await inventory.update(lambda current: records.add_repository(current, server.name))
+    policy = VolumeBackupPolicy(app_id="id", name="data", interval_s=60, repository=repository)
+    await inventory.update(lambda current: current.volume_policies.update({"id.data": policy}))
+    await store.raw.put(keyspace.volume("id", "data"), encode(DATA))
+    for host_id, state, expected in (
+        ("one", "new", ("", False)),
+        ("one", "ready", ("node one", True)),
+        ("two", "ready", ("node two", False)),
+    ):
+        volume = replace(DATA, app_id=server.id, host_id=host_id, state=state)
+        await store.raw.put(keyspace.volume(server.id, "data"), encode(volume))
+        (report,) = await VolumeBackupService(store).reports(App(id="id", name="shop"))
+        assert ((report.destination, report.shares_disk), report.is_in_bucket) == (expected, False)
+
+
+async def test_backup_reports_a_failed_image_or_launch_and_stops_once_it_is_disabled(shop: BackedUpShop) -> None:
+    inventory = InventoryStore(shop.store.raw)
+    image = await inventory.image("restic")
+    await inventory.set_image("restic", ImageStatus(error="failed to build image restic"))
+    await shop.service.request(shop.app, "data", "backup")
+    await shop.wait_for_doctor("failed to build image restic")
+    await inventory.set_image("restic", ImageStatus())
+    await shop.service.request(shop.app, "data", "backup")
+    await asyncio.sleep(2)
+    assert (await shop.report()).waiting_reason == "the restic image is being built"
+    await inventory.set_image("restic", image)
+    host, spec = await shop.job("backup")
+    assert (await shop.report()).waiting_reason == ""
+    host.emit("ended", replace(host.jobs[spec.id], status="failed", error=LaunchFailed("no layer").to_body()))
+    await shop.wait_for_doctor("could not start on node two: no layer")
+    await shop.service.request(shop.app, "data", "backup")
+    host, spec = await shop.job("backup")
+    await shop.service.disable(shop.app, "data")
+    await async_wait_until("the job is stopped", lambda: spec.id in host.stops)
+
+
+async def test_restore_uses_the_chosen_backup_and_the_replaced_copy_is_deleted_with_the_app(shop: BackedUpShop) -> None:
+    (original,), (first,) = shop.cluster.two.volumes, (await shop.report()).backups
+    await shop.service.request(shop.app, "data", "backup")
+    host, spec = await shop.job("backup")
+    host.write_log(spec.id, "a warning")
+    host.lines[spec.id] = [replace(line, stream=2) for line in host.lines[spec.id]]
+    result = VolumeJobResult(new_backup=replace(first, id="newest"), remaining_ids=(first.id, "newest"))
+    host.write_log(spec.id, encode(result).decode())
+    host.end(spec.id, status="done", exit_status=0)
+    await shop.wait_until_ended("backup")
+    await shop.service.request(shop.app, "data", "verify")
+    verifying_host, spec = await shop.job("verify")
+    assert job_request(verifying_host, spec.id).items[0].backup_id == "newest"
+    await shop.service.restore(shop.app, "data", NewVolumeRestore(backup_id=first.id))
+    spec = await shop.finish("restore")
+    assert (job_request(host, spec.id).items[0].backup_id, spec.resources.cpu_weight) == (first.id, 1000)
+    await shop.store.delete_app(shop.app)
+    await async_wait_until("the replaced copy is deleted", lambda: original not in host.volumes)

@@ -161,3 +161,14 @@ def test_global_group_runs_once_on_each_listed_host_only(observed: list[Observed
     ]
     after += [start.host_id for start in plan.starts if start.group == group]
     assert sorted(after) == sorted(hosts)
+
+
+def test_evicted_singleton_stops_first_and_global_type_keeps_its_oldest_job() -> None:
+    web = GROUPS[0]
+    old, new = ObservedJob("old", web, "one", "up", 1), ObservedJob("new", web, "one", "up", 2)
+    assert diff({web: 1}, [old._replace(is_singleton=True)], evicted={"old"}).stops == (
+        StopAction("old", "one", "moved"),
+    )
+    assert not diff({web: 1}, [old._replace(is_singleton=True, state="stopping"), new]).stops
+    plan = diff({web: 1}, [old, new], global_hosts={web: ["one", "two", "three"]})
+    assert (plan.stops, plan.missing) == ((StopAction("new", "one", "surplus"),), {web: 2})

@@ -6,13 +6,18 @@ import asyncio
 
 import asyncssh
 import pytest
+from msgspec.structs import replace
 
+from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
-from controller.state.store import DEFAULT_VOLUME_BYTES
+from controller.scheduler.desired import DesiredState
+from controller.state import keyspace
+from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.types import (
     App,
+    Artifact,
     NewApp,
     NewArtifact,
     NewDeployment,
@@ -23,10 +28,12 @@ from controller.types import (
     Release,
     Scale,
 )
-from hostd.types import MIB, LayerRef, VolumeMount
+from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -150,3 +157,61 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await collector.sweep()
     assert [release.number for release in await client.releases("example")] == [4, 3]
     assert len(await client.artifacts()) == 2
+
+
+@pytest.mark.parametrize(("state", "is_finished"), [("ready", False), ("missing", True)])
+async def test_cleanup_waits_for_jobs_and_nodes_and_spares_other_data(
+    store: ControllerStore, host: FakeHost, state: str, is_finished: bool
+) -> None:
+    old, copy, successor = (f"shop.data+{digit * 16}" for digit in "234")
+    volume = replace(VOLUME, move=VolumeMove(host_id="one", id="3" * 16), obsolete_copies={old: "one"})
+    await store.create_app(APP)
+    await store.swap_volumes((None, volume), (None, replace(VOLUME, name="logs", host_id="two", state=state)))
+    await store.delete_app(APP)
+    others = {successor, f"{APP.id}2.local", "gitreceive"}
+    host.volumes = others | {volume.name_on_host, old, copy, f"{APP.id}.local"}
+    await report_jobs(host, web_job("last"))
+    async with tracking(store, host) as tracked, running_loop(gc.GarbageCollector(store, *tracked).run()):
+        await asyncio.sleep(3 * gc.GC_INTERVAL_S)
+        assert len(host.volumes) == 7
+        host.end("last")
+        await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    assert host.volumes == others
+    assert (await store.raw.get(keyspace.tombstone(APP.id)) is None) == is_finished
+
+
+async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    for app in (APP, OTHER_APP):
+        await store.create_app(app)
+    await AppTrash(store).delete(OTHER_APP.id, "ann")
+    jobs = [web_job(id, {"app": id}, status="done") for id in (APP.id, OTHER_APP.id, "purged")]
+    manual_job = replace(jobs[0], spec=replace(jobs[0].spec, id="manual", labels={"app": "purged"}))
+    await report_jobs(host, web_job("running", {"app": "purged"}), manual_job, *jobs)
+    async with tracking(store, host) as (_, hosts):
+        await gc.GarbageCollector(store, DesiredState(store.raw), hosts).collect_deleted_apps()
+    assert host.jobs.keys() == {APP.id, OTHER_APP.id, "running", "manual"}
+
+
+async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async def push(id: str, error: str = "") -> None:
+        await store.create_artifact(Artifact(id=id, kind="slug", layers=()))
+        await store.create_release(replace(RELEASE, id=id, artifact_ids=(id,)))
+        await store.add_events([outcome_put(APP.id, id, error)])
+
+    await store.create_app(replace(APP, release_id="current", meta={gc.META_INACTIVE_SLUGS: "0"}))
+    for id in ("old", "scaled", "previous", "rejected", "current"):
+        await push(id, "crashed" if id == "rejected" else "")
+    await store.set_formation(APP.id, "scaled", lambda _: {"web": 1})
+    await store.set_formation(APP.id, "old", lambda _: {})
+    async with tracking(store, host) as state:
+        collector = gc.GarbageCollector(store, *state)
+    await collector.sweep()
+    await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+    await push("new")
+    await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
+    await collector.sweep()
+    assert {item.id for item in await store.all_artifacts()} == {"scaled", "previous", "current", "new", "uploaded"}

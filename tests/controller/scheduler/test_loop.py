@@ -4,19 +4,36 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.scheduler import loop
-from controller.types import AppJob, NewApp, NewDeployment, ProcessType, Scale
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.diff import JobGroup
+from controller.state import keyspace
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore
+from controller.types import AppJob, Artifact, Event, NewApp, NewDeployment, ProcessType, Scale
 from discovery.client import Services, Store
 from discovery.wire import clock
-from hostd.types import TERMINAL_JOB_STATUSES, Port
+from discovery.wire.errors import Unavailable
+from discovery.wire.http.server import RequestContext
+from hostd.client import NodeRecords
+from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job, Port
+from router.client import Routes
+from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
-from tests.controller.fake_host import FakeHost
+from tests.controller.fake_host import LAYERS, FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -233,3 +250,198 @@ async def test_jobs_without_app_labels_are_ignored(client: FullControllerClient,
     await client.scale("example", Scale(processes={"web": 2}))
     await async_wait_until("two web jobs and the unlabeled job are up", lambda: len(host.up_jobs()) == 3)
     assert host.jobs["unlabeled"].status not in TERMINAL_JOB_STATUSES
+
+
+WEB_GROUP = JobGroup(APP.id, "r1", "web")
+
+
+@asynccontextmanager
+async def scheduling(
+    store: ControllerStore, host: FakeHost, count: int = 1, **fields: Any
+) -> AsyncIterator[loop.Scheduler]:
+    """Run only a scheduler, for one app whose web process has these fields."""
+    await store.create_app(APP)
+    await store.create_artifact(Artifact(id="a", kind="image", layers=LAYERS))
+    await store.create_release(
+        replace(RELEASE, artifact_ids=("a",), processes={"web": ProcessType(args=("serve",), **fields)})
+    )
+    await store.set_formation(APP.id, "r1", lambda _: {"web": count})
+    async with tracking(store, host) as state:
+        scheduler = loop.Scheduler(store, *state, Routes(store.raw))
+        async with running_loop(scheduler.run()):
+            yield scheduler
+
+
+@pytest.mark.parametrize(("failure_count", "is_singleton", "crash_count"), [(3, False, 0), (4, False, 1), (5, True, 0)])
+async def test_start_has_four_attempts_unless_it_is_a_singleton(
+    store: ControllerStore, host: FakeHost, failure_count: int, is_singleton: bool, crash_count: int
+) -> None:
+    host.unavailable_start_count = failure_count
+    async with scheduling(store, host, is_singleton=is_singleton) as scheduler:
+        await async_wait_until("the job is up", host.up_jobs)
+        assert (scheduler.crash_history(WEB_GROUP).count, len(host.starts)) == (crash_count, 1)
+
+
+async def test_each_unrequested_exit_counts_once_until_the_history_is_reset(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await report_jobs(host, web_job("before-the-term", status="crashed"))
+    async with scheduling(store, host) as scheduler:
+        for job, count in (
+            (web_job("a", status="done", is_stop_requested=True), 1),
+            (web_job("b", status="stopping"), 1),
+            (web_job("b", status="crashed"), 1),
+            (web_job("c", status="crashed", end_reason="lost"), 1),
+            (web_job("d", status="failed", ended_at=900), 2),
+            (web_job("d", status="failed"), 2),
+            (web_job("e", status="crashed", started_at=1, ended_at=900), 1),
+        ):
+            await report_jobs(host, job)
+            assert scheduler.crash_history(WEB_GROUP).count == count, job.spec.id
+        scheduler.reset_backoff(WEB_GROUP)
+        assert scheduler.crash_history(WEB_GROUP).count == 0
+        await report_jobs(host, web_job("f", status="crashed"))
+        await store.set_formation(APP.id, "r1", lambda _: {})
+        await asyncio.sleep(1)
+        assert scheduler.crash_history(WEB_GROUP).count == 0
+
+
+async def test_state_changes_and_failed_release_commands_are_recorded(store: ControllerStore, host: FakeHost) -> None:
+    one_off, command = {"type": ""}, {"type": "", "purpose": "release"}
+    async with scheduling(store, host, 0):
+        await report_jobs(
+            host,
+            web_job("a", command),
+            web_job("a", command, pid=1),
+            web_job("a", command, status="done", exit_status=0),
+        )
+        await report_jobs(
+            host, web_job("b", one_off, status="crashed", exit_status=1), web_job("c", {"app": "", "type": ""})
+        )
+        events = await store.list_of(keyspace.EVENTS_PREFIX, Event)
+        assert sorted(event.object_id for event in events if event.kind == "job") == ["a", "a", "b"]
+        assert (await store.history(APP.id))[0].outcome == ""
+        await report_jobs(host, web_job("d", command, status="crashed", exit_status=1))
+        assert (await store.history(APP.id))[0].outcome == "failed"
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+async def test_deletion_also_stops_one_off_jobs(store: ControllerStore, host: FakeHost, is_purged: bool) -> None:
+    await report_jobs(host, web_job("run", {"type": ""}))
+    async with scheduling(store, host, 0):
+        await (store.delete_app(APP) if is_purged else AppTrash(store).delete(APP.id, "ann"))
+        await asyncio.sleep(1)
+    assert host.stops == ["run"]
+
+
+async def test_start_in_flight_is_withdrawn_by_scaling_down(store: ControllerStore, host: FakeHost) -> None:
+    host.unavailable_start_count = 3
+    async with scheduling(store, host):
+        await store.set_formation(APP.id, "r1", lambda _: {})
+        await asyncio.sleep(5)
+    assert host.starts == []
+
+
+async def test_only_routes_that_stay_without_an_app_are_removed(store: ControllerStore, host: FakeHost) -> None:
+    routes, owners = Routes(store.raw), {"", APP.id, "parking", "orphan"}
+    for owner in owners:
+        await routes.add(Route(id=f"r{owner}", kind="tcp", service="shop-web", owner=owner))
+    await store.raw.put(keyspace.route_move("parking"), b"1")
+    async with scheduling(store, host) as scheduler:
+        assert host.starts[0].ports[0].check.kind == "tcp"
+        await scheduler.sweep()
+        assert {route.owner for route in await routes.list()} == owners
+        await asyncio.sleep(2 * loop.SWEEP_INTERVAL_S)
+        assert {route.owner for route in await routes.list()} == owners - {"orphan"}
+
+
+async def test_nothing_is_stopped_before_the_desired_state_is_loaded(store: ControllerStore, host: FakeHost) -> None:
+    routes = Routes(store.raw)
+    await routes.add(Route(id="r", kind="tcp", service="shop-web", owner=APP.id))
+    await report_jobs(host, web_job("a"))
+    async with (
+        tracking(store, host) as (_, hosts),
+        running_loop(loop.Scheduler(store, DesiredState(store.raw), hosts, routes).run()),
+    ):
+        await asyncio.sleep(3 * loop.SWEEP_INTERVAL_S)
+    assert (host.stops, len(await routes.list())) == ([], 1)
+
+
+@pytest.mark.parametrize("obstacle", ["deployment", "unhealthy job", "unhealthy node"])
+async def test_jobs_are_not_moved_while_that_is_risky(store: ControllerStore, host: FakeHost, obstacle: str) -> None:
+    idle_host = FakeHost("two", host.run_dir / "two", host.discoverd)
+    async with idle_host.serve(), scheduling(store, host, 3), idle_host.register():
+        await asyncio.sleep(loop.STABLE_AFTER_S / 2)  # New jobs are not moved either.
+        if obstacle == "deployment":
+            await DeploymentStore(store).begin(APP, DEPLOYMENT, [])
+        elif obstacle == "unhealthy job":
+            await report_jobs(host, replace(host.up_jobs()[0], is_up=False))
+        else:
+            await idle_host.report_conditions(Condition("disk", "full", blocks_placement=True))
+        await asyncio.sleep(2 * loop.STABLE_AFTER_S)
+        assert (len(host.starts), idle_host.starts) == (3, [])
+
+
+async def test_failed_stop_is_retried_and_a_slow_one_is_not_repeated(
+    store: ControllerStore, discovery: MemoryDiscovery
+) -> None:
+    errors = [Unavailable("busy")]
+
+    class BusyHost(FakeHost):
+        async def stop(self, request: RequestContext) -> Job:
+            if errors:
+                raise errors.pop()
+            await report_jobs(self, web_job("unrelated", {"type": ""}))
+            return await super().stop(request)
+
+    host = BusyHost("one", discovery.directory, discovery.address)
+    async with host.serve(), host.register(), scheduling(store, host):
+        await store.set_formation(APP.id, "r1", lambda _: {})
+        await asyncio.sleep(3)
+        assert host.stops == [host.starts[0].id]
+
+
+async def test_missing_release_or_process_type_does_not_block_other_groups(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async with scheduling(store, host, 0):
+        await store.set_formation(APP.id, "deleted", lambda _: {"web": 1})
+        await store.set_formation(APP.id, "r1", lambda _: {"unknown": 1, "web": 1})
+        await asyncio.sleep(2)
+    assert [(spec.labels["release"], spec.labels["type"]) for spec in host.starts] == [("r1", "web")]
+
+
+async def test_waiting_reason_ends_promptly_with_the_demand_or_with_new_capacity(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async with scheduling(store, host, tags={"ssd": "1"}):
+        for count in (0, 1):
+            await store.set_formation(APP.id, "r1", lambda counts: {} if counts else {"web": 1})
+            await asyncio.sleep(1)
+            assert len(await store.waiting_reasons(APP.id)) == count
+        await NodeRecords(store.raw).change("one", lambda node: replace(node, tags={"ssd": "1"}))
+        await asyncio.sleep(1)
+        assert (await store.waiting_reasons(APP.id), len(host.starts)) == ({}, 1)
+
+
+async def test_move_whose_replacement_hangs_is_abandoned_and_not_repeated(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    class HangingHost(FakeHost):
+        def emit(self, kind: str, job: Job) -> None:
+            super().emit(kind, replace(job, is_up=False))
+
+    idle_host = HangingHost("two", host.run_dir / "two", host.discoverd)
+    async with idle_host.serve(), scheduling(store, host):
+        await store.create_app(OTHER_APP)
+        singletons = dict.fromkeys("abc", ProcessType(args=("serve",), is_singleton=True))
+        await store.create_release(replace(RELEASE, app_id=OTHER_APP.id, artifact_ids=("a",), processes=singletons))
+        await store.set_formation(OTHER_APP.id, "r1", lambda _: dict.fromkeys(singletons, 1))
+        await asyncio.sleep(loop.STABLE_AFTER_S + 10)
+        async with idle_host.register():
+            await asyncio.sleep(loop.STABLE_AFTER_S - 5)
+            assert not idle_host.starts, "a node that has just joined may be flapping"
+            await asyncio.sleep(loop.MOVE_TIMEOUT_S)
+            assert ([spec.labels["type"] for spec in idle_host.starts], idle_host.stops) == (["web"], [])
+            await asyncio.sleep(60)
+            assert (idle_host.stops, host.stops) == ([spec.id for spec in idle_host.starts], [])

@@ -13,6 +13,7 @@ from controller.scheduler.observed import Fleet, HostInfo, HostLoad, claim_of, w
 from controller.scheduler.placement import (
     PlacementConstraints,
     explain_unplaceable,
+    improves_balance,
     job_to_spread,
     place,
     rejection_reason,
@@ -184,3 +185,65 @@ def test_reason_of_the_volume_node_is_a_relative_clause() -> None:
     constraints = PlacementConstraints(WORKLOAD, ResourceClaim(memory_bytes=2 * MIB), volume_hosts={"app.data": "a"})
     explanation = explain_unplaceable(constraints, [HostLoad("a", HostInfo(memory_bytes=MIB))])
     assert explanation == "it needs volume data on node a, which has less than 2 MiB of memory available"
+
+
+def test_health_outranks_failures_which_outrank_spreading() -> None:
+    hosts = [
+        HostLoad("unhealthy", HostInfo(is_unhealthy=True)),
+        HostLoad("failed"),
+        *(HostLoad(id, jobs_by_workload={WORKLOAD: 2}) for id in ("busy", "busier")),
+    ]
+    constraints = PlacementConstraints(WORKLOAD, failures={"failed": 1})
+    assert [place(constraints, hosts[:count]) for count in (1, 2, 4)] == ["unhealthy", "failed", "busy"]
+    jobs = [ObservedJob(id, GROUP, "busy", "up", created_at) for id, created_at in (("new", 2), ("old", 1))]
+    assert job_to_spread(jobs, constraints, hosts[:2]) is None
+    assert job_to_spread(jobs, constraints, [HostLoad("idle")]) == jobs[0]
+
+
+@pytest.mark.parametrize(
+    ("weight", "loads", "cpus", "target_job_count", "is_moved"),
+    [
+        (1, (3, 0), (1, 1), 0, True),
+        (1, (3, 1), (1, 1), 0, False),
+        (1, (3, 1), (1, 2), 0, True),
+        (1, (3, 0), (2, 1), 0, False),
+        (1, (9, 0), (1, 1), 1, False),
+        (0, (9, 0), (1, 1), 0, False),
+    ],
+)
+def test_move_must_improve_the_load_and_keep_the_spread(
+    weight: int, loads: tuple[int, int], cpus: tuple[int, int], target_job_count: int, is_moved: bool
+) -> None:
+    job = ObservedJob("job", GROUP, "a", "up", claim=ResourceClaim(cpu_weight=weight))
+    source = HostLoad("a", HostInfo(cpus=cpus[0]), {WORKLOAD: 1})
+    target = HostLoad("b", HostInfo(cpus=cpus[1]), {WORKLOAD: target_job_count})
+    assert improves_balance(job, source, target, dict(zip("ab", loads, strict=True))) == is_moved
+
+
+def test_fleet_reports_changed_apps_and_new_capacity() -> None:
+    fleet = Fleet([HostLoad("a"), HostLoad("b")])
+
+    def take_changes() -> tuple[set[str], bool]:
+        result = fleet.changed_app_ids, fleet.has_new_capacity
+        fleet.changed_app_ids, fleet.has_new_capacity = set(), False
+        return result
+
+    take_changes()
+    fleet.put(ObservedJob("1", GROUP, "a", "up"))
+    for id, claim in (
+        ("2", ResourceClaim()),
+        ("3", ResourceClaim(frozenset({80}))),
+        ("4", ResourceClaim(has_volumes=True)),
+    ):
+        fleet.put(ObservedJob(id, GROUP, "b", "up", claim=claim))
+    assert take_changes() == ({"app"}, False)
+    for expected in (({"app"}, True), (set(), False)):
+        fleet.set_host("b", HostInfo(cpus=8, is_draining=True, tags={"ssd": "1"}))
+        assert take_changes() == expected
+    assert [host.id for host in fleet.hosts_by_load()] == ["b", "a"]
+    assert [host.id for host in fleet.hosts_by_load("a")] == ["a"]
+    assert (fleet.evicted_job_ids(fleet.jobs_of("app")), fleet.with_tags({"ssd": "1"})) == ({"2"}, ["b"])
+    fleet.remove("1")
+    assert take_changes() == ({"app"}, True)
+    fleet.remove_host("b")
+    assert not fleet.app_ids()

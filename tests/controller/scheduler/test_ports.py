@@ -6,6 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from controller.scheduler import ports
 from controller.scheduler.ports import PortReservations
@@ -106,3 +107,24 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         assert not await is_block_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
         assert await is_block_reusable("127.0.0.1")
         router_task.cancel()
+
+
+async def test_each_type_has_ports_for_one_extra_job(raw_store: Store) -> None:
+    reservations, spec = (
+        PortReservations(raw_store),
+        replace(web_job_spec("a"), ports=(Port(), Port(), Port(number=81))),
+    )
+    assert len(reserved_ports_of(await reservations.assign(spec, 3))) == 8
+    web = await reservations.assign(spec, 4)
+    assert (len(reserved_ports_of(web)), web.ports[2]) == (16, Port(number=81))
+    worker = await reservations.assign(replace(spec, labels={"app": "a", "type": "worker"}), 1)
+    assert reserved_ports_of(worker).isdisjoint(reserved_ports_of(web))
+
+
+async def test_reservation_ends_only_if_its_app_is_absent_twice(raw_store: Store) -> None:
+    reservations = PortReservations(raw_store)
+    for number, app_id in enumerate("abc", 81):
+        await reservations.assign(web_job_spec(app_id, number), 1)
+    await reservations.release_unused({"a"}, [])
+    await reservations.release_unused({"b"}, [])
+    assert [item.key for item in (await raw_store.range(ports.RESERVATIONS_PREFIX)).items] == ["/ports/81", "/ports/82"]

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -11,6 +14,7 @@ from controller.errors import InvalidName
 from controller.scheduler.translate import (
     TargetHost,
     app_job_of,
+    config_of,
     job_id,
     job_spec,
     one_off_spec,
@@ -19,7 +23,7 @@ from controller.scheduler.translate import (
     target_host_of,
     with_resource_env,
 )
-from controller.types import App, Artifact, Link, NewJob, ProcessType, Release, parse_app_name
+from controller.types import BUILD_COMMAND, App, AppJob, Artifact, Link, NewJob, ProcessType, Release, parse_app_name
 from discovery.types import Instance
 from hostd.types import (
     BindMount,
@@ -32,6 +36,7 @@ from hostd.types import (
     Port,
     Resources,
     SecretFile,
+    VolumeMount,
     parse_job_id,
 )
 
@@ -259,3 +264,145 @@ def test_image_sets_the_stop_signal_and_the_health_check_unless_the_release_has_
     assert spec_with(HealthCheck(kind="http")).ports[0].check == HealthCheck(kind="http")
     slow_check = spec_with(HealthCheck(start_timeout_s=900)).ports[0].check
     assert (slow_check.command, slow_check.start_timeout_s) == (("check",), 900)
+
+
+IMAGE_CONFIG = ImageDefaults(
+    entrypoint=("init",),
+    cmd=("serve",),
+    env={"A": "image"},
+    working_dir="/image",
+    user="7",
+    volumes=("/v",),
+    stop_signal="QUIT",
+    health_check=HealthCheck(kind="command"),
+)
+IMAGE = Artifact(kind="image", layers=(), config=IMAGE_CONFIG)
+
+
+def build_one_off_spec(process: ProcessType, **fields: Any) -> JobSpec:
+    release = Release(
+        id="r", app_id=APP.id, number=1, artifact_ids=(), env={"A": "release"}, processes={"web": process}
+    )
+    return one_off_spec(
+        app=APP, release=release, new=replace(NewJob(args=()), **fields), artifacts=[IMAGE], host=HOST, id="j"
+    )
+
+
+def test_upper_artifact_overrides_only_what_it_sets() -> None:
+    lower = ImageDefaults(
+        entrypoint=("x",),
+        cmd=("x",),
+        env={"A": "x"},
+        working_dir="/x",
+        user="x",
+        volumes=("/x",),
+        stop_signal="x",
+        health_check=HealthCheck(),
+    )
+    assert config_of([replace(IMAGE, config=lower), IMAGE, replace(IMAGE, config=ImageDefaults())]) == IMAGE_CONFIG
+
+
+@pytest.mark.parametrize(
+    ("process", "args"),
+    [
+        (ProcessType(command=()), "init serve"),
+        (ProcessType(args=("a",), command=("c",)), "init c"),
+        (ProcessType(entrypoint=("e",)), "e"),
+        (ProcessType(entrypoint=(), command=("c",)), "c"),
+    ],
+)
+def test_overrides_follow_the_rules_of_docker(process: ProcessType, args: str) -> None:
+    assert " ".join(build_job_spec(process, artifacts=(IMAGE,)).args) == args
+
+
+def test_process_settings_reach_the_host_and_override_the_image() -> None:
+    default = build_job_spec(ProcessType(), artifacts=(IMAGE,))
+    assert (default.user, default.directories, default.read_only_paths) == ("7", ("/v",), ())
+    fields: dict[str, Any] = {
+        "user": "5",
+        "working_dir": "/w",
+        "hostname": "h",
+        "volumes": (VolumeMount(name="v", path="/v"),),
+        "capabilities_add": ("NET_ADMIN",),
+        "has_host_network": True,
+        "user_namespace": "host",
+        "restart": "always",
+        "is_singleton": True,
+        "stop_grace_s": 3,
+    }
+    spec = build_job_spec(
+        ProcessType(**fields, grants=("hostd", "tls"), is_global=True, env={"PORT": "80"}), artifacts=(IMAGE,)
+    )
+    assert {name: getattr(spec, name) for name in fields} == fields
+    assert (spec.directories, spec.labels["scope"], spec.ports[0].target) == ((), "global", 0)
+    assert (spec.env["HOST_IP"], spec.env["HOSTD_NODES"]) == (HOST.host_ip, "/run/lab/api/nodes")
+    assert spec.env["TLS_DIR"] == spec.mounts[1].source
+    assert spec.env["TLS_DIR"].endswith("/example")
+
+
+@pytest.mark.parametrize(
+    ("type", "port", "env", "target"),
+    [
+        ("web", Port(), {}, 81),
+        ("web", Port(), {"PORT": "82"}, 82),
+        ("web", Port(), {"PORT": "x"}, 0),
+        ("web", Port(number=83), {}, 0),
+        ("api-web", Port(), {}, 0),
+    ],
+)
+def test_port_variable_precedes_the_detected_port(type: str, port: Port, env: dict[str, str], target: int) -> None:
+    release = Release(
+        app_id=APP.id,
+        number=1,
+        artifact_ids=(),
+        env=env,
+        meta={"web.port": "81"},
+        processes={type: ProcessType(ports=(port,))},
+    )
+    assert job_spec(app=APP, release=release, type=type, artifacts=(), host=HOST, id="j").ports[0].target == target
+
+
+def test_one_off_job_gets_only_what_it_asks_for() -> None:
+    spec_with = partial(
+        build_one_off_spec, ProcessType(files=(SecretFile(path="/a"),), restart="always", is_singleton=True)
+    )
+    fields: dict[str, Any] = {"user": "5", "working_dir": "/w", "has_log": False, "inherits_proxy": True}
+    assert {name: getattr(spec_with(**fields), name) for name in fields} == fields
+    assert [spec.env["A"] for spec in (spec_with(), spec_with(inherits_env=False), spec_with(env={"A": "own"}))] == [
+        "release",
+        "image",
+        "own",
+    ]
+    plain = spec_with(artifact_ids=("a",), can_bind_mount=True, is_detached=True, labels={"origin": "bootstrap"})
+    assert (plain.args, plain.working_dir) == (("init", "serve"), "/image")
+    assert not any(
+        (plain.secrets, plain.can_mount_overlay, plain.has_stdin, plain.read_only_paths, "origin" in plain.labels)
+    )
+    build = spec_with(args=BUILD_COMMAND, can_bind_mount=True)
+    assert (build.can_mount_overlay, build.read_only_paths) == (True, ("/opt/hostd",))
+    assert not spec_with(args=BUILD_COMMAND).can_mount_overlay
+    typed = spec_with(process_type="web", env={"A": "own"}, user="5")
+    assert (typed.restart, typed.is_singleton, typed.has_stdin, typed.env["A"], typed.user) == (
+        "never",
+        False,
+        True,
+        "own",
+        "5",
+    )
+
+
+def test_job_is_listed_with_the_values_of_its_host() -> None:
+    fields: dict[str, Any] = {
+        "host_id": "one",
+        "host_ip": "10.0.0.1",
+        "ports": (1,),
+        "created_at": 2,
+        "started_at": 3,
+        "ended_at": 4,
+        "exit_status": 5,
+        "detected_port": 6,
+    }
+    job = Job(spec=build_job_spec(ProcessType(args=("a",))), status="stopping", is_up=True, **fields)
+    assert app_job_of(job) == AppJob(
+        id="job-1", app_id="app1", release_id="r1", type="web", state="stopping", args=("a",), **fields
+    )

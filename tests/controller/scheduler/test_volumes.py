@@ -5,21 +5,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
+from msgspec.structs import replace
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
 from controller.scheduler import problems, volume_manager
-from controller.state.store import ControllerStore
+from controller.scheduler.volumes import AppVolumes, mounted_together, problem_of
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
 from controller.types import App, AppVolume, NewApp, NewDeployment, NewJob, ProcessType
 from discovery.client import Store
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound
+from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
-from hostd.types import Node, VolumeMount, VolumeRecord
+from hostd.types import DATABASE_MEMBER_PREFIX, Node, Volume, VolumeMount, VolumeMove, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.state.test_store import APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -330,3 +337,158 @@ async def test_volume_deleted_under_a_running_job_is_reported(
     assert cluster.two.up_jobs()
     cluster.two.volumes.add(original)
     await async_wait_until("the report is cleared", is_report_cleared, 20)
+
+
+QUALIFIED_MOUNT = VolumeMount(name=f"{APP.id}.data", path="/data")
+MOVE = VolumeMove(host_id="two", id="2" * 16)
+
+
+def test_copy_is_adopted_when_the_recorded_node_confirms_its_loss() -> None:
+    assert volume_manager.locate_volume(VOLUME, {"one": [], "two": [VOLUME.id]}, "up") == replace(VOLUME, host_id="two")
+    assert volume_manager.locate_volume(VOLUME, {"two": ["other"]}, "removed") == VOLUME
+
+
+def test_volumes_move_together_through_any_chain_of_process_types() -> None:
+    processes = [
+        ProcessType(volumes=tuple(VolumeMount(name=name, path="/") for name in names)) for names in ("bc", "ab", "d")
+    ]
+    assert mounted_together("a", processes) == (set("abc"), processes[:2])
+
+
+def test_database_member_suggests_removing_only_a_node_that_is_down() -> None:
+    member = replace(VOLUME, name=f"{DATABASE_MEMBER_PREFIX}1")
+    assert "hostd remove --force one" in problem_of(member, "down")
+    assert "give it up" in problem_of(member, "removed")
+    assert "give it up" in problem_of(replace(member, state="missing"), "up")
+
+
+async def test_volume_with_data_is_never_mounted_empty_or_during_a_move(store: ControllerStore, host: FakeHost) -> None:
+    await store.create_app(APP)
+    async with tracking(store, host) as (_, hosts):
+        for volume, reason in (
+            (VOLUME, "missing from"),
+            (replace(VOLUME, move=MOVE), "being moved"),
+            (replace(VOLUME, host_id="two"), "on node two"),
+        ):
+            await store.raw.put(keyspace.volume(APP.id, "data"), encode(volume))
+            with pytest.raises(VolumeUnavailable, match=reason):
+                await AppVolumes(store, hosts).attach(APP, "one", web_job("a").spec, [QUALIFIED_MOUNT.name])
+            host.volumes.add(VOLUME.name_on_host)
+
+
+async def test_only_lost_data_of_a_scaled_type_prevents_a_deployment(store: ControllerStore, host: FakeHost) -> None:
+    release = replace(RELEASE, processes={"web": ProcessType(volumes=(QUALIFIED_MOUNT,))})
+    async with tracking(store, host) as (_, hosts):
+        volumes = AppVolumes(store, hosts)
+        for host_id, state, count in (("two", "ready", 1), ("removed", "new", 1), ("removed", "ready", 0)):
+            await store.raw.put(keyspace.volume(APP.id, "data"), encode(replace(VOLUME, host_id=host_id, state=state)))
+            await volumes.check_deployable(APP, release, {"web": count})
+        with pytest.raises(VolumeUnavailable):
+            await volumes.check_deployable(APP, release, {"web": 1})
+        await store.create_app(APP)
+        await store.create_release(
+            replace(RELEASE, processes={"web": replace(release.processes["web"], is_global=True)})
+        )
+        await volumes.check_release(replace(APP, release_id="r1"), RELEASE)
+        with pytest.raises(Invalid, match="would start empty"):
+            await volumes.check_release(replace(APP, release_id="r1"), release)
+
+
+async def test_reset_deletes_only_data_that_is_reachable_or_disposable(store: ControllerStore, host: FakeHost) -> None:
+    await store.create_app(APP)
+    async with tracking(store, host) as (_, hosts):
+        for name, host_id, state, is_deleted in (
+            ("a", "one", "ready", True),
+            ("b", "one", "missing", False),
+            ("c", "two", "ready", False),
+            ("build-cache", "two", "ready", True),
+        ):
+            old = replace(VOLUME, name=name, host_id=host_id, state=state, error="x", obsolete_copies={"copy": "one"})
+            await store.swap_volumes((None, old))
+            await AppVolumes(store, hosts).reset(APP, name)
+            new = (await store.volumes(APP.id))[f"{APP.id}.{name}"]
+            assert (new.state, new.host_id, new.error) == ("new", "", "")
+            assert new.obsolete_copies == ({"copy": "one", old.name_on_host: host_id} if is_deleted else {})
+
+
+async def test_move_needs_data_and_a_target_that_can_run_the_app(store: ControllerStore, host: FakeHost) -> None:
+    app, nodes = await store.create_app(replace(APP, release_id="r1")), NodeRecords(store.raw)
+    await store.create_release(
+        replace(RELEASE, processes={"web": ProcessType(volumes=(QUALIFIED_MOUNT,), tags={"ssd": "1"})})
+    )
+    others = replace(VOLUME, name="empty", state="new"), replace(VOLUME, name="lost", state="missing")
+    await store.swap_volumes(*((None, volume) for volume in (VOLUME, *others)))
+    target = FakeHost("two", host.run_dir / "two", host.discoverd)
+    async with target.serve(), tracking(store, host) as (_, hosts):
+        volumes = AppVolumes(store, hosts)
+        for name, reason in (("empty", "no data"), ("lost", "missing"), ("data", "is down")):
+            with pytest.raises(Conflict, match=reason):
+                await volumes.move(app, name, "two")
+        async with target.register():
+            for reason, is_draining_next in (("lacks the tag ssd=1", True), ("being drained", False)):
+                await asyncio.sleep(1)
+                with pytest.raises(Conflict, match=reason):
+                    await volumes.move(app, "data", "two")
+                await nodes.change("two", partial(replace, tags={"ssd": "1"}, is_draining=is_draining_next))
+            await asyncio.sleep(1)
+            assert "different nodes" in volumes.problem([VOLUME, replace(VOLUME, host_id="two")])
+            assert not volumes.problem([VOLUME, replace(VOLUME, host_id="two", state="new")])
+            assert [item.moving_to for item in await volumes.move(app, "data", "two")] == ["two"]
+            records = await store.volumes(app.id)
+            await volumes.move(app, "data", "two")
+            assert await store.volumes(app.id) == records
+            assert await volumes.move(app, "data", "one") == []
+
+
+async def test_manager_stops_jobs_on_replaced_copies_and_retries_deletions(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await store.create_app(APP)
+    current = replace(VOLUME, obsolete_copies={"a": "one", "absent": "one", "b": "two", "c": "removed"})
+    elsewhere = replace(VOLUME, name="logs", id="3" * 16, host_id="two")
+    new = replace(VOLUME, name="new", id="4" * 16, state="new")
+    await store.swap_volumes((None, current), (None, elsewhere), (None, new))
+    host.volumes = {current.name_on_host, "a"}
+    for id, volume in {"current": current, "old": replace(current, id=MOVE.id), "elsewhere": elsewhere}.items():
+        spec = replace(web_job(id).spec, volumes=(VolumeMount(name=volume.name_on_host, path="/data"),))
+        await report_jobs(host, web_job(id, spec=spec))
+    host.stop_delay_s = 3
+    async with tracking(store, host) as state, running_loop(volume_manager.VolumeManager(store, *state).run()):
+        await asyncio.sleep(6)
+    assert (host.stops, host.volumes) == (["old", "elsewhere"], {current.name_on_host})
+    assert list((await store.volumes(APP.id)).values()) == [
+        replace(current, obsolete_copies={"b": "two"}),
+        elsewhere,
+        new,
+    ]
+
+
+@pytest.mark.parametrize(
+    ("error", "reason"),
+    [(Conflict("digest mismatch"), "digest mismatch"), (DeadlineExceeded(""), "stopped responding")],
+)
+async def test_failed_copy_restores_the_original_and_a_failed_listing_loses_nothing(
+    store: ControllerStore, host: FakeHost, error: Exception, reason: str
+) -> None:
+    class FailingHost(FakeHost):
+        async def pull_volume(self, request: RequestContext) -> None:
+            raise error
+
+        async def list_volumes(self, _: RequestContext) -> list[Volume]:
+            raise error
+
+    await store.create_app(APP)
+    unlisted = replace(VOLUME, name="logs", id="3" * 16, host_id="two")
+    await store.swap_volumes((None, replace(VOLUME, move=replace(MOVE, host_id="two"))), (None, unlisted))
+    host.volumes, target = {VOLUME.name_on_host}, FailingHost("two", host.run_dir / "two", host.discoverd)
+    async with (
+        target.serve(),
+        target.register(),
+        tracking(store, host) as state,
+        running_loop(volume_manager.VolumeManager(store, *state).run()),
+    ):
+        await asyncio.sleep(12)
+    data, logs = (await store.volumes(APP.id)).values()
+    assert (data.id, data.host_id, data.move, logs) == (VOLUME.id, "one", None, unlisted)
+    assert reason in data.error
+    assert host.volumes == {VOLUME.name_on_host}

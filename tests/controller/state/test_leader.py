@@ -9,7 +9,15 @@ from contextlib import asynccontextmanager
 import pytest
 
 from controller.state import keyspace
-from controller.state.leader import FencedStore, Leadership, Term, fencing_token
+from controller.state.leader import (
+    DEFER_DELAY_S,
+    LAST_RESORT_TERM_S,
+    RENEW_INTERVAL_S,
+    FencedStore,
+    Leadership,
+    Term,
+    fencing_token,
+)
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire import clock
@@ -147,3 +155,25 @@ async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
             await host.report_conditions(condition)
             await wait_for_leader(raw_store, "on-two")
         await wait_for_leader(raw_store, "on-one")
+
+
+async def test_term_lasts_until_the_key_is_lost_and_is_released_on_exit(raw_store: Store) -> None:
+    async with leadership_term(raw_store) as term:
+        pass
+    assert (term.is_valid(), fencing_token(), await raw_store.get(keyspace.LEADER_KEY)) == (False, 0, None)
+    await raw_store.put(keyspace.LEADER_KEY, b"old")  # Its own earlier term does not block a controller.
+    async with asyncio.timeout(60), leadership_term(raw_store) as term:
+        await asyncio.sleep(30)
+        assert term.is_valid()
+        await raw_store.put(keyspace.LEADER_KEY, b"new")
+        await asyncio.sleep(RENEW_INTERVAL_S + 1)
+        assert term.lost.is_set()
+
+
+async def test_unhealthy_controller_waits_and_then_leads_for_a_limited_time(raw_store: Store) -> None:
+    started_s = clock.monotonic_s()
+    async with asyncio.timeout(120), leadership_term(raw_store, reason_to_defer="the disk is full") as term:
+        assert clock.monotonic_s() - started_s >= DEFER_DELAY_S
+        await asyncio.sleep(LAST_RESORT_TERM_S - 5)
+        assert term.is_valid()
+        await term.lost.wait()

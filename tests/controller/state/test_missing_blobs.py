@@ -2,13 +2,33 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
+from pathlib import Path
+
+import pytest
+
+from controller.blobstore import daemon
 from controller.state import keyspace
-from controller.state.missing_blobs import REPOSITORIES_PREFIX, find_missing, read_records
-from controller.state.store import encode
+from controller.state.missing_blobs import (
+    BLOBSTORE_KEY,
+    PROBLEMS_KEY,
+    REPOSITORIES_PREFIX,
+    MissingBlobs,
+    find_missing,
+    read_records,
+)
+from controller.state.store import ControllerStore, encode
 from controller.types import App, Artifact, Release
-from discovery.client import Store
-from hostd.types import LayerRef
+from discovery.client import Services, Store
+from discovery.types import Instance
+from discovery.wire.errors import Unavailable
+from discovery.wire.tls.services import TlsFiles
+from hostd.types import Condition, LayerRef
 from tests.controller.fake_host import LAYERS
+from tests.controller.scheduler.test_hosts import running_loop
+from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
+from tests.support.memory_store import MemoryDiscovery
 
 
 async def test_current_slug_bundles_and_lfs_objects_are_reported(raw_store: Store) -> None:
@@ -27,3 +47,41 @@ async def test_current_slug_bundles_and_lfs_objects_are_reported(raw_store: Stor
         "Git LFS objects of app shop (b, c, d and 1 more)",
     ]
     assert find_missing(records, {"slug", "bundle", *"abcde"}) == []
+
+
+async def test_report_needs_a_blob_store_and_ends_with_the_need_or_the_checks(
+    store: ControllerStore, discovery: MemoryDiscovery, tmp_path: Path
+) -> None:
+    async def need(*digests: str) -> None:
+        await store.raw.put(REPOSITORIES_PREFIX + "1", encode({"bundles": [], "lfs_digests": digests}))
+
+    tls_dir, stored = ensure_tls_dir(tmp_path / "tls"), hashlib.sha256(b"a").hexdigest()
+    blob = tmp_path / "blobs" / "sha256" / stored[:2] / stored
+    blob.parent.mkdir(parents=True)
+    blob.write_bytes(b"a")
+    environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
+    await store.create_app(App(id="1", name="shop"))
+    await store.raw.put(BLOBSTORE_KEY, encode({"value": "key"}))
+    await need(*"abc", f"sha256:{stored}")
+    async with Services(discovery.address) as services:
+        checker = MissingBlobs(store.raw, services, TlsFiles(tls_dir / "ca.pem"))
+        with pytest.raises(Unavailable, match="not running"):
+            await checker.check()
+        async with running_loop(checker.run()):
+            async with daemon.running(environment | job_environment(tls_dir, "blobstore"), "127.0.0.1") as port:
+                await services.register(Instance(id="a", service="blobstore", host="127.0.0.1", port=port))
+                await asyncio.sleep(35)
+                ((problem,),) = await store.list_of(PROBLEMS_KEY, list[Condition])
+                assert (problem.app, problem.subject) == ("shop", "Git LFS objects")
+                assert problem.message.endswith("(a, b, c)")
+                await need()
+                await checker.check()
+                assert not await store.raw.get(PROBLEMS_KEY)
+                await need("a")
+                await checker.check()
+            await services.deregister("blobstore", "a")
+            await store.raw.delete(BLOBSTORE_KEY)
+            await asyncio.sleep(60)
+            assert await store.raw.get(PROBLEMS_KEY)
+            await asyncio.sleep(90)
+            assert not await store.raw.get(PROBLEMS_KEY)

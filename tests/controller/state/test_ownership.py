@@ -12,11 +12,12 @@ import pytest
 from controller.api.app import ENDPOINTS
 from controller.daemon import ControllerDaemon
 from controller.errors import AppProtected, TlsRequired
-from controller.state import validation
+from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import (
     App,
     AppChange,
+    Link,
     MoveVolume,
     NewApp,
     NewDeployment,
@@ -28,6 +29,7 @@ from controller.types import (
     ProcessType,
     Release,
     ReleaseRef,
+    RenamePlan,
     RouteChange,
     Scale,
 )
@@ -304,3 +306,13 @@ async def test_app_creation_fails_if_its_default_domain_is_taken(client: FullCon
     with pytest.raises(RouteExists, match=rf"second\.{DOMAIN} is already routed, to first"):
         await client.create_app(NewApp(name="second"))
     assert [app.name for app in await client.apps()] == ["first"]
+
+
+def test_links_are_attributed_to_the_app_that_owns_the_service() -> None:
+    services = ("a-web", "b--db", "b-c-web")
+    links = tuple(Link(hostname="h", port=1, service=service) for service in services)
+    apps = [App(id="1", name="a", links=links), App(id="2", name="b"), App(id="3", name="b-c"), App(id="4", name="c")]
+    assert ownership.linked_app_ids(apps) == {"2", "3"}
+    renamed = ownership.with_renamed_links(apps[0], RenamePlan(old_name="b", new_name="x"))
+    assert [link.service for link in renamed.links or ()] == ["a-web", "x--db", "b-c-web"]
+    assert ownership.renamed_service("postgres", "x") == "postgres"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives import serialization
@@ -12,14 +14,38 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from controller.errors import AppProtected
+from controller import types
+from controller.errors import AppProtected, ReleaseOutdated
 from controller.state import validation
-from controller.types import App, NewArtifact, NewJob, NewRelease, ProcessType, parse_app_name
+from controller.types import (
+    App,
+    Artifact,
+    Link,
+    NewApp,
+    NewArtifact,
+    NewJob,
+    NewRelease,
+    ProcessType,
+    Release,
+    ReleaseRef,
+    Scale,
+    parse_app_name,
+)
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
 from hostd.errors import InvalidSpec
-from hostd.types import INTERNAL_ROUTER_PORTS, HealthCheck, ImageDefaults, LayerRef, Port, Resources, VolumeMount
+from hostd.types import (
+    INTERNAL_ROUTER_PORTS,
+    HealthCheck,
+    ImageDefaults,
+    LayerRef,
+    Port,
+    Resources,
+    SecretFile,
+    VolumeMount,
+)
+from tests.controller.fake_host import LAYERS
 from tests.hostd.test_admission import VALID_SPEC
 
 KEY = "k" * 32
@@ -161,3 +187,107 @@ def test_build_cannot_choose_arbitrary_image_settings(config: ImageDefaults) -> 
 def test_invalid_or_privileged_process_type_is_rejected(process: ProcessType, reason: str) -> None:
     with pytest.raises(Invalid, match=reason):
         validation.validate_release(NewRelease(artifact_ids=(), processes={"web": process}), App(id="1", name="a"), 0)
+
+
+APP = App(id="1", name="example", release_id="r")
+
+
+def release_with(**fields: Any) -> Release:
+    return validation.validate_release(NewRelease(artifact_ids=("a",), **fields), APP, 0)
+
+
+def process_with(**fields: Any) -> Release:
+    return release_with(processes={"web": ProcessType(**fields)})
+
+
+def artifact_with(**fields: Any) -> Artifact:
+    return validation.validate_artifact(replace(NewArtifact(kind="slug", layers=LAYERS), **fields), 0)
+
+
+def image_check_with(**fields: Any) -> Artifact:
+    return artifact_with(config=ImageDefaults(health_check=HealthCheck(kind="command", **fields)))
+
+
+def job_with(**fields: Any) -> None:
+    validation.check_job(replace(NewJob(args=("a",)), **fields))
+
+
+def scale_web(count: int) -> None:
+    validation.validate_scale(Scale(processes={"web": count}), process_with(), APP, {})
+
+
+@pytest.mark.parametrize(
+    ("check", "valid", "invalid"),
+    [
+        (validation.checked_id, ["a" * 64], ["a" * 65, "a/b"]),
+        (types.parse_app_name, ["a" * 40], ["a" * 41, "1a", "a-"]),
+        (lambda id: release_with(id=id), ["v1a"], ["v1", "a/b"]),
+        (lambda id: artifact_with(id=id), ["a"], ["a/b"]),
+        (lambda id: validation.validate_app(NewApp(id=id), 0), ["a"], ["a/b"]),
+        (lambda n: validation.check_app_meta({str(i): "" for i in range(n)}), [64], [65]),
+        (lambda n: release_with(meta={"a": "", "k" * n: ""}), [256], [257]),
+        (lambda n: artifact_with(meta={"a": "v" * n}), [4096], [4097]),
+        (lambda size: validation.check_app_meta({"build.memory_bytes": str(size)}), [2**27], [2**27 - 1, "1G", ""]),
+        (lambda name: validation.check_links([Link(hostname=name, port=1, service="a-web")]), ["a"], ["a b"]),
+        (lambda name: validation.check_links([Link(hostname="a", port=1, service=name)]), ["a--db"], ["controller"]),
+        (lambda name: validation.check_links([Link(hostname="a", port=1, variable=name)]), ["A_URL"], ["A-B"]),
+        (lambda layers: artifact_with(layers=layers), [LAYERS], [(), (LayerRef(digest="sha256:1", size_bytes=1),)]),
+        (lambda n: artifact_with(layers=(replace(LAYERS[0], size_bytes=n),)), [0], [-1]),
+        (lambda name: artifact_with(config=ImageDefaults(stop_signal=name)), ["QUIT"], ["NONE"]),
+        (lambda n: artifact_with(config=ImageDefaults(volumes=("/" * n,))), [4096], [4097]),
+        (lambda n: image_check_with(interval_s=n), [1], [0.9]),
+        (lambda n: image_check_with(start_timeout_s=n), [3600], [3601]),
+        (lambda value: process_with(env={"A": value}), ["a" * (2**17 - 1)], ["é" * 2**16, "\0"]),
+        (lambda n: release_with(processes={str(i): ProcessType() for i in range(n)}), [64], [65]),
+        (lambda name: release_with(processes={name: ProcessType(initial_count=1)}), ["A" * 32], ["release", "a/b"]),
+        (lambda n: process_with(initial_count=n), [0, 500], [-1, 501]),
+        (lambda args: process_with(entrypoint=args, command=("a",)), [()], [("\0",)]),
+        (lambda n: process_with(files=tuple(SecretFile(path=f"/{i}") for i in range(n))), [64], [65]),
+        (lambda path: process_with(files=(SecretFile(path=path),)), ["/a"], ["/a/../b"]),
+        (lambda n: process_with(files=(SecretFile(path="/a", content="a" * 1024 * n),)), [383], [384]),
+        (lambda fields: process_with(**fields), [{}], [{"has_host_network": True}, {"grants": ("hostd",)}]),
+        (lambda n: process_with(ports=(Port(number=n),)), [54999], [-1, 55000]),
+        (lambda n: process_with(ports=(Port(target=n),)), [65535], [-1]),
+        (scale_web, [0, 500], [-1, 501]),
+        (lambda n: job_with(rows=n), [1, 65535], [0, 65536]),
+        (lambda n: job_with(columns=n), [1, 65535], [0, 65536]),
+        (lambda name: job_with(env={name: ""}), ["A"], ["A=B"]),
+        (lambda args: job_with(args=args, artifact_ids=("a",)), [()], [("a", "\0")]),
+        (lambda args: job_with(args=args, process_type="web"), [()], [("a",)]),
+        (lambda ids: job_with(args=(), process_type="web", artifact_ids=ids), [()], [("a",)]),
+        (lambda flag: job_with(args=(), process_type="web", inherits_env=flag), [True], [False]),
+    ],
+)
+def test_limits_are_exact(check: Callable[[Any], object], valid: list[object], invalid: list[object]) -> None:
+    for value in valid:
+        check(value)
+    for value in invalid:
+        with pytest.raises(Invalid):
+            check(value)
+
+
+def test_malformed_ssh_keys_are_rejected_with_the_reason() -> None:
+    def line(blob: bytes) -> str:
+        return "ssh-rsa " + base64.b64encode(b"\0\0\0\7" + blob).decode()
+
+    valid = line(b"ssh-rsa\0\0\0\1a")
+    assert validation.parse_ssh_key(valid, 0).comment == ""
+    for text, reason in (
+        (line(b"ssh-rsa"), "corrupt"),
+        (line(b"ssh-dss\0\0\0\1a"), "corrupt"),
+        (line(b"ssh-rsa\0\0\0\2a"), "corrupt"),
+        (line(bytes(4000)), "not an SSH"),
+        (f"{valid}\n{valid}", "not an SSH"),
+        (f"{valid} \x1b", "control"),
+        (f"{valid}!", "base64"),
+        (f"x{valid}", "unsupported"),
+    ):
+        with pytest.raises(Invalid, match=reason):
+            validation.parse_ssh_key(text, 0)
+
+
+def test_base_release_must_be_current_unless_the_request_is_a_repeat() -> None:
+    validation.check_base_release(ReleaseRef(release_id="r", base_id="old"), APP)
+    for base_id in ("", "old"):
+        with pytest.raises(ReleaseOutdated):
+            validation.check_base_release(ReleaseRef(release_id="new", base_id=base_id), APP)

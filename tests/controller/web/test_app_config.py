@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
+from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
@@ -11,12 +14,21 @@ from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import ImageStatus, MemberReport, NewResource
+from controller.resources.store_keys import INVENTORY_PREFIX
+from controller.resources.types import ImageStatus, MemberReport, NewResource, ResourceInfo
 from controller.state.store import ControllerStore, encode
-from controller.types import CertificateInfo, NewApp, ProcessType
+from controller.types import (
+    REVIEW_TEMPLATE_META_KEY,
+    CertificateInfo,
+    NewApp,
+    ProcessType,
+    Scale,
+    Schedule,
+)
 from hostd.types import MIB, VolumeMount
+from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release, running_app
+from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.resources.inventories import applied_status
 from tests.support.browser import assert_accessible
@@ -183,3 +195,122 @@ async def test_deleted_app_is_restored_and_purged(
     await controller.backend.trash.delete(app.id, "alice")
     await web.post(f"/deleted-apps/{app.id}/purge", {})
     assert "No deleted apps" in (await web.get("/deleted-apps")).text
+
+
+@pytest.mark.usefixtures("postgres_image")
+async def test_added_database_restarts_the_app_once(
+    web: PageClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    await running_app(client, host, 1)
+
+    async def act_as_server() -> None:
+        async with aclosing(store.raw.watch(INVENTORY_PREFIX)) as changes:
+            while not (await InventoryStore(store.raw).read()).resources:
+                await anext(changes)
+        await report_ready(store)
+
+    await asyncio.gather(act_as_server(), web.post(DATABASES, {"provider": "postgres"}))
+    await wait_for_variable(host)
+    for provider in ("postgres", "mysql"):
+        assert "unused variable" in (await web.post(DATABASES, {"provider": provider})).text
+    await asyncio.sleep(2)
+    assert len(await client.releases("example")) == 2
+    assert "example-postgres" in (await web.get("/apps/example/settings/delete")).text
+    assert "set by a database" in (await web.post("/apps/example/variables", {"file": "DATABASE_URL=a"})).text
+    assert "Restart app" not in (await web.get(DATABASES)).text
+    await web.post(f"{DATABASES}/example-postgres/backups")
+    assert any(server.backup_request for server in (await InventoryStore(store.raw).read()).appliances.values())
+
+
+async def test_volume_is_backed_up_and_deleted_only_with_consent(
+    web: PageClient, client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    processes = {
+        type: ProcessType(args=("serve",), is_global=type == "agent", volumes=(VolumeMount(name=name, path="/files"),))
+        for type, name in (("agent", "cache"), ("web", "data"), ("worker", "unused"))
+    }
+    await client.set_release(app.id, (await new_release(client, app, processes=processes)).id)
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    await async_wait_until("the job is up", host.up_jobs)
+    path, deletion = "/apps/example/volumes", "/apps/example/settings/delete"
+    await wait_for_text(web, deletion, "deleted with it: data")
+    assert "unused" not in (await web.get(deletion)).text
+    for action in ("backup-policy", "backups"):
+        text = (await web.get(path)).text
+        assert f'{path}/data/{action}"' in text
+        assert (await web.post(f"{path}/data/{action}")).headers["Location"] == path
+    assert [report.pending for report in await controller.backend.volume_backups.reports(app)] == [("backup",)]
+    assert re.findall(r"<dt>Node</dt><dd>(\w+)", text) == ["Every", "one", "Chosen"]
+    assert (await web.post(f"{path}/unused/backups")).status == 404
+    assert (await web.post(deletion, {"name": "example"})).status == 412
+    assert (await web.post(deletion, {"name": "example", "volumes": "1"})).headers["Location"] == "/deleted-apps"
+
+
+async def test_every_field_of_the_route_and_cron_forms_is_stored(
+    web: PageClient, client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
+) -> None:
+    await running_app(client, host, 1)
+    await web.post(
+        "/apps/example/routes", {"location": "http://a.test/", "service": "example--a", "redirect_host": "B.test"}
+    )
+    await web.post("/apps/example/routes/ports", {"kind": "udp", "port": 3100, "service": "example--b"})
+    routes = {route.service: route for route in await client.routes("example")}
+    http, udp = routes["example--a"], routes["example--b"]
+    assert (http.domain, http.path, http.redirect_host, udp.kind, udp.port) == ("a.test", "/", "b.test", "udp", 3100)
+
+    path = "/apps/example/cron"
+    for name, command, zone in (("a", "clean", "Europe/Berlin"), ("b", "echo hi", ""), ("c", " ", "")):
+        await web.post(path, {"name": name, "schedule": "'@yearly'", "command": command, "time_zone": zone})
+    async with connect(controller, KEY) as api:
+        schedules = await api.request("GET", "/apps/example/schedules", into=list[Schedule])
+    assert [(item.args, item.time_zone) for item in schedules] == [
+        (("clean",), "Europe/Berlin"),
+        (("/bin/sh", "-c", "echo hi"), "UTC"),
+    ]
+    assert "/bin/sh -c" not in (await web.get(path)).text
+
+
+@pytest.mark.real_time
+async def test_database_form_sets_the_variable_and_the_kind_of_server(
+    web: PageClient, client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    await client.create_app(NewApp(name="example"))
+    await web.post(DATABASES, {"provider": "postgres", "variable": "other_url", "is_dedicated": "1"})
+    async with connect(controller, KEY) as api:
+        (resource,) = await api.request("GET", "/apps/example/resources", into=list[ResourceInfo])
+    assert (resource.is_dedicated, resource.attachments) == (True, {"example": "OTHER_URL"})
+
+
+async def test_restart_for_a_database_needs_code_and_keeps_the_variables(
+    web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    await client.create_app(NewApp(name="empty"))
+    assert (await web.post("/apps/empty/databases/restart")).status == 303
+    await web.post("/apps/empty/variables", {"file": "A=1", "base_id": ""})
+    await web.post("/apps/empty/databases/restart")
+    assert len(await client.releases("empty")) == 1
+
+    app = await client.create_app(NewApp(name="example"))
+    await client.set_release(app.id, (await new_release(client, app, "never-up", env={"A": "1"})).id)
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    assert [(await web.post(f"{DATABASES}/restart")).status for _ in range(2)] == [303, 412]
+    assert [release.env["A"] for release in await client.releases(app.id)] == ["1", "1"]
+
+
+async def test_review_app_keeps_its_template_and_cannot_be_moved_or_restored(
+    web: PageClient, client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    template = await client.create_app(NewApp(name="blueprint"))
+    app = await client.create_app(NewApp(name="example", meta={REVIEW_TEMPLATE_META_KEY: template.id}))
+    await controller.backend.directory.add_team("squad")
+    await web.post("/apps/example/review-apps/enable")
+    text = (await web.get("/apps/example/review-apps")).text
+    assert ("blueprint" in text, "review-apps/disable" in text) == (True, True)
+    await controller.backend.review_apps.ensure(app, "fix")
+    (review,) = (item for item in await client.apps() if item.name.startswith("example-"))
+    for name, is_review in ((app.name, False), (review.name, True)):
+        assert ('<option value="squad"' in (await web.get(f"/apps/{name}/settings")).text) != is_review
+        text = (await web.get(f"/apps/{name}/settings/delete")).text
+        assert (review.name in text, "cannot be restored" in text) == (True, is_review)
+    assert (await web.post(f"/apps/{review.name}/settings/delete", {"name": review.name})).headers["Location"] == "/"

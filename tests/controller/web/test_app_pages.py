@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import re
 from dataclasses import replace
+from functools import partial
+from typing import Any
 
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.apps import log_drains
 from controller.audit.types import AuditPage
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
-from controller.types import NewApp, NewDeployment
+from controller.state import keyspace
+from controller.state.store import ControllerStore, encode
+from controller.types import LogDrainInfo, NewApp, NewDeployment, NewJob, ProcessType, Release
+from controller.web.history import AppHistory
+from discovery.wire.tls.certificates import create_ca
+from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogDrainProgress
+from router.types import SleepState
+from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release, running_app
+from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient, PageReply
@@ -153,3 +166,139 @@ async def test_settings_are_changed_and_deletion_needs_the_name(
     assert (await web.post(f"{APP}/settings/delete", {"name": "other"})).status == 400
     await change("delete", name="example")
     assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["example"]
+
+
+async def test_variables_are_edited_removed_and_rolled_back(web: PageClient, client: FullControllerClient) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    first = await new_release(client, app, env={"A": "1", "B": "2", "C": "3"})
+    await client.create_deployment(app.id, NewDeployment(release_id=first.id))
+    await deployed_env(client)
+    await apply(web, client, remove="B", name="", value="", **{"value:A": " 4"})
+    assert await deployed_env(client) == {"A": " 4", "C": "3"}
+    stale = await apply(web, client, base_id=first.id, file="D=5")
+    assert (stale.status, "v2" in stale.text, "v1" in stale.text) == (409, True, False)
+    assert "set twice" in (await apply(web, client, name="D", value="1", file="D=2")).text
+    text = (await web.get(f"{APP}/releases")).text
+    assert re.findall(r"Roll back from v2 to (v\d).*?Variables: ([^.]*)", text) == [
+        ("v1", "set B, hidden values may differ")
+    ]
+    form = {"base_id": (await client.app(app.id)).release_id}
+    for release_id, status in ((form["base_id"], 412), (first.id, 303)):
+        assert (await web.post(f"{APP}/releases/{release_id}/rollback", form)).status == status
+    assert await deployed_env(client) == first.env
+
+
+async def test_pages_count_only_healthy_jobs(web: PageClient, client: FullControllerClient, host: FakeHost) -> None:
+    await running_app(client, host, 1)
+    await client.create_app(NewApp(name="blog"))
+    (job_id,) = host.jobs
+    host.start_delay_s = 60
+    for count, status in (("-1", 400), ("x", 400), ("3", 303)):
+        assert (await web.post(f"{APP}/scale", {"type": "web", "count": count})).status == status
+    await asyncio.sleep(3)
+    text = (await web.get(APP)).text
+    assert ("1 of 3 up" in text, text.count('id="job-'), "Recent failures" in text) == (True, 1, False)
+    overview = (await web.get("/")).text
+    assert "1 app is missing healthy processes" in overview
+    assert re.findall(r'<tr id="app-(\w+)', overview) == ["example", "blog", "dashboard"]
+    assert "example.cluster.test" in (await web.get("/find")).text
+    assert job_id in (await web.get(f"{APP}/terminal")).text
+    await web.post(f"{APP}/jobs/{job_id}/stop")
+    assert host.stops == [job_id]
+
+
+async def test_log_page_is_filtered(web: PageClient, client: FullControllerClient, host: FakeHost) -> None:
+    async def read(query: str) -> list[dict[str, Any]]:
+        page = json.loads((await web.get(f"{APP}/logs/page?{query}")).text)
+        assert "has_more" not in page
+        return list(page["lines"])
+
+    await running_app(client, host, 1)
+    (web_id,) = host.jobs
+    run = await client.run_job("example", NewJob(args=("serve",), is_detached=True))
+    for job_id, text in ((web_id, "needle1"), (run.id, "needle2"), (web_id, "hay")):
+        await asyncio.sleep(1)
+        host.write_log(job_id, text)
+    first, second = await read("q=needle")
+    assert (first["labels"], second["labels"]) == ({"type": "web"}, {"type": "run"})
+    between = first["timestamp"] + 0.5
+    for query, lines in {
+        "process=run": [second],
+        f"job={web_id}": [first],
+        "stream=stderr": [],
+        f"since={between}": [second],
+        f"before={between}": [first],
+    }.items():
+        assert await read(f"q=needle&{query}") == lines, query
+    for query in ("at=nan", "stream=9", "q=" + "x" * 201):
+        assert (await web.get(f"{APP}/logs?{query}")).status == 400
+
+
+def test_history_compares_a_release_with_the_last_one_that_served() -> None:
+    old, new = ProcessType(args=("old",)), ProcessType(args=("new",))
+    release = partial(Release, app_id="", artifact_ids=())
+    first = release(number=1, outcome="served", processes={"a": old, "b": old, "same": old})
+    last = release(
+        number=3, outcome="served", reason="set A", env={"A": "", "B": ""}, processes={"b": new, "c": new, "same": old}
+    )
+    history = AppHistory({"3": last, "2": release(number=2, outcome="failed"), "1": first}, last, [])
+    assert history.further_changes(first) == []
+    assert history.further_changes(last) == [
+        "set B",
+        "remove process a",
+        "change the command of process b",
+        "add process c",
+    ]
+
+
+@pytest.mark.real_time
+async def test_drain_is_kept_only_if_the_nodes_can_connect(
+    web: PageClient, client: FullControllerClient, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stored() -> list[LogDrain]:
+        return [drain for drains in await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]) for drain in drains]
+
+    async def list_drains(*_: object) -> list[LogDrainInfo]:
+        progress = {
+            "https://good.test": LogDrainProgress(has_connected=True),
+            "https://bad.test": LogDrainProgress(error="refused"),
+        }
+        return [log_drains.describe(drain, {"one": progress[drain.url]}) for drain in await stored()]
+
+    monkeypatch.setattr(log_drains, "list_drains", list_drains)  # The fake host sends no logs.
+    await client.create_app(NewApp(name="example"))
+    form = {
+        "url": "https://good.test",
+        "headers": "A: b:c\n \nD: e",
+        "ca_pem": create_ca("CA").certificate_pem.decode().strip(),
+    }
+    assert "connected" in (await web.post(f"{APP}/settings/drains", form)).headers["Set-Cookie"]
+    assert (
+        "one cannot send to https://bad.test: refused"
+        in (await web.post(f"{APP}/settings/drains", {"url": "https://bad.test"})).text
+    )
+    assert [(drain.headers, drain.ca_pem.strip()) for drain in await stored()] == [
+        ({"A": "b:c", "D": "e"}, form["ca_pem"])
+    ]
+
+
+async def test_process_page_shows_maintenance_autoscaling_and_sleep(
+    web: PageClient, client: FullControllerClient, host: FakeHost, controller: ControllerDaemon
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    processes = dict.fromkeys(("web", "worker", "release"), ProcessType(args=("serve",)))
+    await client.set_release(app.id, (await new_release(client, app, processes=processes)).id)
+    async with connect(controller, KEY) as api:
+        for type in ("web", "worker"):
+            await api.request("PUT", f"{APP}/autoscaling/{type}", body={"min_count": 1, "max_count": 3})
+        await api.request("PUT", f"{APP}/sleep", body={"after_s": 3600})
+    for is_enabled in (1, 0):
+        await web.post(f"{APP}/settings/maintenance", {"is_enabled": is_enabled})
+        text = (await web.get(APP)).text
+        assert ("Maintenance mode is on" in text) == bool(is_enabled)
+    assert ('href="http://example.' in text, "Asleep" in text) == (True, False)
+    await controller.store.raw.put(keyspace.sleep_state(app.id), encode(SleepState(phase="asleep")))
+    rows = re.findall(r'<tr id="type-(\w+)(.*?)</tr>', (await web.get(APP)).text, re.DOTALL)
+    assert {type: "Asleep" in row for type, row in rows} == {"web": True, "worker": False}
+    await web.post(f"{APP}/scale", {"type": "worker", "count": 0})  # Measuring its CPU use would need real time.
+    assert "web allows 1 to 3 jobs" in (await web.get(f"{APP}/autoscaling")).text

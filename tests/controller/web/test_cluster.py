@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.alerts.types import AlertChannel
+from controller.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
+from discovery.wire.tls.certificates import create_ca
 from hostd.client import NodeRecords
 from hostd.types import Condition, Node
 from tests.controller.client import FullControllerClient
@@ -15,6 +19,7 @@ from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, hook_receiver, mail_receiver
 from tests.support.browser import assert_accessible
+from tests.support.dashboard_client import PageClient
 
 
 @pytest.mark.slow
@@ -79,3 +84,54 @@ async def test_channels_are_added_and_tested(page: Page, tmp_path: Path) -> None
         await assert_accessible(page)
         content = await page.content()
         assert not [secret for secret in ("whsec_", "secret-path", SMTP_PASSWORD) if secret in content]
+
+
+async def test_forms_drain_a_node_and_manage_channels(
+    web: PageClient, store: ControllerStore, controller: ControllerDaemon
+) -> None:
+    await NodeRecords(store.raw).add(Node(id="two", address="10.0.0.2"))
+    for action in ("drain", "undrain"):
+        await web.post(f"/cluster/nodes/two/{action}")
+        assert (await NodeRecords(store.raw).list())[0].is_draining == (action == "drain")
+    assert [(await web.get(f"/cluster/nodes/{name}")).status for name in ("one", "three")] == [200, 404]
+    assert "whsec_" in (await web.post("/alerts", {"name": "chat", "url": "https://a.test", "skips_test": 1})).text
+    mail = {
+        "name": "ops",
+        "scheme": "smtp",
+        "server": "a.test",
+        "recipients": "a@a.test,b@a.test",
+        "sender": "c@a.test",
+        "skips_test": 1,
+    }
+    assert (await web.post("/alerts", mail)).status == 303
+    await web.post("/alerts/chat/remove")
+    assert [channel.name for channel in await controller.backend.alert_channels.describe_all()] == ["ops"]
+
+
+async def test_cluster_page_counts_jobs_and_the_only_node_is_not_drained(
+    web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    await running_app(client, host, 2)
+    assert "one × 2" in (await web.get("/cluster")).text
+    assert host.up_jobs()[0].spec.id in (await web.get("/cluster/nodes/one")).text
+    assert (await web.post("/cluster/nodes/one/drain")).status == 412
+
+
+async def test_mail_channel_keeps_every_field_of_its_form(web: PageClient, store: ControllerStore) -> None:
+    fields = {
+        "name": "ops",
+        "sender": "c@a.test",
+        "username": "bot",
+        "password": " hunter2 ",
+        "ca_pem": create_ca("CA").certificate_pem.decode().strip(),
+    }
+    await web.post(
+        "/alerts",
+        {**fields, "scheme": "smtps", "server": "a.test", "recipients": "a@a.test, b@a.test", "skips_test": 1},
+    )
+    (record,) = (item.value for item in (await store.raw.range("/controller/")).items if b"hunter2" in item.value)
+    channel = msgspec.json.decode(record, type=AlertChannel)
+    assert {name: getattr(channel, name) for name in fields} == fields
+    assert (channel.url, channel.recipients) == ("smtps://a.test", ("a@a.test", "b@a.test"))
+    assert 'id="channel-ops"' in (await web.get("/alerts")).text
+    assert (await web.post("/alerts/other/test")).status == 404

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
+import ssl
+
 import pytest
 from playwright.async_api import Page, expect
 
@@ -82,3 +86,30 @@ async def test_terminal_opens_on_request_and_closes_on_revocation(
         await expect(screen).to_contain_text("ResizeFrame")
         await controller.backend.directory.revoke_tokens(lambda token: True)
         await expect(status).to_have_class("state bad")
+
+
+async def test_followed_log_has_each_matching_line_once(
+    web: PageClient, client: FullControllerClient, host: FakeHost
+) -> None:
+    await running_app(client, host, 1)
+    (job_id,) = host.jobs
+    host.write_log(job_id, "needle1")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    address, _, port = web.address.partition(":")
+    reader, writer = await asyncio.open_connection(address, port, ssl=context)
+
+    async def next_update() -> tuple[list[str], bool]:
+        await asyncio.wait_for(reader.readuntil(b"data: "), 30)
+        update = json.loads(await reader.readline())
+        return [line["text"] for line in update["lines"]], "replaces_all" in update
+
+    try:
+        headers = f"Host: dashboard.localhost\r\nCookie: __Host-session={web.token}"
+        writer.write(f"GET /apps/example/logs/follow?q=needle HTTP/1.1\r\n{headers}\r\n\r\n".encode())
+        assert await next_update() == (["needle1"], True)
+        for text in ("hay", "needle2"):
+            host.write_log(job_id, text)
+        assert await next_update() == (["needle2"], False)
+    finally:
+        writer.transport.abort()

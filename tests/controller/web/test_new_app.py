@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 from playwright.async_api import expect
 
-from controller.appconfig.creation import CreationOrder
+from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
-from controller.types import App, BuildEvent, BuildOutcome, NewBuild
+from controller.types import App, BuildEvent, BuildOutcome, GitBranch, NewBuild
+from controller.web import creations
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
-from discovery.wire.errors import Invalid
+from discovery.wire.errors import Conflict, Invalid
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.dashboard_client import PageClient
 from tests.support.debian import debian13_program
@@ -89,3 +92,82 @@ def test_output_is_bounded_and_can_be_resumed() -> None:
     creation.append("\x1b[31mend")
     assert len(creation.output_from(0)) == OUTPUT_LENGTH_MAX
     assert creation.output_from(position) == "end"
+
+
+async def test_attempts_are_limited_for_each_owner_and_in_total() -> None:
+    attempts = creations.AppCreations()
+
+    def start(owner: str, name: str) -> str:
+        return attempts.start(
+            owner, CreationOrder(name=name), ControllerAccess(url="", ca_file="", headers={}), ""
+        ).state
+
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(attempts.close)  # No process starts, because the test never yields.
+        assert [start("ann", name) for name in "abcdefghijk"] == ["planning"] * 2 + ["failed"] * 9
+        assert "".join(item.order.name for item in attempts.owned_by("ann")) == "abdefghijk"
+        with pytest.raises(Conflict):
+            start("ann", "a")
+        assert [start(owner, "a") for owner in "12345"] == ["planning"] * 4 + ["failed"]
+    assert not attempts.owned_by("ann")
+
+
+def test_state_follows_the_order_and_its_result() -> None:
+    for order, result, state in (
+        (CreationOrder(build=NewBuild()), CreationResult(), "done"),
+        (CreationOrder(confirmed_plan="old"), CreationResult(plan="new"), "planned"),
+    ):
+        creation = AppCreation(owner="", order=order)
+        before, changed = creation.state, creation.changed
+        creation.finish(result)
+        assert (before, creation.state, changed.is_set(), creation.changed.is_set()) == (
+            "deploying",
+            state,
+            True,
+            False,
+        )
+
+
+async def test_attempt_is_private_and_keeps_its_token_only_for_the_same_repository(
+    web: PageClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started, start = list[AppCreation](), creations.AppCreations.start
+
+    def record(*args: Any) -> AppCreation:
+        started.append(start(*args))
+        return started[-1]
+
+    monkeypatch.setattr(creations, "RUNNING_MAX", 0)  # Each attempt fails without a process.
+    monkeypatch.setattr(creations.AppCreations, "start", record)
+    grant = RoleGrant(role="deployer", team_id=(await controller.backend.directory.add_team("shop")).id)
+    ann, bob = [replace(web, token=await sign_in(controller, name, grant)) for name in ("ann", "bob")]
+    form = {"name": "site", "team": "shop", "source": "git", "url": "https://a.test/a", "token": "t"}
+    for wrong in ({"team": ""}, {"url": "file:///a"}, {"variables": "?"}, {"source": "image"}, {"source": "compose"}):
+        assert (await ann.post("/new", form | wrong)).status == 400
+    assert (await ann.post("/new", form | {"source": "compose", "compose": "x"})).status == 403
+    await ann.post("/new", form)
+    path = (await ann.post("/new", form)).headers["Location"]
+    assert (await web.post("/new", form | {"team": ""})).status == 409
+    assert [(await user.get(url)).status for user, url in ((ann, path), (bob, path), (ann, "/new/1"))] == [
+        200,
+        404,
+        404,
+    ]
+    assert (await ann.post(f"{path}/apply")).status == 412
+    for url in (form["url"], "https://b.test/a"):
+        await ann.post(f"{path}/retry", {"url": url})
+    assert [item.order.build for item in started[2:]] == [
+        NewBuild(git=GitBranch(url=form["url"], branch="main", token="t")),
+        NewBuild(git=GitBranch(url="https://b.test/a", branch="main")),
+    ]
+    started[1].finish(CreationResult(plan="plan"))
+    await ann.post(f"{path}/apply")
+    assert (started[-1].order.confirmed_plan, started[-1].order.app_id) == (
+        "plan",
+        (await controller.store.app("site")).id,
+    )
+    other_team = await controller.backend.directory.add_team("other")
+    await controller.backend.directory.change_grants(
+        "ann", lambda _: [RoleGrant(role="deployer", team_id=other_team.id)]
+    )
+    assert (await ann.get(path)).status == 404

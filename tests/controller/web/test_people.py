@@ -13,6 +13,7 @@ from playwright.async_api import expect
 from controller.auth.permissions import ROOT_GRANT
 from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.types import NewApp
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
@@ -122,3 +123,38 @@ async def test_audit_pages_keep_their_filters(
     assert "No entries match" in (await web.get("/audit?outcome=refused")).text
     for wrong in ("period", "outcome", "before"):
         assert 400 <= (await web.get(f"/audit?{wrong}=x")).status < 500
+
+
+async def test_forms_offer_only_the_users_scopes_and_grant_the_chosen_one(
+    web: PageClient, controller: ControllerDaemon, client: FullControllerClient
+) -> None:
+    directory = controller.backend.directory
+    team = await directory.add_team("shop")
+    cart, _ = [await client.create_app(NewApp(name=name)) for name in ("cart", "blog")]
+    await submit(web, "/apps/cart/settings/team", team="shop")
+    assert re.findall(r'href="/apps/(\w+)', (await web.get("/teams/shop")).text) == ["cart"]
+    ann = replace(web, token=await sign_in(controller, "ann", RoleGrant(role="admin", team_id=team.id)))
+    for caller, scopes in ((web, ["cluster", "team:shop", "app:blog", "app:cart"]), (ann, ["team:shop", "app:cart"])):
+        assert re.findall(r'<option value="(cluster|\w+:\w+)"', (await caller.get("/tokens")).text) == scopes
+    assert "/settings/team" not in (await ann.get("/apps/cart/settings")).text
+    for name, scope, grant in (
+        ("bob", "app:cart", RoleGrant(role="viewer", app_id=cart.id)),
+        ("cat", "cluster", RoleGrant(role="viewer")),
+        ("dan", "team:shop", RoleGrant(role="viewer", team_id=team.id)),
+    ):
+        assert "within 72 h" in await submit(web, "/users", name=name, scope=scope, role="viewer")
+        assert (await directory.read()).user(name).grants == (grant,)
+    assert (await web.post("/users", {"name": "eve", "scope": "node:cart", "role": "viewer"})).status == 400
+    for name, location in (("dan", "/teams/shop"), ("ann", "/")):
+        assert (await ann.post("/teams/shop/members/remove", {"user": name})).headers["Location"] == location
+
+
+async def test_sessions_are_listed_apart_from_api_tokens(web: PageClient, controller: ControllerDaemon) -> None:
+    ann = replace(web, token=await sign_in(controller, "ann", ROOT_GRANT))
+    await submit(ann, "/tokens", name="nightly", scope="cluster", role="viewer", days="1")
+    ids = {token.kind: token.id for token in (await controller.backend.directory.read()).valid_tokens()}
+    for path, expected in (("/tokens", []), ("/tokens?all=1", [ids["api"], ids["session"]])):
+        assert re.findall(r'action="/tokens/([^/]+)/revoke', (await web.get(path)).text) == expected
+    assert ids["api"] not in (await ann.get("/account")).text
+    await submit(ann, "/account/sessions/end", id=ids["session"])
+    assert (await ann.get("/account")).status == 303

@@ -8,11 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.web import rendering
 from controller.web.api import fill_path
 from controller.web.security import local_url
 from discovery.wire.errors import Invalid
 from tests.support.dashboard_client import PageClient
+from tests.support.users import sign_in
 
 WEB_DIR = Path(rendering.__file__).parent
 
@@ -75,3 +77,37 @@ async def test_static_files_are_cached_compressed_and_confined(web: PageClient) 
         "vendor/uplot/package.json",
     ):
         assert (await web.get(f"/static/{name}")).status == 404
+
+
+async def test_notice_is_shown_once_and_errors_suit_their_client(web: PageClient) -> None:
+    htmx = {"HX-Request": "true"}
+    reply = await web.post("/teams", {"name": "shop"}, htmx)
+    assert (reply.status, reply.headers["HX-Redirect"]) == (204, "/teams/shop")
+    notice, *attributes = reply.headers["Set-Cookie"].split("; ")
+    assert {"Secure", "HttpOnly", "SameSite=lax"} <= set(attributes)
+    for headers in ({}, htmx, {"X-Live": "1"}):
+        reply = await web.get("/teams", headers | {"Cookie": f"__Host-session={web.token}; {notice}"})
+        assert ("shop created" in reply.text) == ("Max-Age=0" in reply.headers.get("Set-Cookie", "")) == (not headers)
+    assert "unsafe-inline" not in reply.headers["Content-Security-Policy"]
+    assert reply.headers["X-Frame-Options"] == "DENY"
+    for headers in ({}, htmx, {"Accept": "application/json"}):
+        assert ("<html" in (await web.get("/none", headers)).text) == (not headers)
+    assert (await web.post("/teams", {"name": "a"}, {"Content-Type": "text/plain"})).status == 400
+    assert (
+        await web.post("/teams", {"name": "a"}, {"Origin": "https://a.test", "Sec-Fetch-Dest": "document"})
+    ).status == 403
+    for url, location in (("", "/signin"), (f"{web.origin}/a", "/signin?next=%2Fa")):
+        assert (await web.post("/teams", {}, {"Cookie": "", "HX-Current-URL": url})).headers["Location"] == location
+    etag = (await web.get("/static/live.js")).headers["ETag"]
+    assert (await web.get("/static/live.js", {"If-None-Match": etag})).status == 304
+
+
+async def test_ended_sessions_are_revoked(web: PageClient, controller: ControllerDaemon) -> None:
+    directory, cookie = controller.backend.directory, {"Cookie": f"__Host-session={await sign_in(controller, 'ann')}"}
+    for _ in range(2):
+        token, _ = await directory.create_token((await directory.read()).user("ann").id, "cli")
+    for path, count in (("/account/sessions/end", 2), ("/account/sessions/end-others", 1), ("/signout", 0)):
+        await web.post(path, {"id": token.id}, cookie)
+        assert len((await directory.read()).tokens) == count
+    assert "was cancelled" in (await web.get("/signin/oidc/callback?code=a")).text
+    assert "was cancelled" in (await web.get("/signin/oidc/callback", {"Cookie": "__Host-oidc=a"})).text

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pkgutil
 import re
 import sys
 from collections.abc import AsyncIterator
+from dataclasses import replace
+from http.cookies import SimpleCookie
 from pathlib import Path
+from urllib.parse import urlencode
 
+import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.audit.types import AuditPage
 from controller.auth.signin import links
-from controller.auth.signin.types import PasskeyChallenge, PasskeySignin
+from controller.auth.signin.types import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
+from controller.auth.signin.worker import SigninWorkers
+from controller.auth.types import User
 from controller.cli import config
 from controller.cli.auth.login import print_setup_link
 from controller.cli.main import main as flynn
@@ -26,8 +34,8 @@ from discovery.wire.errors import Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY
 from tests.support.browser import assert_accessible, browser_page, take_screenshots
-from tests.support.dashboard_client import PageClient
-from tests.support.oidc import running_oidc_provider
+from tests.support.dashboard_client import PageClient, PageReply
+from tests.support.oidc import authorize, running_oidc_provider
 from tests.support.signin import PASSWORD, totp_code
 
 pytestmark = pytest.mark.real_time
@@ -177,3 +185,62 @@ async def test_invited_user_signs_in_the_cli_through_a_provider(
         with pytest.raises(Unauthorized):
             await api.request("GET", "/me")
     assert config.load().find("").key == ""
+
+
+def cookies_of(reply: PageReply) -> dict[str, str]:
+    cookies = (SimpleCookie(header) for header in reply.headers.get_all("Set-Cookie", []))
+    return {name.removeprefix("__Host-"): item.value for cookie in cookies for name, item in cookie.items()}
+
+
+async def test_provider_account_signs_in_its_one_user_who_can_approve_the_cli(
+    web: PageClient, controller: ControllerDaemon, api_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def call_in_thread(_: object, function: str, into: type, **arguments: object) -> object:
+        return await asyncio.to_thread(pkgutil.resolve_name(f"controller.auth.signin.{function}"), **arguments)
+
+    async def link_for(user: User | None) -> str:
+        return (await links.create(controller.backend.signin.accounts, user, web.origin)).url.partition("#")[2]
+
+    async def sign_in(link: str = "", session: str = "", later_provider: OidcProvider | None = None) -> PageReply:
+        started = await web.post("/signin/oidc", {"link": link, "next": "/cli?a=b"})
+        query = await asyncio.to_thread(authorize, provider, started.headers["HX-Redirect"], "subject")
+        if later_provider:
+            await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(later_provider))
+        cookie = f"__Host-oidc={cookies_of(started)['oidc']}; __Host-session={session}"
+        return await web.get(f"/signin/oidc/callback?{urlencode(query)}", {"Cookie": cookie})
+
+    monkeypatch.setattr(SigninWorkers, "in_process", call_in_thread)  # Each child would import Authlib again.
+    for name in ("REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE"):
+        monkeypatch.delenv(name, raising=False)
+    web, ann, bob = replace(web, token=""), User(id="1", name="ann"), User(id="2", name="bob")
+    with running_oidc_provider(tmp_path, web.origin) as provider:
+        await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(provider))
+        assert provider.name in (await web.get("/signin")).text
+        assert "needs a password" in (await web.post("/signin/oidc", {"link": await link_for(None)})).text
+        for user in (ann, bob):
+            await controller.backend.directory.add_user(user)
+        first = await sign_in(await link_for(ann))
+        assert (first.headers["Location"], cookies_of(first)["oidc"]) == ("/cli?a=b", "")
+        assert "belongs to another user" in (await sign_in(await link_for(bob))).text
+        old = replace(web, token=cookies_of(await sign_in(await link_for(ann)))["session"])
+        new = replace(web, token=cookies_of(await sign_in(session=old.token))["session"])
+        assert [(await browser.get("/cli")).status for browser in (old, new)] == [303, 200]
+        assert (
+            "has changed"
+            in (await sign_in(later_provider=msgspec.structs.replace(provider, issuer="https://a.test"))).text
+        )
+    for parameter, header in (("code=a", ""), ("error=a", "__Host-oidc=a")):
+        assert "was cancelled" in (await web.get(f"/signin/oidc/callback?{parameter}", {"Cookie": header})).text
+
+    async with HttpClient(api_url, key=KEY) as api:
+        entries = (await api.request("GET", "/audit", into=AuditPage)).entries
+        assert "ann" in {entry.actor for entry in entries if "oidc" in entry.action}
+        login = await api.request("POST", "/signin/cli", body={"computer": "laptop"}, into=CliLogin)
+        assert "laptop" in (await new.post("/cli", {"code": login.code})).text
+        await new.post("/cli/approve", {"code": login.code})
+        poll = {"code": login.code, "secret": login.secret}
+        assert (await api.request("POST", "/signin/cli/token", body=poll, into=CliLoginResult)).signed_in
+    assert "laptop" in (await new.get("/account")).text
+    await new.post("/account/sessions/end-others")
+    account = await new.get("/account")
+    assert (account.status, "laptop" in account.text) == (200, False)

@@ -314,3 +314,25 @@ async def test_signin_is_audited_without_credentials(api: SigninClient, alice: d
     }
     for secret in (PASSWORD, "wrong password", "typed-a-password-here", code, token, alice["totp_secret"]):
         assert secret not in json.dumps(entries)
+
+
+async def test_replaced_credentials_take_effect(api: SigninClient, alice: dict[str, Any]) -> None:
+    token, password = alice["token"], PASSWORD + "!"
+    offer = await api("/me/factors/offer", token)
+    factor = {"ticket": offer["ticket"], "code": totp_code(offer["totp_secret"])}
+    await api("/me/factors", token, **factor)
+    codes = (await api("/me/recovery-codes", token))["codes"]
+    await api("/me/password", token, current_password=PASSWORD, password=password)
+    prompt = await api("/signin/password", name=" Alice", password=password)
+    assert (prompt["has_totp"], prompt["has_passkey"]) == (True, False)
+    await api("/signin/code", ticket=prompt["ticket"], code=codes[0])
+    assert await outcomes(
+        api("/signin/code", ticket=prompt["ticket"], code=codes[1]), api("/me/factors", token, **factor)
+    ) == {SigninExpired: 2}
+    await api.sign_in(totp_code(offer["totp_secret"], 1), password)
+    await api("DELETE /me/sessions", token)
+    summary = await api("GET /me/credentials", token)
+    assert [summary[name] for name in ("has_password", "has_totp", "recovery_code_count")] == [True, True, 7]
+    assert [item["id"] for item in await api("GET /tokens", token)] == [summary["session_id"]]
+    with pytest.raises(TlsRequired):
+        await api("/signin/cli/token", headers={"X-Forwarded-Proto": "http"}, code="", secret="")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 from msgspec.structs import replace
 
 from controller.edge.acme import launcher
@@ -11,9 +13,11 @@ from controller.types import NewApp
 from hostd.types import JobSpec
 from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
 from router.types import AcmeCa, AcmeSettings
+from tests.controller.apps.test_jobs import app_with_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import report_jobs, tracking, web_job
 from tests.router.helpers import route
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -61,3 +65,26 @@ async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_o
             return problems is not None and b"The ACME job keeps failing" in problems.value
 
         await async_wait_until("doctor reports the failures", is_reported, 60)
+
+
+async def test_job_is_confined_backs_off_after_a_crash_and_ignores_an_app_with_its_label(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    await app_with_code(store, "controller")
+    await report_jobs(host, web_job("tenant", {"acme_settings": "0"}))
+    async with tracking(store, host) as (_, hosts):
+        runner = launcher.AcmeLauncher(store, hosts)
+
+        async def start_count_after(delay_s: float) -> int:
+            await asyncio.sleep(delay_s)
+            await runner.ensure_running(SETTINGS, "")
+            return len(host.starts)
+
+        assert [await start_count_after(delay_s) for delay_s in (0, 5, 1)] == [0, 1, 1]
+        spec = host.starts[0]
+        assert (spec.user, spec.read_only_paths, spec.is_singleton) == ("65534:65534", ("/",), True)
+        host.end(spec.id, status="done", exit_status=0)
+        assert await start_count_after(1) == 2
+        host.end(host.starts[1].id)
+        assert [await start_count_after(delay_s) for delay_s in (1, 3)] == [2, 3]
+        assert (runner.problem, host.stops) == ("", [])

@@ -9,17 +9,27 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from controller.edge.acme.manager import ACME_PROBLEMS_KEY, manage_certificates
-from controller.state.store import encode
+from controller.edge.acme.manager import (
+    ACME_PROBLEMS_KEY,
+    LOOKUPS_PER_APP_MAX,
+    LOOKUPS_PER_ROUND_MAX,
+    manage_certificates,
+)
+from controller.edge.acme.planning import ORDERS_PER_APP_MAX
+from controller.state.store import ControllerStore, encode
 from discovery.client import Store
 from discovery.types import Delete, Put
 from discovery.wire import clock
+from discovery.wire.errors import Unavailable
+from hostd.types import Condition
 from router import client
-from router.types import AcmeResult, AcmeSettings, AcmeTask
-from tests.controller.edge.acme.test_planning import PUBLIC, failed, record
+from router.types import AcmeResult, AcmeSettings, AcmeStatus, AcmeTask, EdgeSettings
+from tests.controller.edge.acme.test_planning import PUBLIC, WITH_DNS, failed, record
 from tests.controller.resources.test_primary import in_background
+from tests.controller.scheduler.test_hosts import running_loop
 from tests.router.helpers import route
 from tests.support.virtual_time import step_wall_clock
+from tests.support.waiting import async_wait_until
 
 
 @dataclass
@@ -86,3 +96,78 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         )
         assert not (await client.read_acme_statuses(raw_store))[name].error
         assert await client.Certificates(raw_store).get(name) == issued
+
+
+async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_job(raw_store: Store) -> None:
+    runner, now_s = IdleRunner(), clock.now_s()
+    for name in ("*.a.org", "www.a.org", "new.org"):
+        await client.Routes(raw_store).add(route("web", name, owner="app"))
+    for name in ("*.a.org", "www.a.org"):
+        await client.Certificates(raw_store).put(replace(record(name), issued_at=now_s, expires_at=now_s + 86400))
+    for status in (
+        AcmeStatus(name="*.a.org", next_attempt_at=now_s + 3600),
+        AcmeStatus(name="gone.org"),
+        AcmeStatus(name="limited.org", owner="app", error="refused", ordered_at=(now_s,) * ORDERS_PER_APP_MAX),
+    ):
+        await raw_store.put(client.ACME_STATUS_PREFIX + status.name, encode(status))
+    await raw_store.put(client.ACME_ORDERS_PREFIX + "gone.org", b"{}")
+    await raw_store.put(client.ACME_SETTINGS_KEY, b"malformed")
+    async with running_loop(manage_certificates(raw_store, runner)):
+        await raw_store.put(client.ACME_SETTINGS_KEY, encode(WITH_DNS))
+        await asyncio.sleep(5)
+        revision = (await raw_store.range("/")).revision
+        await asyncio.sleep(35)
+        assert (await raw_store.range("/")).revision == revision, "an idle manager writes nothing"
+    statuses = await client.read_acme_statuses(raw_store)
+    assert {name: status.error.partition(",")[0] for name, status in statuses.items()} == {
+        "*.a.org": "",
+        "limited.org": "",
+        "new.org": "postponed",
+    }
+    assert list(await client.Certificates(raw_store).list()) == ["*.a.org"]
+    assert not await raw_store.get(client.ACME_ORDERS_PREFIX + "gone.org")
+    assert not runner.is_requested
+    assert await ControllerStore(raw_store).list_of(ACME_PROBLEMS_KEY, list[Condition]) == [[]]
+
+
+async def test_first_order_names_blocked_cas_and_ignores_the_cluster_cas_certificate(store: ControllerStore) -> None:
+    runner = IdleRunner()
+    status = AcmeStatus(name="a.org", renew_at=5, blocked_until={"https://busy": clock.now_s() + 3600})
+    await client.update_settings(store.raw, lambda _: EdgeSettings(domain="new.org", previous_domains=("old.org",)))
+    await client.Routes(store.raw).add(route("web", "a.org", owner="app"))
+    await client.Certificates(store.raw).put(replace(record("a.org", "cluster_ca"), certificate="PEM"))
+    await store.raw.put(client.ACME_STATUS_PREFIX + "a.org", encode(status))
+    await store.raw.put(client.ACME_RESULTS_PREFIX + "b.org", encode(failed("refused")))
+    await store.raw.put(client.ACME_SETTINGS_KEY, encode(PUBLIC))
+    async with running_loop(manage_certificates(store.raw, runner)):
+        assert await store.list_of(client.ACME_TASKS_PREFIX, AcmeTask) == [
+            AcmeTask(name="a.org", blocked_directories=("https://busy",), cluster_domains=("new.org", "old.org"))
+        ]
+        assert not runner.problem, "any result shows that the job works"
+        runner.is_requested = False
+        await asyncio.sleep(3)
+        assert runner.is_requested, "the job is supervised while it has a task"
+
+
+@pytest.mark.parametrize(("app_count", "expected"), [(1, LOOKUPS_PER_APP_MAX), (40, LOOKUPS_PER_ROUND_MAX)])
+async def test_dns_lookups_are_limited_and_names_take_turns(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch, app_count: int, expected: int
+) -> None:
+    names: set[str] = set()
+
+    async def lookup_name(name: str, _: object) -> tuple[str, ...]:
+        names.add(name)
+        raise Unavailable("no resolver")
+
+    monkeypatch.setattr(client, "lookup_name", lookup_name)
+    due = AcmeStatus(name="", error_kind="precheck", ordered_at=(clock.now_s(),))
+    statuses = [replace(due, name=f"due{index}.org", owner=str(index % app_count)) for index in range(expected + 1)]
+    others = [replace(due, name="a.org", failure_count=9), replace(due, name="b.org", error_kind="refused")]
+    await raw_store.txn([], [Put(client.ACME_STATUS_PREFIX + item.name, encode(item)) for item in statuses + others])
+    await raw_store.put(client.ACME_SETTINGS_KEY, encode(PUBLIC))
+    async with in_background(manage_certificates(raw_store, IdleRunner())):
+        await async_wait_until("the first round has begun", lambda: names)
+        await asyncio.sleep(0.1)
+        assert len(names) == expected
+        await asyncio.sleep(10)
+    assert names == {status.name for status in statuses}

@@ -215,3 +215,104 @@ def test_tenant_cannot_choose_the_dns_record() -> None:
 async def test_precheck_sends_nothing_to_internal_addresses(address: str) -> None:
     with pytest.raises(NameNotReady, match="which the CA cannot reach"):
         await precheck.check_addresses("a.org", [address], AcmeJobRequest(job_id="", settings=PUBLIC), is_renewal=True)
+
+
+def state_with(*statuses: AcmeStatus, **fields: Any) -> AcmeSnapshot:
+    defaults: dict[str, Any] = {
+        "now_s": NOW_S,
+        "settings": PUBLIC,
+        "records": {},
+        "owners": {item.name: item.owner for item in statuses},
+    }
+    return AcmeSnapshot(statuses={item.name: item for item in statuses}, **(defaults | fields))
+
+
+@pytest.mark.parametrize(
+    ("old_count", "fields", "count", "delay_s"),
+    [
+        (2, {"error_kind": "refused"}, 3, 1200),
+        (50, {"error_kind": "refused"}, 51, 21600),
+        (2, {"error_kind": "precheck"}, 1, 60),
+        (2, {}, 0, 5),
+        (2, {"wait_s": 7199}, 0, 7199),
+        (2, {"wait_s": 7201}, 0, 10800),
+    ],
+)
+def test_delay_doubles_while_the_same_error_repeats(
+    old_count: int, fields: dict[str, Any], count: int, delay_s: float
+) -> None:
+    old = AcmeStatus(
+        name="a.org",
+        error_kind="refused",
+        failure_count=old_count,
+        renew_at=7,
+        ordered_at=(1, NOW_S - 1, NOW_S + DAY_S),
+        blocked_until={"past": NOW_S, "kept": NOW_S + 1},
+    )
+    new = planning.apply_result(old, AcmeResult(settings_serial=3, retry_after_s={"new": 2}, **fields), NOW_S)
+    assert (new.failure_count, new.next_attempt_at, new.attempted_at) == (count, NOW_S + delay_s, NOW_S)
+    assert (new.renew_at, new.settings_serial, new.ordered_at, new.blocked_until) == (
+        7,
+        3,
+        (NOW_S - 1,),
+        {"kept": NOW_S + 1, "new": NOW_S + 2},
+    )
+
+
+def test_each_trigger_makes_a_name_due_while_one_ca_is_available() -> None:
+    status = AcmeStatus(name="a.org", error="x", next_attempt_at=NOW_S + 9, settings_serial=PUBLIC.serial)
+    assert (
+        planning.next_due_at(
+            state_with(
+                status,
+                replace(status, name="b.org", next_attempt_at=NOW_S),
+                replace(status, name="c.org", next_attempt_at=NOW_S + 99),
+            )
+        )
+        == NOW_S + 9
+    )
+    two_cas = replace(PUBLIC, cas=(*PUBLIC.cas, AcmeCa(directory="https://other")))
+    for state in (
+        state_with(replace(status, settings_serial=9)),
+        state_with(replace(status, attempted_at=NOW_S + 61)),
+        state_with(status, dns_changed={"a.org"}),
+        state_with(replace(status, error=""), records={"a.org": record("a.org", "cluster_ca")}),
+        state_with(replace(status, next_attempt_at=NOW_S, blocked_until={"https://ca": NOW_S + 9}), settings=two_cas),
+    ):
+        assert planning.choose_tasks(state) == (["a.org"], [])
+
+
+def test_busy_names_count_against_the_limits_and_renewals_go_first() -> None:
+    statuses = [AcmeStatus(name=name, owner="app", failure_count=int(name == "a")) for name in "abcdefghij"]
+    assert planning.choose_tasks(state_with(*statuses, records={"d": record("d")}))[0] == ["d", "b"]
+    assert planning.choose_tasks(state_with(*statuses, busy={"b"}))[0] == ["c"]
+    assert planning.choose_tasks(state_with(*(replace(item, owner=item.name) for item in statuses), busy={"a"}))[
+        0
+    ] == list("bcdefgh")
+
+
+def test_status_of_an_unrouted_name_is_kept_only_while_it_matters() -> None:
+    ordered = AcmeStatus(name="ordered", ordered_at=(NOW_S,))
+    state = state_with(
+        *(AcmeStatus(name=name) for name in ("routed", "busy", "certified", "unused")),
+        AcmeStatus(name="blocked", blocked_until={"ca": NOW_S + 1}),
+        replace(ordered, error="x", error_kind="refused", failure_count=1, next_attempt_at=1),
+        owners={"routed": ""},
+        busy={"busy"},
+        records={"certified": record("certified")},
+    )
+    assert dict(planning.obsolete_statuses(state)) == {"unused": None, "ordered": ordered}
+
+
+def test_certificate_is_obsolete_only_under_an_issued_and_renewed_wildcard() -> None:
+    records = {name: record(name) for name in ("x.a.org", "own.a.org", "*.a.org", "x.b.org", "*.b.org", "x.c.org")}
+    records["y.a.org"] = record("y.a.org", "custom")
+    state = state_with(records=records, owners=dict.fromkeys(("*.a.org", "own.a.org", "*.c.org"), ""))
+    assert list(planning.obsolete_certificates(state)) == ["x.a.org"]
+
+
+def test_missing_certificate_is_a_problem_only_for_a_failing_name_of_the_cluster() -> None:
+    failing = [AcmeStatus(name=f"n{index}", error="x") for index in range(planning.PROBLEMS_MAX + 2)]
+    state = state_with(*failing[2:], AcmeStatus(name="new"), AcmeStatus(name="tenant", owner="app", error="x"))
+    assert [item.kind for item in planning.find_problems(state)] == ["certificate-missing"] * planning.PROBLEMS_MAX
+    assert planning.find_problems(state_with(*failing))[planning.PROBLEMS_MAX].message.startswith("Another 2 ")

@@ -2,28 +2,46 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.edge.autoscaling import records
+from controller.edge.autoscaling.loop import POLICY_CHECK_INTERVAL_S, Autoscaler, pause_reason
 from controller.edge.autoscaling.records import AutoscaleRules
-from controller.errors import AutoscaleRuleNotFound, NoRelease, UnknownProcessType
+from controller.edge.autoscaling.sampling import AutoscaledType
+from controller.edge.load import LoadTracker
+from controller.errors import AppNotFound, AutoscaleRuleNotFound, NoRelease, UnknownProcessType
 from controller.state import keyspace
-from controller.state.store import ControllerStore
-from controller.types import App, AutoscaleRule, AutoscaleStatus, NewApp, NewDeployment, ProcessType, Scale
+from controller.state.store import ControllerStore, encode
+from controller.types import (
+    App,
+    AutoscaleRule,
+    AutoscaleStatus,
+    Formation,
+    NewApp,
+    NewAutoscaleRule,
+    NewDeployment,
+    ProcessType,
+    Scale,
+)
 from discovery.client import Store
+from discovery.types import Put
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount
 from router.client import LOAD_PREFIX, POLICIES_PREFIX, Routes, read_policy
-from router.types import LoadReport, Route, ServiceLoad, SleepState
+from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import running_loop, tracking
+from tests.controller.state.test_store import APP, RELEASE
 from tests.support.waiting import async_wait_until
 
 
@@ -222,3 +240,111 @@ async def test_invalid_rules_are_refused(http: HttpClient, client: FullControlle
         with pytest.raises(Invalid, match=message):
             await autoscale(http, type, **fields)
     assert await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus]) == []
+
+
+async def test_unusable_records_do_not_stop_autoscaling_and_policies_are_repaired(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async def reporting_ids() -> list[str]:
+        return [id for id in ("system", "unruled", "working") if (await read_policy(store.raw, id)).reports_load]
+
+    ids = ("no-app", "no-formation", "no-release", "system", "working")
+    for id in ids:
+        rule = AutoscaleRule(
+            app_id=id, type="web", min_count=2, max_count=4, metric="cpu" if id == "system" else "requests"
+        )
+        values = {
+            "app": (keyspace.app(id), App(id=id, name=id, release_id=id, meta={id: "true"})),
+            "formation": (
+                keyspace.formation(id, id),
+                Formation(app_id=id, release_id=id, processes={"web": 1, "clock": 1}),
+            ),
+            "release": (keyspace.release(id, id), replace(RELEASE, id=id, app_id=id, processes={"web": ProcessType()})),
+            "rule": (keyspace.autoscale_rule(id, "web"), rule),
+        }
+        await store.raw.txn(
+            [], [Put(key, encode(value)) for kind, (key, value) in values.items() if id != f"no-{kind}"]
+        )
+    for id in ("no-app", "other"):
+        await store.raw.put(POLICIES_PREFIX + id, b"malformed")
+    await store.raw.put(POLICIES_PREFIX + "unruled", encode(AppPolicy(reports_load=True)))
+    async with tracking(store, host) as state, running_loop(Autoscaler(store, *state, LoadTracker(store.raw)).run()):
+        assert await reporting_ids() == ["working"]
+        await store.raw.delete(POLICIES_PREFIX + "working")
+        await asyncio.sleep(POLICY_CHECK_INTERVAL_S + 15)
+        assert await reporting_ids() == ["working"]
+    assert [(await store.formations(id))[0].processes for id in ids[-2:]] == [
+        {"web": 1, "clock": 1},
+        {"web": 2, "clock": 1},
+    ]
+
+
+def test_workers_of_a_sleeping_app_are_still_autoscaled() -> None:
+    rule = AutoscaleRule(app_id=APP.id, type="worker", min_count=1, max_count=4)
+    formation = Formation(app_id=APP.id, release_id="r1", processes={"worker": 1})
+    for type, reason in (("worker", ""), ("web", "release v0 has no such process type")):
+        target = AutoscaledType(rule, APP, replace(RELEASE, processes={type: ProcessType()}), formation)
+        assert pause_reason(target, is_deploying=False, is_asleep=True) == reason
+
+
+async def test_rule_needs_its_app_allows_its_minimum_and_lists_only_its_changes(store: ControllerStore) -> None:
+    rules, new = AutoscaleRules(store), NewAutoscaleRule(min_count=2, max_count=20)
+    release = replace(RELEASE, artifact_ids=("a",), processes=dict.fromkeys(("web", "worker"), ProcessType()))
+    with pytest.raises(AppNotFound):
+        await rules.put(APP, release, "web", new)
+    await store.create_app(APP)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 2})
+    web, worker = [await rules.put(APP, release, type, new) for type in release.processes]
+    await rules.check_manual_scale(APP, release, {"web": 2})
+    with pytest.raises(Invalid):
+        await rules.check_manual_scale(APP, release, {"worker": 1})
+    for count in range(2, 13):
+        assert await rules.apply(web, "r1", count, count + 1, "")
+    assert [change.new_count for change in await rules.changes(web)] == list(range(13, 3, -1))
+    assert await rules.changes(worker) == await rules.changes(replace(web, app_id="other")) == ()
+
+
+async def test_status_has_the_load_of_each_measurable_type_and_why_jobs_wait(
+    http: HttpClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    serve = ProcessType(args=("serve",))
+    processes = {
+        "web": serve,
+        "worker": serve,
+        "stuck": ProcessType(args=("serve",), tags={"gpu": "true"}),
+        "paused": serve,
+    }
+    await client.set_release(app.id, (await new_release(client, app, processes=processes)).id)
+    host.cpu_cores_per_job = 0.5
+    await autoscale(http, metric="requests", target=10)
+    for type in ("worker", "stuck", "paused"):
+        await autoscale(http, type, min_count=2)
+    await client.scale(app.id, Scale(processes={"paused": 0}))
+    await asyncio.sleep(5)
+    statuses = await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus])
+    assert {item.rule.type: (item.count, item.load_per_job, item.wait_reason) for item in statuses} == {
+        "web": (1, None, ""),  # No router has reported.
+        "worker": (2, pytest.approx(50, abs=5), ""),
+        "stuck": (2, None, (await store.waiting_reasons(app.id))["stuck"]),
+        "paused": (0, None, ""),
+    }
+
+
+async def test_new_rule_keeps_the_count_and_starts_nothing_during_a_deployment(
+    http: HttpClient, client: FullControllerClient, app: App, store: ControllerStore
+) -> None:
+    await client.scale(app.id, Scale(processes={"web": 3}))
+    await autoscale(http)
+    assert (await web_status(http)).count == 3
+    await client.scale(app.id, Scale(processes={"web": 0}))
+    await store.raw.put(keyspace.deployment_lock(app.id), b"id")
+    await autoscale(http)
+    assert (await web_status(http)).count == 0
+
+
+async def test_app_that_fails_to_wake_is_not_reported_as_asleep(http: HttpClient, app: App, raw_store: Store) -> None:
+    await autoscale(http)
+    await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
+    await raw_store.put(keyspace.sleep_state(app.id), msgspec.json.encode(SleepState(phase="failing")))
+    assert not (await web_status(http)).pause_reason

@@ -1,0 +1,42 @@
+"""The default route of a new app."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from controller.apps.provisioning import AppProvisioner
+from controller.errors import AppExists
+from controller.state.store import ControllerStore
+from controller.types import NewApp, NewRoute
+from router.client import Routes
+
+
+async def test_failed_creation_removes_only_the_route_that_it_added(store: ControllerStore) -> None:
+    provisioner = AppProvisioner(store, Routes(store.raw), "c.test")
+    await provisioner.create_app(NewApp(id="1", name="shop"))
+    for new in (NewApp(name="shop"), NewApp(id="1", name="other")):
+        with pytest.raises(AppExists):
+            await provisioner.create_app(new)
+    assert [route.domain for route in await Routes(store.raw).list()] == ["shop.c.test"]
+
+
+@pytest.mark.parametrize(
+    ("domain", "protection", "is_inherited"),
+    [
+        ("", {"allowed_networks": ("10.0.0.0/8",)}, True),
+        ("", {"basic_auth": {"ann": "x" * 16}}, True),
+        ("", {"allowed_networks": ("10.0.0.0/8",), "path": "/admin"}, False),
+        ("c.test", {"allowed_networks": ("10.0.0.0/8",)}, False),
+    ],
+)
+async def test_review_app_is_protected_like_the_main_route_of_its_parent(
+    store: ControllerStore, domain: str, protection: dict[str, Any], is_inherited: bool
+) -> None:
+    routes = Routes(store.raw)
+    parent = await AppProvisioner(store, routes, domain).create_app(NewApp(name="shop"))
+    provisioner = AppProvisioner(store, routes, "c.test")
+    await provisioner.add_route(parent, NewRoute(domain="a.test", **protection))
+    (route,) = await routes.list((await provisioner.create_app(NewApp(name="review"), parent)).id)
+    assert bool(route.allowed_networks or route.basic_auth) == is_inherited

@@ -1,0 +1,37 @@
+"""The in-memory copy of the desired state."""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec.structs import replace
+
+from controller.scheduler.desired import DesiredState
+from controller.scheduler.diff import JobGroup
+from controller.state import keyspace
+from controller.state.deployments import DeploymentStore
+from controller.state.store import ControllerStore
+from controller.types import RenamePlan
+from tests.controller.scheduler.test_hosts import running_loop
+from tests.controller.state.test_store import APP, DEPLOYMENT, VOLUME
+
+
+async def test_new_term_forgets_what_was_deleted_in_between(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "worker": 2})
+    await store.raw.put(keyspace.formation(APP.id, "malformed"), b"{")
+    await store.raw.put(keyspace.sleep_state(APP.id), b'{"phase": "asleep"}')
+    await DeploymentStore(store).begin(APP, replace(DEPLOYMENT, rename=RenamePlan(old_name="shop", new_name="new")), [])
+    desired = DesiredState(store.raw)
+    async with running_loop(desired.run()):
+        assert desired.counts(APP.id) == {JobGroup(APP.id, "r1", "worker"): 2}
+        assert [desired.app_of(JobGroup(APP.id, id, "web")).name for id in ("r1", "r2")] == ["shop", "new"]
+        desired.changed_app_ids.clear()
+        await store.swap_volumes((None, VOLUME))
+        await asyncio.sleep(0.1)
+        assert desired.changed_app_ids == desired.running_app_ids == {APP.id}
+    assert not desired.is_current
+    await store.delete_app(APP)
+    await store.purge_deleted_app(APP.id)
+    async with running_loop(desired.run()):
+        assert not any((desired.apps, desired.active_deployments(), desired.running_app_ids, desired.asleep_app_ids))

@@ -1,0 +1,251 @@
+"""The constraints that span the controller's records."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from controller.apps.cron import ScheduleStore
+from controller.apps.trash import AppTrash
+from controller.errors import AppExists, AppNotFound, ArtifactNotFound, ReleaseNotFound
+from controller.state import keyspace
+from controller.state.deployments import DeploymentStore
+from controller.state.leader import FencedStore
+from controller.state.store import ControllerStore, encode, event_put, outcome_put
+from controller.types import (
+    PUSH_KEY_PREFIX,
+    REPOSITORY_KEY_PREFIX,
+    App,
+    Artifact,
+    Deployment,
+    Formation,
+    NewSchedule,
+    Release,
+    RenamePlan,
+)
+from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
+from discovery.wire.errors import Conflict
+from hostd.types import VolumeRecord
+from router.client import POLICIES_PREFIX
+from tests.support.memory_store import MemoryDiscovery
+
+APP = App(id="id-shop", name="shop")
+OTHER_APP = App(id="id-blog", name="blog")
+RELEASE = Release(id="r1", app_id=APP.id, number=0, artifact_ids=())
+VOLUME = VolumeRecord(app_id=APP.id, app_name=APP.name, name="data", id="1" * 16, host_id="one", state="ready")
+DEPLOYMENT = Deployment(id="d", app_id=APP.id, old_release_id="r1", new_release_id="r2", status="pending", timeout_s=1)
+
+
+async def stored_keys(store: ControllerStore) -> set[str]:
+    """Return all keys except those of events."""
+    return {item.key for item in (await store.raw.range("/")).items if not item.key.startswith(keyspace.EVENTS_PREFIX)}
+
+
+async def test_purge_removes_every_record_of_one_app_only(store: ControllerStore) -> None:
+    async def populate(app: App) -> None:
+        await store.create_app(app)
+        rename = RenamePlan(old_name=app.name, new_name=f"new-{app.name}")
+        await DeploymentStore(store).begin(app, replace(DEPLOYMENT, id=app.name, app_id=app.id, rename=rename), [])
+        single = (
+            keyspace.route_move,
+            keyspace.release_number,
+            keyspace.log_drains,
+            keyspace.webhook,
+            keyspace.webhook_queue,
+            keyspace.sleep_state,
+        )
+        named = (
+            keyspace.release,
+            keyspace.outcomes,
+            keyspace.formation,
+            keyspace.schedule,
+            keyspace.autoscale_rule,
+            keyspace.volume,
+        )
+        keys = [POLICIES_PREFIX + app.id, keyspace.parked(app.id, "/x"), keyspace.webhook_output(app.id, 1)]
+        keys += [key(app.id) for key in single] + [key(app.id, "x") for key in named]
+        await store.raw.txn([], [Put(key, b"{}") for key in keys])
+
+    await populate(replace(OTHER_APP, id=APP.id + "2"))
+    others = await stored_keys(store)
+    await populate(APP)
+    await store.delete_app(APP)
+    assert await stored_keys(store) == others | {keyspace.tombstone(APP.id), keyspace.volume(APP.id, "x")}
+    await store.raw.put(POLICIES_PREFIX + APP.id, b"{}")
+    await store.purge_deleted_app(APP.id)
+    assert await stored_keys(store) == others
+
+
+async def test_names_and_ids_share_one_namespace(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    assert await store.create_app(replace(APP, created_at=5)) == APP
+    for id, name in ((APP.id, "x"), (APP.name, "x"), ("x", APP.id), ("x", APP.name)):
+        with pytest.raises(AppExists):
+            await store.create_app(App(id=id, name=name))
+    with pytest.raises(AppNotFound, match="restored"):
+        await store.delete_app(APP, is_trashed=True)
+    assert not await store.is_purged(APP.id)
+
+
+async def test_nothing_is_written_for_a_deleted_app(store: ControllerStore) -> None:
+    with pytest.raises(AppNotFound):
+        await store.create_release(RELEASE)
+    with pytest.raises(AppNotFound):
+        await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
+    with pytest.raises(AppNotFound):
+        await ScheduleStore(store).add(APP, NewSchedule(name="a", cron_expression="@daily", args=("a",)))
+    assert not await store.swap_volumes((None, VOLUME))
+    assert not await store.remove_release(APP, "r1")
+    deployments = DeploymentStore(store)
+    await deployments.add_events(DEPLOYMENT, [deployments.event(DEPLOYMENT, "running")])
+    assert not await stored_keys(store)
+
+
+async def test_concurrent_changes_are_all_applied(store: ControllerStore) -> None:
+    await store.create_app(APP)
+
+    async def change(name: str) -> None:
+        await asyncio.gather(
+            store.change_app(APP.id, lambda app: replace(app, meta=app.meta | {name: ""})),
+            store.set_formation(APP.id, "r1", lambda counts: counts | {name: 1, "stopped": 0}),
+            store.create_release(replace(RELEASE, id=name)),
+        )
+
+    await asyncio.gather(*map(change, "abc"))
+    assert (await store.app(APP.id)).meta.keys() == set("abc")
+    assert (await store.formation(APP.id, "r1")).processes == dict.fromkeys("abc", 1)
+    assert [release.number for release in await store.releases(APP.id)] == [3, 2, 1]
+
+
+async def test_releases_and_artifacts_are_immutable(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    with pytest.raises(ArtifactNotFound):
+        await store.create_release(replace(RELEASE, artifact_ids=("a",)))
+    release = await store.create_release(RELEASE)
+    assert await store.create_release(replace(RELEASE, env={"A": "b"})) == release
+    artifact = await store.create_artifact(Artifact(id="a", kind="slug", layers=()))
+    assert await store.create_artifact(replace(artifact, kind="image")) == artifact
+    await store.delete_unused_slugs({"a"})
+    with pytest.raises(ArtifactNotFound):
+        await store.artifact("a")
+
+
+async def test_release_is_removed_only_while_nothing_can_use_it(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    before = await stored_keys(store)
+    assert await store.create_release(RELEASE) == await store.release(APP.id, "r1")
+    await store.add_events([outcome_put(APP.id, "r1")])
+    assert not await store.remove_release(replace(APP, release_id="outdated"), "r1")
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
+    assert not await store.remove_release(APP, "r1")
+    await store.set_formation(APP.id, "r1", lambda _: {})
+    await store.raw.put(keyspace.deployment_lock(APP.id), b"d")
+    assert not await store.remove_release(APP, "r1")
+    await store.raw.delete(keyspace.deployment_lock(APP.id))
+    assert await store.remove_release(APP, "r1")
+    assert await stored_keys(store) == before | {keyspace.release_number(APP.id)}
+    with pytest.raises(ReleaseNotFound):
+        await store.release(APP.id, "r1")
+
+
+async def test_release_that_ever_served_counts_as_served(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    for id, errors in {"both": ["", "x"], "failed": ["crashed; its last lines:\n secret"], "very-new": []}.items():
+        assert await store.create_release(replace(RELEASE, id=id)) == await store.release(APP.id, id)
+        await store.add_events([outcome_put(APP.id, id, error) for error in errors])
+    outcomes = [(release.outcome, release.error) for release in await store.history(APP.id)]
+    assert outcomes == [("", ""), ("failed", "crashed"), ("served", "")]
+
+
+async def test_volume_records_are_swapped_together_or_not_at_all(store: ControllerStore) -> None:
+    await store.create_app(APP)
+    moved = replace(VOLUME, host_id="two")
+    assert await store.swap_volumes((None, VOLUME))
+    assert not await store.swap_volumes((None, moved))
+    assert not await store.swap_volumes((moved, moved), (None, replace(VOLUME, name="logs")))
+    assert await store.volumes(APP.id) == {f"{APP.id}.data": VOLUME}
+
+
+async def test_repository_is_not_reset_during_a_push(store: ControllerStore) -> None:
+    await store.raw.put(PUSH_KEY_PREFIX + APP.id, b"1")
+    with pytest.raises(Conflict):
+        await store.reset_repository(APP)
+    await store.reset_repository(OTHER_APP)
+    assert [item["bundles"] for item in await store.list_of(REPOSITORY_KEY_PREFIX, dict[str, object])] == [[]]
+
+
+async def test_events_resume_after_an_id_and_are_filtered_by_app(store: ControllerStore) -> None:
+    await store.add_events([event_put("seen", "a")])
+    since = (await store.raw.range("/")).revision
+    await store.add_events([event_put("foreign", "b"), event_put("stored", "a")])
+    kinds = []
+    async for event in store.events(app_id="a", since=since):
+        kinds.append(event.kind)
+        if event.kind == "current":
+            await store.add_events([event_put("foreign", "b"), event_put("new", "a")])
+        elif event.kind == "new":
+            break
+    assert kinds == ["stored", "current", "new"]
+
+
+@asynccontextmanager
+async def racing(discovery: MemoryDiscovery, *writes: WriteOperation) -> AsyncIterator[ControllerStore]:
+    """Yield a store whose first write is immediately preceded by another client's `writes`."""
+    pending = [writes]
+
+    class RacingStore(FencedStore):
+        async def txn(self, compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
+            if pending:
+                await super().txn([], pending.pop())
+            return await super().txn(compares, then)
+
+    async with RacingStore(discovery.address) as raw_store:
+        yield ControllerStore(raw_store)
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+@pytest.mark.parametrize("rename", ["begins", "ends"])
+async def test_deletion_frees_both_names_of_a_concurrent_rename(
+    store: ControllerStore, discovery: MemoryDiscovery, rename: str, is_purged: bool
+) -> None:
+    await store.create_app(APP)
+    deployment = replace(DEPLOYMENT, rename=RenamePlan(old_name="shop", new_name="new"))
+    writes: dict[str, list[WriteOperation]] = {
+        "begins": [Put(keyspace.deployment_lock(APP.id), b"d"), Put(keyspace.deployment("d"), encode(deployment))],
+        "ends": [Put(keyspace.app(APP.id), encode(replace(APP, name="new"))), Delete(keyspace.app_name("shop"))],
+    }
+    async with racing(discovery, Put(keyspace.app_name("new"), APP.id.encode()), *writes[rename]) as slow:
+        await (slow.delete_app(APP) if is_purged else AppTrash(slow).delete(APP.id, "ann"))
+    assert await stored_keys(store) == {(keyspace.tombstone if is_purged else keyspace.trashed_app)(APP.id)}
+
+
+async def test_slug_and_release_that_come_into_use_during_their_removal_are_kept(
+    store: ControllerStore, discovery: MemoryDiscovery
+) -> None:
+    await store.create_app(APP)
+    slug = await store.create_artifact(Artifact(id="a", kind="slug", layers=()))
+    image = await store.create_artifact(Artifact(id="b", kind="image", layers=()))
+    release = replace(RELEASE, artifact_ids=("a",))
+    async with racing(discovery, Put(keyspace.release(APP.id, "r1"), encode(release))) as slow:
+        await slow.delete_unused_slugs({"a", "b"})
+    assert await store.all_artifacts() == [slug, image]
+    for key, value in (
+        (keyspace.app(APP.id), replace(APP, release_id="r1")),
+        (keyspace.formation(APP.id, "r1"), Formation(app_id=APP.id, release_id="r1", processes={"web": 1})),
+    ):
+        async with racing(discovery, Put(key, encode(value))) as slow:
+            assert not await slow.remove_release(await store.app(APP.id), "r1")
+    assert await store.releases(APP.id) == [release]
+
+
+async def test_finished_rename_does_not_free_a_name_that_another_app_has_taken(store: ControllerStore) -> None:
+    for app in (APP, OTHER_APP):
+        await store.create_app(app)
+    finished = replace(DEPLOYMENT, rename=RenamePlan(old_name="blog", new_name="shop"), finished_at=1)
+    await store.raw.put(keyspace.deployment("d"), encode(finished))
+    await store.delete_app(APP)
+    assert await store.app("blog") == OTHER_APP
