@@ -8,6 +8,7 @@ import json
 import shutil
 import tarfile
 from collections.abc import Callable
+from contextlib import closing
 from io import BytesIO
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,9 +18,12 @@ import pytest
 import zstandard
 
 from buildpack.builder import compile, context, registries
+from buildpack.builder.errors import BuildError
+from buildpack.builder.packs.docker.buildah import open_buildah
+from buildpack.builder.packs.docker.storage import BuildahStorage, LayerCacheDamaged, LayerPublisher
 from buildpack.types import BuildResult
 from hostd.types import ImageDefaults
-from tests.buildpack.builder.conftest import MemoryBlobServer
+from tests.buildpack.builder.conftest import MemoryBlobServer, new_build
 from tests.rootfs.ociimages import encode_json, sha256_digest
 from tests.rootfs.tars import file, tar_of
 from tests.support.build_tools import FakeBuildTools
@@ -238,3 +242,113 @@ def test_private_base_image_is_requested_and_then_loaded_from_the_cache(
     tools.add("buildah", '[ "$1" != pull ]')
     assert run_job(files) is None
     assert not (tools.root / name).exists()
+
+
+def test_build_reports_its_process_types_and_enforces_its_size_limits(
+    run_job: RunJob, tools: FakeBuildTools, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run_job({"index.html": "", "Procfile": "nightly: 0 3 * * * report\nworker: work"})
+    text = capsys.readouterr().out
+    assert "Procfile declares types -> nightly, worker\n" in text
+    assert "Default types for Static -> web\n" in text
+    assert ("cron add nightly" in text, "cron add worker" in text) == (True, False)
+    (tools.root / "cache/large").write_bytes(b"x" * 10_000)
+    monkeypatch.setattr(compile, "CACHE_MAX_BYTES", 10)
+    monkeypatch.setattr(compile, "SLUG_MAX_BYTES", 10)
+    assert (
+        run_job(
+            {"pack/bin/detect": '#!/bin/sh\n[ -d "$HOME" ]', "pack/bin/compile": "#!/bin/sh"}, BUILDPACK_URL="/pack"
+        )
+        is None
+    )
+    text = capsys.readouterr().out
+    assert "> pack app detected" in text
+    assert "the limit is 10B" in text
+    assert not (tools.root / "cache/large").exists()
+
+
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("echo No space left >&2; exit 2", "The builder's disk is full"),
+        ("echo Wrote only 1 of 2 bytes >&2; exit 2", "The builder's disk is full"),
+        ('[ "$1" = -x ] && exec /bin/tar "$@"; cat >/dev/null; exit 2', "Failed to write the slug"),
+    ],
+)
+def test_failure_of_tar_fails_the_build(
+    run_job: RunJob, tools: FakeBuildTools, capsys: pytest.CaptureFixture[str], script: str, message: str
+) -> None:
+    tools.add("tar", script)
+    assert run_job({"index.html": ""}) is None
+    assert message in capsys.readouterr().out
+
+
+def test_failed_compression_is_not_taken_for_a_slug_or_a_layer(run_job: RunJob, tools: FakeBuildTools) -> None:
+    tools.add("zstd", "cat >/dev/null; exit 1")
+    assert run_job({"index.html": ""}) is None
+    write_storage(tools.root)
+    storage = BuildahStorage(tools.root)
+    with pytest.raises(BuildError, match="Failed to compress"):
+        storage.export("upper", tools.root / "out")
+    (storage.layer_dir("upper") / "server").unlink()
+    with pytest.raises(LayerCacheDamaged):
+        storage.export("upper", tools.root / "out")
+
+
+@pytest.mark.usefixtures("run_job")
+def test_layers_are_published_early_and_must_belong_to_the_final_image(
+    tmp_path: Path, blob_server: MemoryBlobServer
+) -> None:
+    write_storage(tmp_path)
+    with closing(LayerPublisher(tmp_path, tmp_path)) as publisher:
+        for id in ("f" * 64, BASE_ID, IMAGE_ID):
+            publisher.observe("STEP 2/3: RUN make")
+            publisher.observe(f"--> {id[:12]}")
+        with pytest.raises(BuildError, match="layers of its earlier steps"):
+            publisher.finish("example.test/base:1")
+    assert blob_server.uploads == ["layers--0", "layers--1"]
+    storage = BuildahStorage(tmp_path)
+    assert storage.unused_images("FROM base:1") == [IMAGE_ID, OLD_ID]
+    assert storage.unused_images("FROM built-app") == [OLD_ID]
+
+
+@pytest.mark.usefixtures("disk")
+def test_debians_buildah_is_the_fallback_and_the_cache_is_synced(
+    tools: FakeBuildTools, job_environment: dict[str, str]
+) -> None:
+    job_environment["PATH"] = tools.path
+    tools.add("conda-install", "exit 1")
+    tools.add("sync")
+    with open_buildah(new_build(tools, {}), tools.root) as buildah:
+        assert "/usr/bin/buildah" in buildah.command
+        assert Path(buildah.environment["CONTAINERS_REGISTRIES_CONF"]).is_file()
+        assert Path(buildah.environment["CONTAINERS_HELPER_BINARY_DIR"], "netavark").exists()
+        assert (tools.root / "home/.config/containers/policy.json").is_file()
+    assert tools.take_commands()[1:] == [
+        "debian-install build buildah",
+        "sync /cache/layers/unsynced /cache/layers",
+        "sync --file-system /cache",
+    ]
+
+
+@pytest.mark.parametrize(("token", "user", "name"), [("me:t", "me", "Dockerfile"), ("t", "x-access-token", "other")])
+def test_fetch_job_finds_a_dockerfile_and_refuses_lfs_pointers(
+    tools: FakeBuildTools,
+    blob_server: MemoryBlobServer,
+    job_environment: dict[str, str],
+    token: str,
+    user: str,
+    name: str,
+) -> None:
+    job_environment |= {"FETCH_URL": "https://a.test:1/b", "FETCH_BRANCH": "main", "FETCH_TOKEN": token}
+    job_environment |= {"ARCHIVE_URL": blob_server.url("archive"), "RESULT_URL": blob_server.url("result")}
+    job_environment |= {"PATH": tools.path, "WORK_DIR": str(tools.root)}
+    remote = new_build(tools, {".git/HEAD": "abc\n", f"api/{name}": "", ".gitattributes": "big filter=lfs"}).app
+    tools.add("git", f'[ "$1" != checkout ] || cp -r {remote}/. .')
+    assert compile.main() == 0
+    assert json.loads(blob_server.blobs["result"]) == {"commit": "abc", "has_dockerfile": name == "Dockerfile"}
+    expected = {"FETCH_USER": user, "FETCH_TOKEN": "t", "GIT_ALLOW_PROTOCOL": "http:https"}
+    assert tools.environment("git").items() >= expected.items()
+    assert {"url.https://a.test:1/.insteadOf", "git@a.test:"} <= set(tools.environment("git").values())
+    (remote / "big").write_text(f"version https://git-lfs.github.com/spec/v1\noid sha256:{IMAGE_ID}\nsize 1\n")
+    assert (compile.main(), blob_server.uploads) == (1, ["archive", "result"])

@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import compile, detect, procfile, slug, source
+from buildpack.builder import compile, context, detect, procfile, slug, source
 from buildpack.builder.errors import BuildError
+from tests.buildpack.builder.conftest import MemoryBlobServer, new_build
+from tests.support.build_tools import FakeBuildTools
 from tests.support.disks import mount_small_disk
 
 
@@ -167,3 +169,66 @@ def test_slugignore_removes_matches_only_inside_app(tmp_path: Path) -> None:
 def test_unreachable_blob_store_is_reported(tmp_path: Path) -> None:
     with pytest.raises(BuildError, match="the blob store is unreachable"):
         source.unpack(_task(tmp_path).source_url, tmp_path / "app")
+
+
+def test_only_pointer_files_are_fetched_from_the_first_complete_copy(
+    tools: FakeBuildTools, blob_server: MemoryBlobServer
+) -> None:
+    id = "a" * 64
+    pointer = f"version https://git-lfs.github.com/spec/v1\noid sha256:{id}\nsize 4\n"
+    app = new_build(tools, {"a/big": pointer, "README": f"{pointer}is an example", ".gitattributes": "* text"}).app
+    (app / "link").symlink_to("a/big")
+    assert source.find_lfs_pointers(app) == {}
+    (app / "a/.gitattributes").write_text("big filter=lfs")
+    pointers = source.find_lfs_pointers(app)
+    assert pointers == {app / "a/big": (id, 4)}
+    blob_server.blobs |= {f"short/sha256/{id}": b"da", f"complete/sha256/{id}": b"data"}
+    urls = [blob_server.url(name).partition("?")[0] for name in ("empty", "short", "complete", "short")]
+    source.fetch_lfs_objects(pointers, urls, "ticket")
+    assert (app / "a/big").read_text() == "data"
+    for names, listing in (("abc", "a, b, c"), ("abcde", "a, b, c and 2 more")):
+        new_build(tools, dict.fromkeys(names, ""))
+        with pytest.raises(BuildError, match=f"missing for {listing}$"):
+            source.fetch_lfs_objects({app / name: (id, 4) for name in names}, [], "ticket")
+
+
+def test_slugignore_skips_blank_lines_and_comments_and_does_not_follow_a_link(tools: FakeBuildTools) -> None:
+    app = new_build(tools, {".slugignore": "\n/\n#a\n link/ \n*.log", "#a": "", "d/kept": "", "d/a.log": ""}).app
+    (app / "link").symlink_to("d")
+    source.apply_slugignore(app)
+    assert {path.name for path in app.rglob("*")} == {".slugignore", "#a", "d", "kept"}
+    (app / "d/.hostd").symlink_to("missing")
+    with pytest.raises(BuildError, match="APP_BASE"):
+        source.select_subdirectory(app, "d")
+
+
+def test_new_cache_volume_is_not_cleared_and_a_link_is_not_followed(tmp_path: Path) -> None:
+    (cache := tmp_path / "cache").mkdir()
+    (cache / "lost+found").mkdir()
+    compile.clear_cache_of_other_stack(cache, "old")
+    assert (cache / "lost+found").exists()
+    context.write(tmp_path / "outside/file", "")
+    (cache / "link").symlink_to(tmp_path / "outside")
+    compile.clear_cache_of_other_stack(cache, "new")
+    assert (os.listdir(cache), os.listdir(tmp_path / "outside")) == ([".stack"], ["file"])
+
+
+def test_release_output_is_unquoted_only_between_matching_quotes() -> None:
+    text = (
+        "default_process_types:\n---\n# a: b\n  junk\n  'a': \"x\" y\n  b: x 'y'\n  c: ''\n  d: \"\"\n  e: '\n  f: \""
+    )
+    assert compile.parse_default_process_types(text) == {
+        "a": '"x" y',
+        "b": "x 'y'",
+        "c": "",
+        "d": "",
+        "e": "'",
+        "f": '"',
+    }
+
+
+def test_build_variables_override_the_apps_and_port_is_omitted(tmp_path: Path) -> None:
+    compile.write_env_dir(tmp_path, dict.fromkeys(("A", "B", "C", "PORT"), "app"))
+    ctx = context.BuildContext(tmp_path, tmp_path, context.read_env_dir(tmp_path), {"B": "build", "C": "build"})
+    assert ctx.with_app_env(C="step").environment == {"A": "app", "B": "build", "C": "step"}
+    assert ctx.with_env(C="step").environment == {"B": "build", "C": "step"}

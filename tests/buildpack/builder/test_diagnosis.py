@@ -81,3 +81,15 @@ def test_error_is_printed_with_its_hint_if_it_has_one(capsys: pytest.CaptureFixt
     output.print_error(BuildError("one\ntwo"))
     output.print_error(BuildError("three", "hint"))
     assert capsys.readouterr().out == " !     one\n !     two\n !     three\n !     hint\n"
+
+
+@pytest.mark.parametrize(
+    ("kill_count", "memory_bytes", "expected"),
+    [(1, 2**30, "memory=2G"), (0, 2**30, "add valkey"), (1, 0, "add valkey")],
+)
+def test_oom_kill_under_a_known_limit_takes_precedence(
+    monkeypatch: pytest.MonkeyPatch, kill_count: int, memory_bytes: int, expected: str
+) -> None:
+    files = {Path("/sys/fs/cgroup/memory.events"): f"oom 1\noom_kill {kill_count}\n"}
+    monkeypatch.setattr(context, "read_optional", lambda file: files.get(file, ""))
+    assert diagnosis.recognize(["REDIS_URL is not set"], memory_bytes).endswith(expected)

@@ -10,8 +10,9 @@ import pytest
 
 from buildpack.builder.errors import BuildError
 from buildpack.builder.packs import dockerfile
+from buildpack.builder.packs.docker.private_images import replace_images
 from buildpack.builder.packs.docker.storage import LastStageTracker
-from buildpack.builder.packs.docker.syntax import translate
+from buildpack.builder.packs.docker.syntax import parse, translate
 
 
 def test_dockerfile_gets_only_variables_that_it_declares() -> None:
@@ -108,3 +109,53 @@ def test_results_of_interleaved_stages_are_not_taken_for_the_last_stage() -> Non
 """
     assert list(filter(None, map(LastStageTracker().parse, log.splitlines()))) == ["a" * 12, "c" * 12]
     assert list(map(LastStageTracker().parse, ["STEP 2/2: RUN make", "--> " + "d" * 12])) == ["", "d" * 12]
+
+
+SECRET_RUN = "RUN --mount=type=secret,id=K.K.sh,mode=0444"
+SECRET_PRELUDE = "{ . /run/secrets/K.K.sh; } 2>/dev/null; "
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("RUN --network=none a", "RUN --network=none a"),
+        ("RUN --mount=type=secret,id=unset,required=false a", "RUN a"),
+        ("RUN --mount=type=secret,dst=/x/my-key,required a", "RUN --mount=type=secret,target=/x/my-key,id=my-key a"),
+        ("RUN --mount=type=secret,env=K <<E\na\nE", f"{SECRET_RUN} <<E\n{SECRET_PRELUDE}\na\nE"),
+        ('RUN --mount=type=secret,env=K [ "a" = "b" ]', f'{SECRET_RUN} {SECRET_PRELUDE}[ "a" = "b" ]'),
+        ("RUN --mount=type=secret,env=K true", f"{SECRET_RUN} {SECRET_PRELUDE}true"),
+        ("COPY --chown=a --chmod=+w a b", "COPY --chown=a --from=chmod-2b77 a b"),
+        ("COPY --chmod=+w <<E a\nE", "COPY --chmod=666 <<E a\nE"),
+        ("# a \\\nLABEL <<E\nADD --link a \\\n\n# b\n c", "# a \\\nLABEL <<E\nADD a  c"),
+    ],
+)
+def test_each_form_of_an_instruction_keeps_its_meaning(text: str, expected: str) -> None:
+    assert translate(text, {"K": "1", "MY_KEY": ""}).text == f"{expected}\n"
+
+
+def test_secret_can_be_both_a_file_and_a_variable() -> None:
+    result = translate("RUN --mount=type=secret,id=k,target=/a,env=V a", {"k": "exact", "K": "other"})
+    assert result.secrets == {"k": "exact", "k.V.sh": "export V=exact\n"}
+
+
+def test_indented_marker_ends_a_heredoc_only_after_a_dash() -> None:
+    assert [step.heredocs for step in parse("RUN <<A\n\tA\nA\nRUN <<-A\n\tA\nUSER a")] == ["\tA\nA\n", "\tA\n", ""]
+
+
+def test_add_with_a_relative_mode_is_refused_with_an_octal_one() -> None:
+    with pytest.raises(BuildError) as caught:
+        translate("ADD --chmod=g+w a b", {})
+    assert "--chmod=775" in caught.value.hint
+
+
+def test_image_names_use_only_the_arguments_before_the_first_stage() -> None:
+    names: list[str] = []
+    text = "ARG TARGETOS A=1 B=$A\nFROM a:${A:+$TARGETOS}${C:+no} AS x\nARG B=2\nFROM X\nFROM\nFROM b:${B:-no}"
+    replace_images(text, {}, names.append)
+    assert names == ["a:linux", "b:1"]
+
+
+def test_only_the_first_result_of_a_step_after_from_is_certain() -> None:
+    result = "--> " + "a" * 12
+    lines = [result, "STEP 1/2: FROM a", result, "STEP 2/2: RUN a", result, result]
+    assert list(map(LastStageTracker().parse, lines)) == ["", "", "", "", "a" * 12, ""]

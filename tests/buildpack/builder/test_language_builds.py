@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from buildpack.builder import debian
+from buildpack.builder import conda, debian
 from buildpack.builder.errors import BuildError
-from buildpack.builder.packs import go, java, php, ruby, static
+from buildpack.builder.packs import go, java, php, ruby, rust, static
 from tests.buildpack.builder.conftest import new_build, runtime_environment
 from tests.support.build_tools import FakeBuildTools
 
@@ -160,3 +160,96 @@ def test_debian_packages_are_cached_for_a_week_by_their_history(tmp_path: Path) 
         with pytest.raises(BuildError, match="Failed to install Debian packages: fake-c") as caught:
             install("fake-c")
         assert "no such package" in caught.value.hint
+
+
+@pytest.mark.parametrize(
+    ("files", "commands"),
+    [
+        ({}, ["debian-install build cargo", "cargo build --release"]),
+        (
+            {"rust-toolchain": "1.90", "Cargo.lock": ""},
+            ["conda-install /home/rust rust 1.90", "cargo build --release --locked"],
+        ),
+    ],
+)
+def test_only_rust_programs_are_copied_into_the_app(
+    tools: FakeBuildTools, files: dict[str, str], commands: list[str]
+) -> None:
+    tools.add(
+        "cargo", "set -e; d=${CARGO_TARGET_DIR:?}/release; mkdir -p $d/deps; cd $d; touch a a.d a.so; chmod +x a a.so"
+    )
+    rust.compile(ctx := new_build(tools, files, RUSTFLAGS="-g"))
+    assert (tools.take_commands(), rust.release(ctx.app)) == (commands, {"web": "bin/a"})
+    assert os.listdir(ctx.app / "target/release") == ["a"]
+    variables = tools.environment("cargo")
+    assert (variables["RUSTFLAGS"], variables["CARGO_HOME"], variables["PATH"].split(":")[0]) == (
+        "-g",
+        "/cache/home",
+        "/home/rust/bin",
+    )
+
+
+def test_default_java_has_only_its_runtime_in_the_slug(tools: FakeBuildTools) -> None:
+    tools.add("debian-install", '[ "$1" = runtime ]')  # Stop before the build looks for Java on this machine.
+    with pytest.raises(BuildError, match="apt failed"):
+        java.compile(new_build(tools, {"build.gradle": "// jvmToolchain(17)"}))
+    assert tools.take_commands() == [
+        "debian-install runtime openjdk-21-jre-headless",
+        "debian-install build openjdk-21-jdk-headless",
+    ]
+
+
+def test_conda_forge_is_asked_for_each_version_from_the_cache_directory(tmp_path: Path) -> None:
+    tools = FakeBuildTools(tmp_path)
+    tools.add("uv", "echo conda-forge has no such version; exit 1")
+    ctx = new_build(tools, {})
+    with pytest.raises(BuildError, match=r"Failed to install ruby 3\.4\.1") as caught:
+        conda.install("ruby", ["3.4.1", "3.4"], ctx.app, ctx, only=["a", "b"])
+    assert caught.value.hint.startswith("Request another version")
+    assert tools.take_commands()[0].endswith(" /app a b ruby 3.4.1 3.4")
+    assert tools.environment("uv").items() >= {"PWD": "/cache", "XDG_CACHE_HOME": "/cache/conda"}.items()
+    ctx.run(["true"], "")  # Clears the recorded output of the failure.
+
+
+@pytest.mark.parametrize(
+    ("name", "web", "warning"),
+    [(".htaccess", "", ""), ("public/a/.htaccess", "", "ignores .htaccess"), ("a", "-C a.conf", "Procfile: -C a.conf")],
+)
+def test_php_warns_of_ignored_server_settings(
+    tools: FakeBuildTools, capsys: pytest.CaptureFixture[str], name: str, web: str, warning: str
+) -> None:
+    php.compile(
+        new_build(
+            tools, {"index.php": "", "public/index.php": "", name: "", "Procfile": f"web: heroku-php-nginx {web}"}
+        )
+    )
+    text = capsys.readouterr().out
+    assert ("Serving public/ " in text, warning in text, " ! " in text) == (True, True, bool(warning))
+    assert len(tools.take_commands()) == 1
+
+
+@pytest.mark.parametrize("root", ["..", "missing", "a;b"])
+def test_php_document_root_must_be_a_plain_directory_of_the_app(tools: FakeBuildTools, root: str) -> None:
+    with pytest.raises(BuildError, match="not a directory in this app"):
+        php.document_root(new_build(tools, {"a;b/index.php": "", "Procfile": f"web: heroku-php-nginx {root}"}).app)
+
+
+@pytest.mark.parametrize(
+    ("files", "root"),
+    [({"dist/404.html": ""}, "dist"), ({"Staticfile": "root: www\n\npushstate: disabled", "www/a": ""}, "www")],
+)
+def test_built_site_can_opt_out_of_pushstate(tools: FakeBuildTools, files: dict[str, str], root: str) -> None:
+    app = new_build(tools, files).app
+    static.serve(app, app / "dist")
+    config = (app / ".hostd/static/nginx.conf").read_text()
+    assert f"root @APP@/{root};" in config
+    assert "$uri/ =404;" in config
+    with pytest.raises(BuildError, match="line 2: 'root'"):
+        static.read_staticfile(new_build(tools, {"Staticfile": "\nroot"}).app)
+
+
+def test_cache_entry_from_the_future_is_stale(tmp_path: Path) -> None:
+    now_s = tmp_path.stat().st_mtime
+    for age_days, is_fresh in ((6, True), (-1, False)):
+        os.utime(tmp_path, (0, now_s - age_days * 86400))
+        assert debian.is_cache_entry_fresh(tmp_path) == is_fresh

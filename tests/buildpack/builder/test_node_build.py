@@ -38,7 +38,7 @@ view*) echo '["16.1.0", "16.2.0", "20.1.0", "24.0.0-rc1"]' ;;
 pack*) mkdir -p package/bin; printf %s "$2" >package/bin/yarn.js; tar -czf manager.tgz package ;;
 "install --global") home=new/lib/node_modules/$(sed 's/@[^@]*$//' package/bin/yarn.js)
     mkdir -p "$home"; echo '{"version": "4.9.2"}' >"$home/package.json" ;;
-"install --no-save") home=$4/node_modules/${5%@*}
+"install --no-save") home=${4:?}/node_modules/${5%@*}
     mkdir -p "$home/bin" "$home/include/node"; echo "$5" >"$home/bin/node" ;;
 ci*|install*) mkdir -p node_modules/library ;;
 run*) [ ! -f "$2.sh" ] || . "./$2.sh" ;;
@@ -264,3 +264,75 @@ def test_assets_are_built_before_the_frameworks_step_and_pruned_after_it(
     assert tools.take_commands() == commands
     assert "NODE_ENV" not in tools.environment("framework")
     assert (ctx.app / ".profile.d/nodejs.sh").exists() == (NPM_CI in commands)
+
+
+@pytest.mark.parametrize(
+    ("extra_files", "is_static"),
+    [({}, False), ({"Staticfile": ""}, True), ({"Staticfile": "", "Procfile": "web: node ."}, False)],
+)
+def test_built_server_is_prepared_unless_nginx_serves_the_app(
+    tools: FakeBuildTools, extra_files: dict[str, str], is_static: bool
+) -> None:
+    build(
+        tools,
+        project(start="next dev") | {".next/standalone/server.js": "", "public/a": ""} | extra_files,
+        NODE_MODULES_CACHE="false",
+    )
+    app = tools.root / "app"
+    assert (app / ".hostd/static").exists() == is_static
+    assert (app / ".next/standalone/public/a").exists() != is_static
+    assert runtime_environment(app).get("HOSTNAME") == (None if is_static else "0.0.0.0")
+    assert ((app / "node_modules").exists(), (tools.root / "cache/modules").exists()) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("files", "is_cached"),
+    [
+        ({"yarn.lock": '"prepare"', "a/package.json": "{}", "a/b.patch": '"install"'}, True),
+        ({}, False),
+        ({"yarn.lock": '"file:a"'}, False),
+        ({"yarn.lock": "", "a/package.json": '{"scripts": {"install": "x"}}'}, False),
+    ],
+)
+def test_modern_yarn_caches_only_a_locked_install_without_local_code(
+    tools: FakeBuildTools, files: dict[str, str], is_cached: bool
+) -> None:
+    tools.add("yarn", "mkdir node_modules .yarn; : >.yarn/install-state.gz")
+    package = {"scripts": {"postinstall": "x", "prepare": "x"}}
+    for _ in range(2):
+        ctx = new_build(tools, files | {".yarnrc.yml": "nodeLinker: node-modules"})
+        NodeDependencies(ctx, ctx.app, package, PackageManager("yarn", MODERN_YARN), "22").install(
+            with_dev_dependencies=True
+        )
+    assert (tools.take_commands() == ["npm run --ignore-scripts postinstall"]) == is_cached
+    assert (ctx.app / ".yarn/install-state.gz").exists()
+
+
+def test_modules_are_installed_again_for_other_versions_or_dependency_groups(tools: FakeBuildTools) -> None:
+    tools.add("bun", "mkdir node_modules")
+    for node, bun, with_dev in (("20", "1", True), ("22", "1", True), ("22", "2", True), ("22", "2", False)):
+        ctx = new_build(tools, {})
+        packages = NodeDependencies(ctx, ctx.app, {}, PackageManager("bun", "bun", bun), node)
+        assert packages.needs_install
+        packages.install(with_dev_dependencies=with_dev)
+        assert tools.take_commands() == ["bun install --no-save" + ("" if with_dev else " --production")]
+
+
+def test_scripts_run_without_dependencies_and_a_matching_npm_is_not_downloaded(tools: FakeBuildTools) -> None:
+    files = project("heroku-cleanup", dependencies={}, engines={"npm": "10.x"}) | {"a/package.json": "{}"}
+    assert build(tools, files) == [NPM_CI, NPM_PRUNE, "npm run heroku-cleanup"]
+    assert tools.environment("npm")["NODE_OPTIONS"] == ""
+
+
+def test_node_18_needs_no_npm_wrapper_and_an_unreachable_registry_is_reported(tools: FakeBuildTools) -> None:
+    ctx = new_build(tools, {".nvmrc": "18"})
+    context.write(ctx.cache / "node/18.0.0/bin/node", "")
+    runtime.ensure_node_runtime(ctx, runtime.requested_range(ctx.app, {"engines": {"node": " "}}))
+    assert os.listdir(ctx.app / ".hostd/node/bin") == ["node"]
+    tools.add("npm", """echo '["20.1.0"]'; exit 1""")
+    with pytest.raises(BuildError) as caught:
+        runtime.ensure_node_runtime(ctx, "20")
+    assert "unreachable" in caught.value.hint
+    tools.add("node", "exit 1")
+    with pytest.raises(BuildError, match="Failed to compare versions"):
+        runtime.pick_version([], "20", ctx)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -76,3 +77,34 @@ def test_dev_dependencies_that_processes_run_are_found(tmp_path: Path, command: 
 def test_django_app_with_an_asset_watcher_is_not_a_node_app(tmp_path: Path) -> None:
     _write_app(tmp_path, "requirements.txt manage.py", {"start": "gulp watch"})
     assert nodejs.detect(tmp_path) is None
+
+
+@pytest.mark.parametrize(
+    ("files", "scripts", "web"),
+    [
+        ("", {}, "node app.js"),
+        ("Procfile", {}, None),
+        (".next/BUILD_ID server.js", {}, "node server.js"),
+        (".next/BUILD_ID", {"start": "nest build && node a"}, "npm start"),
+        (".next/BUILD_ID", {"start": "cross-env A=1 nodemon a"}, "next start"),
+        (".next/BUILD_ID .npmrc", {"start": "node --inspect a"}, "npm start"),
+        (".next/BUILD_ID a.js", {"start:prod": "node a"}, "npm run start:prod"),
+        (".pnp.cjs", {"start:prod": "node missing"}, "yarn start:prod"),
+    ],
+)
+def test_apps_own_production_command_takes_precedence(
+    tmp_path: Path, files: str, scripts: dict[str, str], web: str | None
+) -> None:
+    _write_app(tmp_path, f"index.js {files}", scripts)
+    context.write(tmp_path / "app.js", "server.listen(1)")
+    assert nodejs.release(tmp_path).get("web") == web
+
+
+def test_static_files_are_copied_only_for_a_standalone_server_that_lacks_them(tmp_path: Path) -> None:
+    _write_app(tmp_path, "public/a", {})
+    servers.add_standalone_assets(tmp_path)
+    assert not (tmp_path / ".next").exists()
+    _write_app(tmp_path, ".next/standalone/server.js", {})
+    (tmp_path / ".next/standalone/public").symlink_to("../../public")
+    servers.add_standalone_assets(tmp_path)
+    assert sorted(os.listdir(tmp_path / ".next/standalone")) == ["public", "server.js"]

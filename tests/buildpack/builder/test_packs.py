@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import zipfile
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -15,7 +16,7 @@ from buildpack.builder import conda, context, debian, detect
 from buildpack.builder.errors import BuildError
 from buildpack.builder.image import web_port
 from buildpack.builder.packs import java, nodejs, php, python, pythondeps, ruby, rust, static
-from buildpack.builder.packs.node import runtime
+from buildpack.builder.packs.node import runtime, workspace
 from buildpack.builder.packs.node.manager import (
     MODERN_YARN,
     PackageManager,
@@ -23,7 +24,9 @@ from buildpack.builder.packs.node.manager import (
     environment,
     requested_manager,
 )
+from tests.buildpack.builder.conftest import new_build
 from tests.support import machine
+from tests.support.build_tools import FakeBuildTools
 
 
 @pytest.mark.parametrize(
@@ -503,3 +506,99 @@ def test_committed_static_manifest_keeps_entries_that_were_not_collected_again(t
     with python.keep_static_manifests(tmp_path):
         manifest.write_text('{"paths": {"admin.css": "admin.2.css"}, "version": "1.1"}')
     assert manifest.read_text() == '{"paths": {"app.css": "app.1.css", "admin.css": "admin.2.css"}, "version": "1.1"}'
+
+
+@pytest.mark.parametrize(
+    ("names", "web", "expected"),
+    [
+        ("Gemfile package.json", "", "Ruby"),
+        ("go.mod", "", "Go"),
+        ("Cargo.toml", "", "Rust"),
+        ("pom.xml", "", "Java"),
+        ("settings.gradle.kts", "", "Java"),
+        ("composer.json package.json", "", "PHP"),
+        ("index.php", "", "PHP"),
+        ("Staticfile", "", "Static"),
+        ("package.json Pipfile", "", "Python"),
+        ("package.json setup.py server.js", "", "Node.js"),
+        ("package.json setup.py server.js", "gunicorn a", "Python"),
+        ("package.json setup.py server.js manage.py", "node .", "Node.js"),
+    ],
+)
+def test_each_language_is_detected(tools: FakeBuildTools, names: str, web: str, expected: str) -> None:
+    ctx = new_build(tools, dict.fromkeys(names.split(), "{}") | {"Procfile": web and f"web: {web}"})
+    assert detect.choose_builder(ctx, tools.root).display_name == expected
+
+
+@pytest.mark.parametrize("has_procfile", [False, True])
+@pytest.mark.parametrize("keeps", [False, True])
+def test_manifest_matters_only_if_the_dockerfile_is_ignored(
+    tools: FakeBuildTools, has_procfile: bool, keeps: bool
+) -> None:
+    ctx = new_build(tools, dict.fromkeys(["Dockerfile", "setup.py", *["Procfile"] * has_procfile], ""))
+    assert detect.choose_builder(ctx, tools.root, keeps_buildpack=keeps).keeps_buildpack == (keeps and not has_procfile)
+    (ctx.app / "package.json").write_text("malformed")
+    with pytest.raises(BuildError, match="Failed to parse") if has_procfile or keeps else nullcontext():
+        assert detect.choose_builder(ctx, tools.root, keeps_buildpack=keeps).display_name == "Dockerfile"
+
+
+def test_variables_select_a_buildpack_but_never_a_directory_outside_the_app(tools: FakeBuildTools) -> None:
+    def choose(**variables: str) -> str:
+        return detect.choose_builder(new_build(tools, {}, **variables), tools.root).display_name
+
+    tools.add("git")
+    for script in ("detect", "compile"):
+        context.write(tools.root / "buildpack/bin" / script, "#!/bin/sh\necho Cloned")
+    assert (choose(BUILDPACK_URL="heroku/go"), choose(DOCKERFILE_CONTEXT="a")) == ("go", "Dockerfile")
+    for fragment, option in (("", "--recurse-submodules"), ("#v1", "--branch v1")):
+        assert choose(BUILDPACK_URL=f"git@a.test:b{fragment}") == "Cloned"
+        assert tools.take_commands()[0].endswith(f"{option} -- git@a.test:b /buildpack")
+    for path in ("../buildpack", "missing"):
+        with pytest.raises(BuildError, match="neither a git URL nor a directory"):
+            choose(BUILDPACK_URL=path)
+
+
+@pytest.mark.parametrize(
+    ("lock_files", "text", "version"),
+    [
+        ("package-lock.json npm-shrinkwrap.json", "", ">1"),
+        ("bun.lockb", "", ">1"),
+        ("pnpm-lock.yaml", "lockfileVersion: '6.0'", ">1 8.x"),
+        ("yarn.lock", "__metadata:\n  version: 4", ">1 2.x"),
+        ("yarn.lock", "__metadata:\n  version: 5", ">1 3.x"),
+    ],
+)
+def test_engines_narrow_the_package_managers_version(
+    tools: FakeBuildTools, lock_files: str, text: str, version: str
+) -> None:
+    app = new_build(tools, dict.fromkeys(lock_files.split(), text)).app
+    assert requested_manager(app, {"engines": dict.fromkeys(("npm", "bun", "pnpm", "yarn"), " >1 ")}).version == version
+
+
+@pytest.mark.parametrize(("name", "expected"), [("README", "true"), (".yarn/cache/a.zip", "false")])
+def test_yarn_with_node_modules_uses_the_build_cache_unless_one_is_committed(
+    tools: FakeBuildTools, name: str, expected: str
+) -> None:
+    ctx = new_build(tools, {".yarnrc.yml": "nodeLinker: node-modules # comment", name: ""})
+    assert environment(PackageManager("yarn", MODERN_YARN), ctx.app, ctx)["YARN_ENABLE_GLOBAL_CACHE"] == expected
+
+
+def test_workspace_members_and_their_dependencies_are_found(tools: FakeBuildTools) -> None:
+    files = {
+        f"{name}/package.json": json.dumps({"name": name})
+        for name in ("a", "a/app", "tool", "own", ".hidden", "node_modules/x")
+    }
+    files |= {"package.json": '{"devDependencies": {"tool": "1", "external": "1"}}', "list/package.json": "[]"}
+    root = new_build(tools, files | dict.fromkeys(("pnpm-lock.yaml", "pnpm-workspace.yaml", "own/yarn.lock"), "")).app
+    assert [workspace.root_of(root / name) for name in ("a/app", "own", "missing")] == [root, None, None]
+    assert workspace.unrelated_members(root, root / "a/app") == [root / "own"]
+    (root / "pnpm-lock.yaml").unlink()
+    assert workspace.root_of(root) is None
+
+
+def test_java_has_a_default_process_only_for_a_single_executable_jar(tmp_path: Path) -> None:
+    context.write(tmp_path / "target/broken.jar", "")
+    for name, manifest, has_web in (("a", "", False), ("b", "Main-Class: B", True), ("c", "Main-Class: C", False)):
+        with zipfile.ZipFile(tmp_path / f"target/{name}.jar", "w") as jar:
+            jar.writestr("META-INF/MANIFEST.MF", manifest)
+        assert bool(java.release(tmp_path)) == has_web

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,13 @@ import pytest
 from buildpack.builder import registries
 from buildpack.builder.errors import BuildError
 from buildpack.builder.image import (
+    LayerUploader,
+    PackedLayer,
     default_processes,
     health_check,
     image_defaults,
+    unpack_limit_bytes,
+    web_port,
 )
 from buildpack.builder.packs.docker.private_images import replace_images
 from buildpack.builder.pull import job
@@ -31,6 +36,7 @@ from rootfs.oci.skopeo import Skopeo
 from tests.buildpack.builder.conftest import MemoryBlobServer
 from tests.rootfs.ociimages import OTHER_ARCHITECTURE, image, sha256_digest, write_layout
 from tests.rootfs.registries import PASSWORD, USER, create_certificate, fake_registry, push, real_registry
+from tests.support.build_tools import FakeBuildTools
 
 
 def test_images_are_cached_from_a_mirror_with_a_login_and_a_private_ca(
@@ -178,3 +184,89 @@ def test_images_own_variables_and_health_check_take_precedence() -> None:
     }
     with pytest.raises(BuildError, match="USER: the image has no user"):
         image_defaults({"User": "missing"}, [])
+
+
+def test_image_has_1_to_127_layers_and_a_repeated_one_is_uploaded_once(
+    tmp_path: Path, blob_server: MemoryBlobServer, job_environment: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    job_environment["LAYERS_URL"] = blob_server.url("layer")
+    uploader, layer = LayerUploader(), PackedLayer("digest", 2, "", 9)
+    (path := tmp_path / "layer").write_text("12")
+    with pytest.raises(BuildError, match="no files"):
+        uploader.finish()
+    for _ in range(127):
+        uploader.add(layer, path)
+    with pytest.raises(BuildError, match="more than 127"):
+        uploader.add(layer, path)
+    assert (len(uploader.finish()), blob_server.uploads) == (127, ["layer--0"])
+    assert "Image size is 2B; uploaded 1 of 127 layers (2B)" in capsys.readouterr().out
+    assert unpack_limit_bytes(2**20, 1) == 2**21
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [({"Interval": 2e9, "Retries": -1}, (2, 1, 30)), ({"Interval": 1e15, "Retries": 5000}, (3600, 1000, 3600))],
+)
+def test_health_check_is_clamped(settings: dict[str, float], expected: tuple[float, ...]) -> None:
+    check = msgspec.convert(health_check({"Healthcheck": {"Test": ["CMD-SHELL", "a"], **settings}}), HealthCheck)
+    assert [check.interval_s, check.failures_until_down, check.start_timeout_s] == list(expected)
+    assert check.command == ("/bin/sh", "-c", "a")
+
+
+@pytest.mark.parametrize("test", [["CMD"], ["NONE", "a"]])
+def test_sparse_image_configuration_gets_defaults(test: list[str]) -> None:
+    defaults = image_defaults({"Entrypoint": ["a"], "WorkingDir": "b/", "Healthcheck": {"Test": test}}, [])
+    assert msgspec.convert(defaults, ImageDefaults) == ImageDefaults(
+        entrypoint=("a",), env={"HOME": "/"}, working_dir="/b", user="0:0"
+    )
+    assert default_processes(defaults) == {"web": ""}
+    assert web_port(["80/tcp", "90/tcp"], "EXPOSE 90 80") == 90
+
+
+def test_each_registry_gets_only_its_own_settings(tmp_path: Path, job_environment: dict[str, str]) -> None:
+    settings = [
+        {"host": "docker.io", "username": "me", "mirror": "m.test/hub"},
+        {"host": "m.test", "is_insecure": True, "ca_pem": "CA"},
+    ]
+    Path(job_environment["REGISTRIES_FILE"]).write_text(json.dumps(settings))
+    variables = registries.configure(tmp_path)
+    assert tomllib.loads(Path(variables["CONTAINERS_REGISTRIES_CONF"]).read_text())["registry"] == [
+        {"location": "docker.io", "insecure": False, "mirror": [{"location": "m.test/hub", "insecure": True}]},
+        {"location": "m.test", "insecure": True},
+    ]
+    assert json.loads(Path(variables["REGISTRY_AUTH_FILE"]).read_text()) == {"auths": {}}
+    assert list(filter(registries.has_login, ("a", "index.docker.io/a", "m.test/a", "$A"))) == [
+        "a",
+        "index.docker.io/a",
+    ]
+
+
+def test_pull_job_checks_logins_and_copies_a_pinned_image_unless_it_is_cached(
+    tools: FakeBuildTools, job_environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copies() -> list[str]:
+        assert job.main() == 0
+        return [command.split()[-2] for command in tools.take_commands() if " copy " in command]
+
+    monkeypatch.setattr(tempfile, "tempdir", str(tools.root))
+    tools.add(
+        "skopeo",
+        'for last; do :; done; case $2 in copy) echo 1 >"${last#dir:}/blob" ;; '
+        'login) [ "$4 $(cat)" = "--username=me right" ] ;; esac',
+    )
+    job_environment |= {"PATH": tools.path, "CACHE_DIR": str(tools.root), "PULL_BASES": '["a.test/b:1"]'}
+    pinned = [f"docker://a.test/b@{sha256_digest(b'')}"]
+    assert (copies(), copies()) == (pinned, [])
+    (directory,) = (tools.root / registries.PULLED_IMAGES_DIR).iterdir()
+    assert (directory / "blob").read_text() == "1\n"
+    assert registries.pulled_image(tools.root, "a.test/b:2") is None
+    directory.symlink_to(directory.rename(tools.root / "planted"))
+    assert copies() == pinned
+    with pytest.raises(BuildError, match="not a container image"):
+        job.check_runnable(directory, "b")
+    job_environment["PULL_LOGIN"] = "a.test"
+    for password, status in (("right", 0), ("wrong", 1)):
+        Path(job_environment["REGISTRIES_FILE"]).write_text(
+            json.dumps([{"host": "a.test", "username": "me", "password": password}])
+        )
+        assert job.main() == status

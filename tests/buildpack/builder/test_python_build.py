@@ -128,3 +128,72 @@ def test_static_files_of_django_are_collected(
 def test_failure_of_collectstatic_fails_the_build(tools: FakeBuildTools) -> None:
     with pytest.raises(BuildError, match="collectstatic failed"):
         build(tools, {"requirements.txt": "a", "manage.py": "exit 1"}, installs("django"))
+
+
+@pytest.mark.parametrize(
+    ("text", "requirement", "hint"),
+    [
+        ("Failed to\n  build `Python_LDAP==3.4`", "Python_LDAP==3.4", "libldap-dev libsasl2-dev"),
+        (
+            "Failed to build `a` fatal error: b/c.h: No such file",
+            "",
+            "compile a, add the Debian package that provides b/c.h",
+        ),
+        ("a==1 has no wheels with a matching Python", "a==1", "installer's output"),
+        ("offline", "", "installer's output"),
+    ],
+)
+def test_failed_requirement_is_named_with_its_remedy(text: str, requirement: str, hint: str) -> None:
+    error = pythondeps.RequirementFailed("failed", text)
+    assert error.requirement == requirement
+    assert hint in error.hint
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        ({"Pipfile": ""}, "Pipfile.lock is missing"),
+        ({"pyproject.toml": "["}, "Failed to parse"),
+        ({"runtime.txt": "3.7"}, "3.7 is not available"),
+    ],
+)
+def test_unusable_project_is_refused(tools: FakeBuildTools, files: dict[str, str], message: str) -> None:
+    with pytest.raises(BuildError, match=message):
+        build(tools, files)
+
+
+@pytest.mark.parametrize(
+    ("name", "status", "expected"),
+    [("src/a.py", 0, []), ("a.py", 1, ["could not be built"]), ("src/a.py", 1, ["the reason", "could not be built"])],
+)
+def test_app_that_is_no_valid_package_runs_from_its_source(
+    tools: FakeBuildTools, capsys: pytest.CaptureFixture[str], name: str, status: int, expected: list[str]
+) -> None:
+    tools.add("uv", f'[ "$1" = sync ] || {{ echo the reason >&2; exit {status}; }}')
+    pythondeps.install(new_build(tools, PROJECT | dict.fromkeys(("uv.lock", "requirements.txt", "Pipfile", name), "")))
+    text = capsys.readouterr().out
+    assert "Ignoring requirements.txt\n" in text
+    assert [part for part in ("the reason", "could not be built") if part in text] == expected
+    assert tools.environment("uv")["PWD"] == "/app"
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        "manage.py a/wsgi.py",
+        "a/wsgi.py .hostd/python/bin/gunicorn .hostd/python/lib/python3/site-packages/django",
+        "app.py",
+    ],
+)
+def test_incomplete_framework_gets_no_default_steps(tools: FakeBuildTools, names: str) -> None:
+    ctx = new_build(tools, dict.fromkeys(names.split(), "import streamlit"))
+    python.collect_static(ctx)  # Running it would fail, because the app has no interpreter.
+    assert python.release(ctx.app) == {}
+
+
+def test_oldest_python_is_tried_for_an_app_without_a_version(tools: FakeBuildTools) -> None:
+    script = f"""case $* in
+    "pip compile"*) [ "$6 $(cat)" = "--python-version=3.8 old==1.0" ] ;;
+    *requirements.txt) [ -d .hostd/conda-python ] || {{ echo '{NO_WHEEL}'; exit 1; }} ;;
+    esac"""
+    assert "conda-install /app/.hostd/conda-python python 3.8" in build(tools, {"requirements.txt": "old"}, script)

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
+import ssl
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 import pytest
+from starlette.requests import Request
+from starlette.responses import Response
 
 from buildpack.builder import transfer
 from buildpack.builder.errors import BuildError
+from discovery.wire.tls.certificates import create_self_signed
+from tests.support.web import serving
 
 
 @contextmanager
@@ -51,3 +58,27 @@ def test_upload_fails_if_every_connection_is_dropped() -> None:
         pytest.raises(BuildError, match="blob store is unreachable"),
     ):
         transfer.upload(url, "failed to upload", io.BytesIO(b"x"), 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "body", "message", "hint"),
+    [
+        ("blobstore.discoverd", '{"message": "full", "hint": "wait"}', "^Failed: full$", "wait"),
+        ("blobstore.discoverd", "[]", "returned HTTP 400", ""),
+        ("127.0.0.1", "", "certificate verify failed", "Push again."),
+    ],
+)
+async def test_only_a_server_with_the_blob_stores_name_gets_to_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, body: str, message: str, hint: str
+) -> None:
+    async def refuse(request: Request) -> Response:
+        return Response(body, 400)
+
+    pair, tls = create_self_signed("test", [name]), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    (tmp_path / "pem").write_bytes(pair.certificate_pem + pair.key_pem)
+    tls.load_cert_chain(tmp_path / "pem")
+    monkeypatch.setenv("BLOBSTORE_CA", pair.certificate_pem.decode())
+    async with serving(refuse, tls=tls) as port:
+        with pytest.raises(BuildError, match=message) as caught:
+            await asyncio.to_thread(transfer.upload, f"https://127.0.0.1:{port}/a", "Failed", io.BytesIO(), 0)
+    assert caught.value.hint == hint

@@ -160,3 +160,18 @@ async def test_client_that_connects_as_daemon_goes_idle_stays_in_backlog() -> No
             accept_task.cancel()
             await asyncio.wait([accept_task])
             listener.accept()[0].close()
+
+
+def test_client_of_the_second_port_is_returned_unread_after_a_health_check() -> None:
+    with (
+        activator.listen("127.0.0.1", 0) as ssh,
+        activator.listen("127.0.0.1", 0) as api,
+        socket.create_connection(api.getsockname(), TIMEOUT_S) as check,
+        socket.create_connection(api.getsockname(), TIMEOUT_S) as client,
+    ):
+        check.sendall(b"GET /ping HTTP/1.1\r\n\r\n")
+        client.sendall(b"GET /ready")
+        (accepted,) = activator.wait_for_client([ssh, api], TIMEOUT_S)
+        with accepted:
+            assert accepted.recv(100, socket.MSG_DONTWAIT) == b"GET /ready"
+        assert (check.recv(100), check.recv(100)) == (activator.PING_RESPONSE, b"")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
@@ -14,16 +15,20 @@ import pytest
 from buildpack.errors import PushOvertaken
 from buildpack.receive import activator, bundles, daemon
 from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.pipeline.build import Builder
+from buildpack.receive.push import HookServer
 from buildpack.receive.repositories import Repositories
 from buildpack.types import Bundle, BundleChain
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
+from controller.client import ControllerClient
 from controller.state.store import ControllerStore
 from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Git, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import wait_for_build_output
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster
+from tests.rootfs.ociimages import sha256_digest
 from tests.support.waiting import async_wait_until
 
 
@@ -279,3 +284,103 @@ async def test_reset_empties_the_copies_on_all_nodes(nodes: GitReceiveNodes) -> 
     await nodes.push("one", other)
     assert await nodes.commit_subjects("two") == ["unrelated"]
     assert "v1" not in (await git("ls-remote", nodes.server("two").url("example"))).text
+
+
+async def _repository_with_commit(directory: Path) -> Repositories:
+    """Return repositories in which `id-example` has one commit on main, and a tag."""
+    git = Git(directory / "work")
+    await git.commit({"index.html": "1"}, "main")
+    await git("tag", "v1")
+    await git("clone", "--bare", ".", str(directory / "repos/id-example.git"))
+    return Repositories(directory / "repos", directory, reserve_bytes=0)
+
+
+async def test_chain_restarts_when_it_is_long_or_its_increments_outgrow_its_base(
+    tmp_path: Path, cluster: GitTestCluster, stores: BlobStoreCluster
+) -> None:
+    await stores.start("one", key=BLOBSTORE_KEY)
+    repositories = await _repository_with_commit(tmp_path)
+    refs = await repositories.refs(path := repositories.path("id-example"))
+    async with Store(cluster.store_url) as store:
+        bundle_store = BundleStore(store, BlobClient(BLOBSTORE_URL, BLOBSTORE_KEY), repositories)
+        (complete,) = (await bundle_store.upload(path, refs, None)).bundles
+        for sizes_bytes, is_extended in (([9, 4, 5], True), ([9, 5, 5], False), ([0] * 49, True), ([0] * 50, False)):
+            old = tuple(Bundle(digest="", size_bytes=size, refs_digest="") for size in sizes_bytes)
+            chain = await bundle_store.upload(path, refs, BundleChain(bundles=old, head="old", lfs_digests=("a",)))
+            assert chain.bundles[:-1] == (old if is_extended else ())
+            assert (chain.bundles[-1].size_bytes < complete.size_bytes) == is_extended
+            assert (chain.head, chain.lfs_digests) == ("refs/heads/main", ("a",))
+
+
+async def test_local_copy_is_reset_only_if_every_disk_lacks_a_bundle(
+    tmp_path: Path, cluster: GitTestCluster, stores: BlobStoreCluster
+) -> None:
+    await stores.start("one", key=BLOBSTORE_KEY)
+    repositories, id = await _repository_with_commit(tmp_path), "id-example"
+    refs = await repositories.refs(path := repositories.path(id))
+    async with Store(cluster.store_url) as store:
+        bundle_store = BundleStore(store, BlobClient(BLOBSTORE_URL, BLOBSTORE_KEY), repositories)
+        assert await bundle_store.reset_if_lost(id, 1) is None
+        await bundle_store.restore_from_copy("empty", None)
+        await bundle_store.restore_from_copy(id, None)
+        stored = await bundle_store.update(id)
+        await bundle_store.restore_from_copy(id, None)  # The chain is no longer absent.
+        assert await bundle_store.reset_if_lost(id, 1) is None
+
+        lost_bundle = Bundle(digest=sha256_digest(b"lost"), size_bytes=1, refs_digest=bundles.refs_digest(refs))
+        lost = BundleChain(bundles=(lost_bundle,), head="refs/heads/main", lfs_digests=("a",))
+        await bundle_store.record(id, stored, lost)
+        assert [await bundle_store.reset_if_lost(id, count) for count in (0, 2)] == [None, None]
+        await bundle_store.restore_from_copy(id, lost)
+        restored = await bundle_store.update(id)
+        assert stored.chain
+        assert restored.chain == msgspec.structs.replace(stored.chain, lfs_digests=("a",))
+
+        await bundle_store.record(id, restored, lost)
+        revision = (await bundle_store.update(id)).revision
+        assert await bundle_store.reset_if_lost(id, 1) == StoredChain(
+            revision, msgspec.structs.replace(lost, bundles=())
+        )
+        assert (list(await repositories.refs(path)), await bundle_store.all_chains()) == (["HEAD"], {id: lost})
+
+
+async def test_cleanup_keeps_recent_and_referenced_data_and_releases_the_rest(
+    tmp_path: Path, cluster: GitTestCluster, stores: BlobStoreCluster
+) -> None:
+    async def content(text: str) -> AsyncIterator[bytes]:
+        yield text.encode()
+
+    await stores.start("one", key=BLOBSTORE_KEY)
+    repositories, blobs = await _repository_with_commit(tmp_path), BlobClient(BLOBSTORE_URL, BLOBSTORE_KEY)
+    settings = cluster.settings(BLOBSTORE_URL, tmp_path)
+    digests = {name: sha256_digest(name.encode()) for name in ("recent", "referenced", "abandoned")}
+    async with Store(cluster.store_url) as store, ControllerClient(settings.controller_url, "key") as controller:
+        bundle_store = BundleStore(store, blobs, repositories)
+        hooks = HookServer(
+            controller, Builder(controller, blobs, settings.build), repositories, bundle_store, tmp_path, builds_max=1
+        )
+        server = daemon.GitServer(controller, blobs, repositories, bundle_store, hooks)
+        for name, digest in digests.items():
+            async with (await bundle_store.lfs_quota("uploader")).reserve(digest, 1):
+                await blobs.store(digest, content(name), timeout_s=TIMEOUT_S)
+            if name != "recent":
+                os.utime(next(tmp_path.glob(f"one/sha256/*/{digest[7:]}")), (0, 0))
+        chain = BundleChain(
+            bundles=(Bundle(digest=sha256_digest(b""), size_bytes=1, refs_digest=""),),
+            head="",
+            lfs_digests=(digests["referenced"],),
+        )
+        for id in (cluster.controller.add_app("remote").id, "deleted"):
+            await bundle_store.record(id, StoredChain(), chain)
+        cluster.controller.add_app("example")
+        await server.clean_up()
+        stored = await bundle_store.update("id-example")
+        await server.clean_up()
+        assert await bundle_store.update("id-example") == stored
+        assert (set(await bundle_store.all_chains()), repositories.ids()) == (
+            {"id-remote", "id-example"},
+            ["id-example"],
+        )
+        retained = {digests["recent"], digests["referenced"]}
+        assert await bundle_store.lfs_objects("uploader") == await blobs.all_digests() & {*digests.values()} == retained
+        assert await bundle_store.lfs_objects("id-remote") == {digests["referenced"]}

@@ -9,6 +9,7 @@ import socket
 import struct
 import sys
 from contextlib import ExitStack, suppress
+from pathlib import Path
 from unittest.mock import Mock
 
 import asyncssh
@@ -19,8 +20,11 @@ from msgspec.structs import replace
 from buildpack.errors import PushRefused
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
+from buildpack.receive.pipeline.types import BuildSettings
+from buildpack.types import BundleChain
 from controller.errors import InvalidName
 from controller.types import (
+    REPOSITORY_KEY_PREFIX,
     REVIEW_BRANCH_META_KEY,
     REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
@@ -29,9 +33,10 @@ from controller.types import (
     ProcessType,
     Release,
 )
+from discovery.client import Store
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount
-from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestServer
+from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.buildpack.receive.test_proxyheader import header
 from tests.support.leaks import cancel_after, find_leaks
@@ -668,3 +673,133 @@ async def test_key_of_a_user_follows_the_users_role(server: GitTestServer) -> No
     assert "you may not push to example" in (await git("push", url, "master")).text
     server.controller.repository_access = GitPermissions(can_fetch=True, can_push=True)
     assert (await git("push", url, "master")).status == 0
+
+
+def test_settings_follow_the_documented_variables_and_defaults() -> None:
+    env = {"SSH_PRIVATE_KEYS": "pem", "CONTROLLER_KEY": "new,old", "BLOBSTORE_KEY": "blob", "STORE_URL": "store"}
+    env |= {"BUILD_ARTIFACT": "b", "STACK_ARTIFACT": "s"}
+    assert daemon.ReceiveSettings.read(env) == daemon.ReceiveSettings(
+        host_keys="pem",
+        controller_url="https://controller.discoverd",
+        controller_key="new",
+        api_keys=("new", "old"),
+        blobstore_url="https://blobstore.discoverd",
+        blobstore_key="blob",
+        store_url="store",
+        data_dir=Path("/data/repos"),
+        reserve_bytes=256 * 2**20,
+        builds_max=daemon.default_builds_max(),
+        build=BuildSettings(build_artifact="b", stack_artifact="s"),
+    )
+    env |= {"BUILD_DISK_MIB": "1", "BUILD_CACHE_MIB": "2", "SLUG_UNPACKED_MIB": "4", "BUILDS_MAX": "1"}
+    settings = daemon.ReceiveSettings.read(env | {"ROUTER_TOKEN": "token"})
+    build = settings.build
+    assert (build.temp_disk_bytes, build.cache_bytes, build.slug_unpacked_max_bytes) == (2**20, 2**21, 2**22)
+    assert (settings.builds_max, settings.router_token) == (1, "token")
+    with pytest.raises(Invalid, match="invalid number"):
+        daemon.ReceiveSettings.read(env | {"BUILDS_MAX": "many"})
+
+
+@pytest.mark.parametrize(("cores", "memory_gib", "expected"), [(1, 64, 3), (4, 64, 8), (16, 23, 5), (16, 2, 3)])
+def test_concurrent_builds_are_limited_by_cores_and_memory(
+    monkeypatch: pytest.MonkeyPatch, cores: int, memory_gib: int, expected: int
+) -> None:
+    with monkeypatch.context() as machine:
+        machine.setattr(os, "cpu_count", lambda: cores)
+        machine.setattr(os, "sysconf", {"SC_PHYS_PAGES": memory_gib * 2**18, "SC_PAGE_SIZE": 4096}.get)
+        assert daemon.default_builds_max() == expected
+
+
+def test_only_lfs_transfers_take_an_operation() -> None:
+    assert daemon.parse_command("git-lfs-transfer /a.git/ upload") == daemon.GitCommand("lfs-transfer", "a", "upload")
+    for command in (
+        "git-lfs-transfer a",
+        "git-lfs-transfer a upload b",
+        "git-upload-pack a download",
+        "git upload-pack a b",
+        "hg upload-pack a",
+    ):
+        with pytest.raises(PushRefused, match="only git push"):
+            daemon.parse_command(command)
+    with pytest.raises(PushRefused, match="need Git LFS 3"):
+        daemon.parse_command("git-lfs-authenticate a upload")
+
+
+async def test_read_only_key_may_only_download_and_each_command_is_audited(server: GitTestServer) -> None:
+    controller, fingerprint, lfs_quit = server.controller, server.fingerprint(), "0008quit0000"
+    controller.add_app("example")
+    controller.keys[fingerprint] = replace(controller.keys[fingerprint], user_id="alice")
+    controller.repository_access = GitPermissions(can_fetch=True, can_push=False)
+    cases = [
+        ("git-upload-pack example", "0000", ("git_fetch", "ok", "")),
+        ("git-lfs-transfer example download", lfs_quit, ("git_lfs", "ok", "")),
+        ("git-lfs-transfer example download", "junk", ("git_lfs", "failed", "")),
+        ("git-lfs-transfer example upload", lfs_quit, ("git_lfs", "refused", "key_not_allowed")),
+        ("git-receive-pack example", "0000", ("git_push", "refused", "key_not_allowed")),
+        ("id", "", ("git_command", "failed", "push_refused")),
+    ]
+    async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server)) as connection:
+        for command, data, expected in cases:
+            result = await connection.run(command, input=data)
+            await async_wait_until("the command is reported", lambda: controller.git_accesses)
+            access = controller.git_accesses.pop()
+            assert (access.action, access.outcome, access.error) == expected
+            assert (access.fingerprint, access.address) == (fingerprint, "127.0.0.1")
+            assert result.exit_status == (0 if access.outcome == "ok" else 1)
+        del controller.keys[fingerprint]  # Removing a key also affects its open connections.
+        assert (await connection.run("git-upload-pack example", input="0000")).exit_status == 1
+
+
+async def test_unknown_key_is_refused_on_a_second_attempt_and_audited_once(server: GitTestServer) -> None:
+    key = str(server.key(is_registered=False))
+    with pytest.raises(asyncssh.PermissionDenied):
+        async with asyncssh.connect("127.0.0.1", server.port, **_login_options(server) | {"client_keys": [key] * 3}):
+            pass
+    (access,) = await async_wait_until("the attempt is reported", lambda: server.controller.git_accesses)
+    assert (access.fingerprint, access.address, access.action, access.outcome) == (
+        server.fingerprint(),
+        "127.0.0.1",
+        "git_sign_in",
+        "refused",
+    )
+
+
+async def test_failed_push_is_audited_with_its_commit_and_its_output_is_escaped(server: GitTestServer) -> None:
+    controller, git = server.controller, server.git()
+    controller.add_app("example")
+    controller.command = lambda new: ["sh", "-c", r"printf 'title\033]0;x\007\n'; exit 1"]
+    await git.commit({"api/Dockerfile": "FROM a"}, "main")
+    result = await git("push", server.url("example"), "main")
+    assert [text in result.text for text in ("title", "\x1b]", "git refused")] == [True, False, False]
+    await async_wait_until("the push is reported", lambda: len(controller.git_accesses) == 2)
+    access, commit = controller.git_accesses[1], (await git("rev-parse", "HEAD")).text.strip()
+    assert (access.outcome, access.error, access.branch, access.commit) == ("failed", "build_failed", "main", commit)
+    job = controller.jobs["job-0"].request
+    assert (job.can_bind_mount, job.inherits_proxy, job.is_detached, job.labels) == (
+        True,
+        True,
+        True,
+        {"purpose": "build"},
+    )
+    assert job.resources == Resources(
+        memory_bytes=2**31, cpu_weight=500, is_batch=True, pids_max=2048, temp_disk_bytes=2**34
+    )
+
+
+async def test_only_a_push_to_main_moves_head_and_drops_old_lfs_objects(
+    server: GitTestServer, cluster: GitTestCluster
+) -> None:
+    parent, git = server.controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""}), server.git()
+    server.controller.add_app("review-other", **{REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: "other"})
+    key, digests = REPOSITORY_KEY_PREFIX + parent.id, ("sha256:" + "a" * 64,)
+    async with Store(cluster.store_url) as store:
+        await store.put(key, msgspec.json.encode(BundleChain(bundles=(), head="", lfs_digests=digests)))
+        for refs, head, retained in ((["main:fix"], "master", digests), (["main:fix", "main"], "main", ())):
+            await git.commit(STATIC_SITE_FILES, "main")
+            result = await git("push", server.url("example"), *refs)
+            assert result.status == 0, result.text
+            (entry,) = (await store.range(key)).items
+            chain = msgspec.json.decode(entry.value, type=BundleChain)
+            assert (chain.head, chain.lfs_digests) == (f"refs/heads/{head}", retained)
+    assert (server.data_dir / "id-example.git/HEAD").read_text() == "ref: refs/heads/main\n"
+    assert ("review-fix was not updated" in result.text, "review-other" in result.text) == (True, False)

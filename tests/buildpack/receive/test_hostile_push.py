@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import re
 import subprocess
 
 import asyncssh
+import msgspec
 import pytest
 
 from buildpack.receive import lfs_quota, repositories
-from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
+from buildpack.types import BundleChain
+from controller.types import REPOSITORY_KEY_PREFIX
+from discovery.client import Store
+from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestCluster, GitTestServer
 
 ZERO_ID = "0" * 40
 
@@ -135,3 +140,25 @@ async def test_lfs_quota_is_per_app_and_persists_across_sessions(
         assert "status 200" in await run_ssh_command(server, f"git-lfs-transfer {name} upload", put_object("marker"))
     assert "quota" in await run_ssh_command(server, "git-lfs-transfer example upload", put_object("second"))
     assert len(list((server.blobs_dir / "sha256").glob("*/*"))) == 1
+
+
+async def test_lfs_transfers_follow_the_last_push_and_continue_after_an_error(
+    server: GitTestServer, cluster: GitTestCluster
+) -> None:
+    def batch(size_bytes: int) -> bytes:
+        return packet("batch\n") + b"0001" + b"".join(packet(f"{id} {size_bytes}\n") for id in ids) + b"0000"
+
+    async def answers(operation: str, *requests: bytes) -> str:
+        response = await run_ssh_command(server, f"git-lfs-transfer example {operation}", b"".join(requests))
+        return " ".join(re.findall(r"(?<=status )\d+|(?<=\d )(?:noop|upload|download)|size=\d+|pushed|other", response))
+
+    pushed, lost, other = ids = [hashlib.sha256(text).hexdigest() for text in (b"pushed", b"lost", b"other")]
+    chain = BundleChain(bundles=(), head="", lfs_digests=(f"sha256:{pushed}", f"sha256:{lost}"))
+    async with Store(cluster.store_url) as store:
+        await store.put(REPOSITORY_KEY_PREFIX + server.controller.add_app("example").id, msgspec.json.encode(chain))
+    refused = [put_object("x", size_bytes=2**30 + 1), put_object("", size_bytes=-1), batch(2**30 + 1)]
+    accepted = [put_object(""), put_object("pushed"), put_object("other", size_bytes=2**30)]
+    assert await answers("upload", *refused, packet("lock\n") + b"0000", *accepted) == "413 413 413 400 200 200 200"
+    assert await answers("upload", batch(2**30)) == "200 noop upload upload"
+    downloads = [packet(f"get-object {id}\n") + b"0000" for id in (other, pushed)]
+    assert await answers("download", batch(1), *downloads) == "200 download download noop 404 200 size=6 pushed"

@@ -6,6 +6,7 @@ import hashlib
 from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from buildpack.errors import AppBuildFailed
@@ -69,3 +70,11 @@ async def test_ticket_limits_its_parts(client: BlobClient, tmp_path: Path, index
     assert len(list(tmp_path.glob("temp/*"))) == 1
     await client.delete_temp(client.address, NAME)
     assert not list(tmp_path.glob("temp/*"))
+
+
+async def test_repeated_layer_counts_once_and_a_reused_one_with_its_stored_size(client: BlobClient) -> None:
+    await upload_parts(client, (0, b"a"), (2, b"bb"))
+    first, _, last = await commit(client, [b"a", b"a", b"bb"], {})
+    assert (last.size_bytes, last.unpacked_max_bytes, last.url) == (2, MIB, client.layer_url(last.digest))
+    with pytest.raises(AppBuildFailed, match="needs 3 MiB"):
+        await commit(client, [b"a"], {first.digest: msgspec.structs.replace(first, unpacked_max_bytes=3 * MIB)})

@@ -52,3 +52,28 @@ def test_invalid_header_is_refused(data: bytes) -> None:
 def test_all_headers_are_refused_without_configured_token() -> None:
     with pytest.raises(ProxyHeaderRefused):
         proxyheader.read(header("203.0.113.7", ""), "")
+
+
+def test_source_address_is_read_with_any_token_from_a_header_of_up_to_536_bytes() -> None:
+    def padded(size_bytes: int) -> bytes:
+        padding = bytes(size_bytes - len(VALID_HEADER) - 6)
+        body = (
+            VALID_HEADER[16:20]
+            + bytes(8)
+            + b"\x04"
+            + len(padding).to_bytes(2)
+            + padding
+            + VALID_HEADER[28:]
+            + b"\x04\0\0"
+        )
+        return VALID_HEADER[:14] + len(body).to_bytes(2) + body
+
+    assert proxyheader.read(padded(536), f"new,{ROUTER_TOKEN}") == ("203.0.113.7", b"")
+    for data, reason in (
+        (padded(537), "length"),
+        (INVALID_HEADERS["too short for its addresses"], "length"),
+        (b"x" + VALID_HEADER[1:], "not a PROXY"),
+        (VALID_HEADER[:13] + b"\x12" + VALID_HEADER[14:], "not a PROXY"),
+    ):
+        with pytest.raises(ProxyHeaderRefused, match=reason):
+            proxyheader.read(data, ROUTER_TOKEN)

@@ -1,6 +1,8 @@
 from __future__ import annotations
 
 import socket
+import subprocess
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import Mock
@@ -8,7 +10,8 @@ from unittest.mock import Mock
 import pytest
 
 from buildpack.errors import PushRefused
-from buildpack.receive.push import HookRequest, HookServer, PushTarget, select_target
+from buildpack.receive import hook
+from buildpack.receive.push import HookRequest, HookServer, PushTarget, check_updates, select_target
 from tests.support.leaks import find_leaks, run_iterations
 
 ZERO_ID, COMMIT_A, COMMIT_B = "0" * 40, "a" * 40, "b" * 40
@@ -103,3 +106,35 @@ def test_hook_that_connects_as_the_server_stops_leaks_no_socket(tmp_path: Path) 
 
     with ExitStack() as hooks:
         assert find_leaks(scenario, 6) == []
+
+
+def test_ref_limits_are_inclusive() -> None:
+    for allowed, refused in (
+        (["refs/tags/a"] * 1000, ["refs/tags/a"] * 1001),
+        (["refs/tags/".ljust(255, "a")], ["refs/tags/".ljust(256, "a")]),
+        (["refs" + "/a" * 9], ["refs" + "/a" * 10]),
+        (["refs/a/b"], ["hooks/a/b"]),
+    ):
+        check_updates([f"{ZERO_ID} {COMMIT_A} {ref}" for ref in allowed])
+        with pytest.raises(PushRefused):
+            check_updates([f"{ZERO_ID} {COMMIT_A} {ref}" for ref in refused])
+
+
+@pytest.mark.parametrize("has_review_apps", [False, True])
+def test_push_of_only_a_tag_is_refused_with_a_fitting_hint(has_review_apps: bool) -> None:
+    with pytest.raises(PushRefused) as caught:
+        select_target([f"{ZERO_ID} {COMMIT_A} refs/tags/v1"], has_review_apps=has_review_apps)
+    assert ("flynn review enable" in caught.value.hint) != has_review_apps
+
+
+def test_hook_request_keeps_only_options_and_quarantine_variables(tmp_path: Path) -> None:
+    env = {"GIT_PUSH_OPTION_COUNT": "1", "GIT_PUSH_OPTION_0": "rebuild", "GIT_DIR": ".", "GIT_EXEC_PATH": "bin"}
+    assert HookRequest.parse(env, "", tmp_path) == HookRequest(
+        updates=[], options=["rebuild"], quarantine={"GIT_DIR": "."}
+    )
+
+
+def test_hook_refuses_the_push_if_the_daemon_is_gone(tmp_path: Path) -> None:
+    env = {"HOSTD_PUSH_SOCKET": str(tmp_path / "missing")}
+    result = subprocess.run([sys.executable, "-SI", hook.__file__], env=env, input=b"", capture_output=True)
+    assert (result.returncode, b"push again" in result.stdout) == (1, True)

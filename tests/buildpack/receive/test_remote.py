@@ -15,8 +15,8 @@ from buildpack.errors import AppBuildFailed, DeploymentFailed
 from controller.ci import builds
 from controller.ci.builds import BUILD_SERVICE, BuildClient
 from controller.cli import archive
-from controller.types import App, BuildEvent, GitBranch, NewBuild, UploadInfo
-from discovery.client import Services
+from controller.types import PUSH_KEY_PREFIX, REVIEW_PARENT_META_KEY, App, BuildEvent, GitBranch, NewBuild, UploadInfo
+from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
@@ -153,3 +153,26 @@ async def test_failed_fetch_names_the_cause_and_token_does_not_follow_a_redirect
             with pytest.raises(AppBuildFailed, match="failed to fetch"):
                 await output_of(events)
     assert not server.controller.releases
+
+
+async def test_fetch_for_a_review_app_locks_its_parent_and_gets_no_app_variables(
+    server: GitTestServer, cluster: GitTestCluster, client: BuildClient, app: App
+) -> None:
+    review = server.controller.add_app("review", **{REVIEW_PARENT_META_KEY: app.id})
+    server.controller.command = lambda new: ["sh", "-c", r"printf 'working\033]0;x\007\n'; exec tail -f /dev/null"]
+    events, text = client.build(review, NewBuild(git=GitBranch(url="https://a.test/b")), "tester"), ""
+    async with Store(cluster.store_url) as store, aclosing(events):
+        while "working" not in text:
+            text += "".join((await anext(events)).lines)
+        assert [entry.key for entry in (await store.range(PUSH_KEY_PREFIX)).items] == [PUSH_KEY_PREFIX + app.id]
+        server.controller.kill("job-0")
+        with pytest.raises(AppBuildFailed):
+            await output_of(events)
+    assert ("db is ready" in text, "\x1b]" in text) == (True, False)
+    job = server.controller.jobs["job-0"].request
+    assert (job.artifact_ids, job.inherits_env, job.inherits_proxy, job.is_detached) == (("build",), False, True, True)
+    assert (job.resources.memory_bytes, job.resources.temp_disk_bytes, job.volumes[0].size_bytes) == (
+        2**30,
+        2**34,
+        2**32,
+    )

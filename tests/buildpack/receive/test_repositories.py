@@ -1,15 +1,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import subprocess
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
+from buildpack.errors import AppBuildFailed, PushRefused
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.errors import InsufficientStorage
 from discovery.wire.errors import Invalid
+from tests.buildpack.conftest import Git
 from tests.support.leaks import cancel_after, find_leaks
 from tests.support.waiting import async_wait_until
 
@@ -90,3 +94,50 @@ def test_cancelled_command_waits_for_git(tmp_path: Path) -> None:
         assert (tmp_path / "finished").exists()
 
     assert find_leaks(scenario, 0) == []
+
+
+def test_restart_without_a_crash_keeps_the_locks_of_a_running_gc(tmp_path: Path) -> None:
+    repositories = _repositories(tmp_path)
+    repositories.path("a").mkdir()
+    (lock := repositories.path("a") / "packed-refs.lock").touch()
+    repositories.open(may_have_crashed=False)
+    assert lock.exists()
+
+
+@pytest.mark.parametrize(
+    ("blocks", "inodes", "free_inodes", "error"),
+    [(2, 10**6, 10_000, ""), (2, 0, 0, ""), (1, 0, 0, "full"), (2, 10**6, 9999, "inodes")],
+)
+def test_push_needs_the_reserve_of_space_and_inodes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks: int, inodes: int, free_inodes: int, error: str
+) -> None:
+    status = os.statvfs_result((4096, 512, 99, 99, blocks, inodes, inodes, free_inodes, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda _: status)
+    with pytest.raises(InsufficientStorage, match=error) if error else nullcontext():
+        _repositories(tmp_path, reserve_bytes=1024).check_space()
+
+
+async def test_commit_is_read_without_replacements_and_a_missing_one_never_matches(tmp_path: Path) -> None:
+    repositories, git, missing = _repositories(tmp_path), Git(tmp_path / "work"), "a" * 40
+    await git.commit({"Dockerfile/a": "1", "my.Dockerfile": "1"})
+    await git.commit({"a/b/Dockerfile": "FROM a"})
+    await git("replace", "HEAD~", "HEAD")
+    path = git.directory / ".git"
+    assert [await repositories.has_dockerfile(path, commit, {}) for commit in ("HEAD~", "HEAD")] == [False, True]
+    assert await repositories.submodules(path, "HEAD", {}) == ""
+    assert not await repositories.have_same_files(path, missing, "HEAD", [], {})
+    assert not await repositories.has_same_lfs_pointers(path, missing, {})
+    with pytest.raises(AppBuildFailed, match="cannot be read"):
+        await anext(repositories.archive(path, missing, {}))
+
+
+async def test_refs_may_not_grow_beyond_5000(tmp_path: Path) -> None:
+    repositories, git, zero = _repositories(tmp_path), Git(tmp_path / "work"), "0" * 40
+    await git.commit({})
+    path, commit = git.directory / ".git", (await git("rev-parse", "HEAD")).text.strip()
+    create, delete = f"{zero} {commit} refs/tags/new", f"{commit} {zero} refs/tags/1"
+    for count, updates, is_allowed in ((4999, [create], True), (5000, [create], False), (5002, [create, delete], True)):
+        (path / "packed-refs").write_text("".join(f"{commit} refs/tags/{number}\n" for number in range(1, count)))
+        with nullcontext() if is_allowed else pytest.raises(PushRefused, match="would have 5001 branches"):
+            refs = await repositories.refs_after(path, updates, {})
+            assert (refs["refs/tags/new"], "refs/tags/1" in refs) == (commit, delete not in updates)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,15 +11,38 @@ from typing import Any
 
 import pytest
 
-from buildpack.errors import AppBuildFailed
+from buildpack.errors import AppBuildFailed, PushInProgress
+from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.jobs import JobRunner
 from buildpack.receive.pipeline.types import BuildSettings
+from buildpack.receive.remote.deploys import RemoteDeploys
+from buildpack.receive.remote.fetch import BranchFetcher
+from buildpack.receive.repositories import Repositories
+from buildpack.types import BundleChain
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
-from controller.types import BUILD_COMMAND, PULL_COMMAND, App, AppSetup, NewDeployment, NewJob, NewRelease, ProcessType
+from controller.types import (
+    BUILD_COMMAND,
+    PULL_COMMAND,
+    SOURCE_DIGEST_META_KEY,
+    SOURCE_META_KEY,
+    STAGED_ON_META_KEY,
+    App,
+    AppSetup,
+    BuildOutcome,
+    NewBuild,
+    NewDeployment,
+    NewJob,
+    NewRelease,
+    ProcessType,
+    UploadInfo,
+)
+from discovery.client import Store
 from discovery.wire import clock
+from discovery.wire.errors import Unavailable
 from hostd.types import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
 from tests.controller.blobstore.test_transfer_limits import upload
@@ -26,6 +50,8 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 from tests.rootfs.ociimages import sha256_digest
+from tests.rootfs.tars import file, tar_of
+from tests.support.memory_store import MemoryDiscovery
 
 CONTENT, DIGEST = b"layer", sha256_digest(b"layer")
 SLUG_FIELDS: dict[str, Any] = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}
@@ -161,3 +187,107 @@ async def test_only_jobs_of_an_undeployed_release_are_stopped_as_orphans(
     await asyncio.sleep(1)
     await JobRunner(client, timeout_s=5).stop_orphans(await client.app(app.id))
     assert host.stops == [orphan.id]
+
+
+@pytest.fixture
+async def bundle_store(tmp_path: Path, discovery: MemoryDiscovery) -> AsyncIterator[BundleStore]:
+    async with Store(discovery.address) as store, asyncio.TaskGroup() as tasks:
+        bundles = BundleStore(store, BlobClient("", ""), Repositories(tmp_path, tmp_path, reserve_bytes=0))
+        renewal = tasks.create_task(bundles.renew_leases())
+        yield bundles
+        renewal.cancel()
+
+
+@pytest.fixture
+def deploys(
+    builder: Builder, push_client: ControllerClient, settings: BuildSettings, bundle_store: BundleStore
+) -> RemoteDeploys:
+    fetcher = BranchFetcher(builder, BlobClient("", ""), settings)
+    return RemoteDeploys(push_client, builder, fetcher, bundle_store, FairSemaphore(1, 1))
+
+
+async def test_push_lock_outlives_its_lease_and_excludes_only_the_same_app(
+    bundle_store: BundleStore, report: ProgressLines
+) -> None:
+    async with bundle_store.push_lock("a", report.append), bundle_store.push_lock("b", report.append):
+        started_s = clock.monotonic_s()
+        with pytest.raises(PushInProgress):
+            async with bundle_store.push_lock("a", report.append):
+                pass
+        assert clock.monotonic_s() - started_s == pytest.approx(20, abs=1)
+        assert [await bundle_store.is_locked(id) for id in "abc"] == [True, True, False]
+    assert (len(report), await bundle_store.is_locked("a")) == (1, False)
+
+
+async def test_image_deploy_waits_for_a_long_push_and_reports_that_the_app_runs(
+    deploys: RemoteDeploys,
+    bundle_store: BundleStore,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    report: ProgressLines,
+) -> None:
+    staged = await client.create_release(
+        app.id, NewRelease(artifact_ids=(), env={"A": "1"}, meta={STAGED_ON_META_KEY: ""})
+    )
+    new = NewBuild(image_reference="a.test/b", staged_release_id=staged.id)
+    async with asyncio.TaskGroup() as tasks:
+        async with bundle_store.push_lock(app.id, report.append):
+            deploy = tasks.create_task(deploys.deploy(app.id, "alice", new, report))
+            await asyncio.sleep(22)
+            assert (report, host.starts) == (["-----> Waiting for another deploy of this app"], [])
+        spec = await finish_job(host, **IMAGE_FIELDS, processes={"web": ""})
+    release = await client.current_release(app.id)
+    assert (spec.env["PULL_IMAGE"], report[1]) == ("a.test/b", "-----> Deploying shop...")
+    assert deploy.result() == BuildOutcome(release_number=release.number, is_running=True)
+    assert (release.env, release.meta[SOURCE_META_KEY], release.meta["git.pusher"]) == ({"A": "1"}, "image", "alice")
+
+
+async def test_upload_with_staged_settings_ignores_app_json_and_a_one_off_job_is_not_a_running_app(
+    deploys: RemoteDeploys, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    async def build_beside_a_one_off_job() -> JobSpec:
+        await next_job(host)
+        await client.run_job(app.id, NewJob(args=("serve",), release_id=other.id, is_detached=True))
+        return await finish_job(host, **IMAGE_FIELDS, processes={"worker": "work"})
+
+    other = await new_release(client, app)
+    staged = await client.create_release(
+        app.id, NewRelease(artifact_ids=(), env={"A": "1"}, meta={STAGED_ON_META_KEY: ""})
+    )
+    info = UploadInfo(commit="c" * 40, digest="d1", staged_release_id=staged.id)
+    archive = io.BytesIO(tar_of(file("app.json", b"malformed")))
+    outcome, spec = await asyncio.gather(
+        deploys.deploy_upload(app.id, "alice", info, archive, report), build_beside_a_one_off_job()
+    )
+    release = await client.current_release(app.id)
+    assert outcome == BuildOutcome(commit=info.commit, release_number=release.number, is_running=False)
+    assert (json.loads(spec.env["APP_ENV"]), report[0]) == ({"A": "1"}, "-----> Building shop...")
+    assert (release.meta[SOURCE_META_KEY], release.meta[SOURCE_DIGEST_META_KEY]) == ("upload", "d1")
+
+
+async def test_build_that_cannot_start_names_the_reason(
+    builder: Builder, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    async def fail_job() -> None:
+        host.end((await next_job(host)).id, status="failed")
+
+    with pytest.raises(AppBuildFailed, match="too many submodules"):
+        await builder.build(new_source(app, submodules="x" * (100 * 1024 + 1)), report)
+    with pytest.raises(AppBuildFailed, match="could not be started"):
+        await asyncio.gather(builder.build(new_source(app), report), fail_job())
+
+
+async def test_push_retries_an_unavailable_store_longer_once_its_release_is_serving(
+    short_dir: Path, report: ProgressLines
+) -> None:
+    async with Store(f"unix://{short_dir}/missing") as store, asyncio.timeout(200):
+        bundles = BundleStore(store, BlobClient("", ""), Repositories(short_dir, short_dir, reserve_bytes=0))
+        started_s = clock.monotonic_s()
+        with pytest.raises(Unavailable):
+            async with bundles.push_lock("a", report.append):
+                pass
+        assert 10 <= clock.monotonic_s() - started_s < 20
+        with pytest.raises(Unavailable):
+            await bundles.record("a", StoredChain(), BundleChain(bundles=(), head=""))
+        assert 70 <= clock.monotonic_s() - started_s < 90

@@ -9,14 +9,17 @@ import pytest
 from msgspec.structs import replace
 
 from buildpack.errors import AppBuildFailed, AppNotServing, DeploymentFailed, PushRefused
+from buildpack.receive.pipeline import images
 from buildpack.receive.pipeline.jobs import JobRunner, reconnecting
-from buildpack.receive.pipeline.release import Releaser
+from buildpack.receive.pipeline.release import Releaser, keeps_buildpack
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings
 from buildpack.receive.pipeline.verification import verify
 from buildpack.receive.review_resources import wait_for_resources
+from buildpack.receive.setup.first_deploy import set_up_app
 from buildpack.types import BuildResult
 from controller.client import ControllerClient
 from controller.types import (
+    COMPOSE_PROJECT_META_KEY,
     DETECTED_PORT_META_KEY,
     IMAGE_DIGEST_META_KEY,
     IMAGE_REFERENCE_META_KEY,
@@ -25,14 +28,16 @@ from controller.types import (
     AppProbe,
     NewArtifact,
     NewDeployment,
+    NewJob,
     NewRelease,
     ProcessType,
+    Release,
     ReviewResource,
     RouteUrl,
 )
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
-from hostd.types import ImageDefaults
+from hostd.types import HealthCheck, ImageDefaults, Port, Resources, VolumeMount
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source, next_job
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -206,3 +211,74 @@ async def test_push_waits_for_resources_and_reports_each_change_once(report: Pro
             await waiting
     expected = ["DB: db is copying: note", "CACHE: cache is ready", *["DB: db is ready: note"] * is_ready]
     assert [line.strip() for line in report] == expected
+
+
+async def test_release_command_keeps_its_settings_and_web_survives_another_types_override(
+    releaser: Releaser, client: FullControllerClient, host: FakeHost, app: App, report: ProgressLines
+) -> None:
+    processes = {
+        "web": ProcessType(),
+        "queue": ProcessType(command=("consume",)),
+        "release": ProcessType(env={"STEP": "1"}, resources=Resources(pids_max=77)),
+    }
+    staged = await client.create_release(
+        app.id, NewRelease(artifact_ids=(), processes=processes, meta={STAGED_ON_META_KEY: ""})
+    )
+    source = new_source(replace(app, meta={COMPOSE_PROJECT_META_KEY: "project"}), staged_release_id=staged.id)
+    output = await built_image(client, {"web": "", "release": "migrate"})
+    async with asyncio.TaskGroup() as tasks:
+        deploy = tasks.create_task(releaser.deploy(source, output, report))
+        spec = await next_job(host)
+        host.end(spec.id, status="done", exit_status=0)
+    assert (spec.env["STEP"], spec.resources.pids_max) == ("1", 77)
+    assert deploy.result().processes.keys() == processes.keys()
+    assert IMAGE_REFERENCE_META_KEY not in deploy.result().meta
+    assert not any("VOLUME" in line or line.endswith(" is ") for line in report)
+    assert len(report) == len(set(report))
+
+
+async def test_any_single_section_of_app_json_starts_the_setup(
+    push_client: ControllerClient, app: App, report: ProgressLines
+) -> None:
+    for content, script in (
+        (b"{}", ""),
+        (b'{"scripts": {"postdeploy": "seed"}}', "seed"),
+        (b'{"addons": ["other"]}', ""),
+        (b'{"env": {"A": "1"}}', ""),
+    ):
+        report.clear()
+        assert await set_up_app(push_client, app, content, report) == script
+        assert bool(report) == (content != b"{}")
+
+
+async def test_stopped_compose_service_gets_no_advice_to_scale(report: ProgressLines) -> None:
+    service = replace(SHOP, meta={COMPOSE_PROJECT_META_KEY: "project"})
+    await verify(ScriptedProbeClient("", AppProbe(stopped_type="web")), service, report, "Done")
+    assert report == ["=====> The release is current, but no processes are running"]
+
+
+def test_only_an_earlier_slug_keeps_its_buildpack() -> None:
+    releases = [Release(app_id="1", number=1, artifact_ids=ids) for ids in ((), ("image",), ("stack", "slug"))]
+    assert [keeps_buildpack(release) for release in (None, *releases)] == [False, False, False, True]
+
+
+def test_notices_ignore_the_release_command_and_types_with_their_own_check() -> None:
+    processes = {
+        "web": ProcessType(ports=(Port(),)),
+        "admin": ProcessType(ports=(Port(check=HealthCheck(kind="http", path="/up")),)),
+        "worker": ProcessType(),
+        "release": ProcessType(ports=(Port(),), volumes=(VolumeMount(name="a", path="/_"),)),
+    }
+    image = ImageDefaults(health_check=HealthCheck(kind="command", command=("check",)), volumes=("/_",))
+    check, _, advice = images.image_notices(
+        "shop", Release(app_id="1", number=1, artifact_ids=(), processes=processes), image
+    )
+    assert check.strip().startswith("web uses the image's HEALTHCHECK")
+    assert advice.endswith("flynn -a shop volume add data:/_")
+
+
+def test_pull_jobs_cannot_mount_and_have_their_own_memory_limit() -> None:
+    build = NewJob(args=("build",), can_bind_mount=True, env={"APP_ENV": "{}"}, resources=Resources(pids_max=7))
+    for job in (images.image_pull_job(build, "a"), images.base_pull_job(build, ("a",))):
+        assert (job.can_bind_mount, "APP_ENV" in job.env) == (False, False)
+        assert job.resources == Resources(pids_max=7, memory_bytes=512 * 2**20)

@@ -122,3 +122,20 @@ def test_built_in_buildpacks_replace_herokus_own(path: str, built_in: str | None
     url = f"https://example.test/{path}"
     setup = parse_app_json(json.dumps({"env": {"BUILDPACK_URL": url}}).encode(), APP).setup
     assert setup.defaults == {"BUILDPACK_URL": built_in or url}
+
+
+def test_conflicting_addon_and_release_count_are_skipped() -> None:
+    document = {
+        "addons": ["postgres", "postgresql", "mysql", {"plan": "redis", "as": "cache_url"}],
+        "formation": {"web": {"quantity": 4}, "worker": {}, "release": {}},
+        "env": {"BLANK": "", "ZERO": 0, "UNSET": None, "OTHER": {"generator": "uuid", "value": "1"}},
+    }
+    result = parse_app_json(json.dumps(document).encode(), APP)
+    assert result.setup == AppSetup(
+        resources={"DATABASE_URL": "postgres", "CACHE_URL": "redis"},
+        counts={"web": 4, "worker": 1},
+        defaults={"ZERO": "0", "OTHER": "1"},
+        required={"UNSET": ""},
+    )
+    assert [warning.split("'")[1] for warning in result.warnings] == ["mysql"]
+    assert app_json_path({"APP_BASE": "api", "APP_JSON_PATH": ""}) == ""
