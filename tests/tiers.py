@@ -29,7 +29,7 @@ from vagrant.lab.sandbox import ROOT
 RESULTS_DIR = ROOT / "build/test-results"
 SHARED_INPUTS = (".", ":!*.md", ":(exclude,glob)tests/**/test_*.py")
 """The pathspecs of what any result depends on. A test file or document affects only the files that use it."""
-COVERAGE_FLOOR_PERCENT = 80
+COVERAGE_FLOOR_PERCENT = 88
 COVERAGE_PART = "parallel"
 """The part whose coverage `--coverage` measures. That doubles the CPU time of in-process tests, so only CI does it."""
 DEFAULT_MARKERS = "not cluster and not slow"
