@@ -21,6 +21,7 @@ from contextlib import (
     ExitStack,
     asynccontextmanager,
     contextmanager,
+    suppress,
 )
 from pathlib import Path
 from typing import Any
@@ -66,7 +67,14 @@ class AttachTestServer:
     def __init__(self) -> None:
         self.frames: list[frames.Frame] = []
         self.headers: Mapping[str, str] = {}
-        self.pids: list[int] = []
+        self.processes: list[asyncio.subprocess.Process] = []
+
+    def kill_programs(self) -> None:
+        """Kill the programs that still run. The thread that reads their terminal would keep pytest from exiting."""
+        for process in self.processes:
+            if process.returncode is None:
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    os.killpg(_process_group(process.pid), signal.SIGKILL)
 
     async def run(self, ctx: http_server.RequestContext) -> Any:
         """Run the `sh` query parameter with `sh -c` and relay attach frames. Use a pty if `tty` is set, else pipes."""
@@ -82,7 +90,7 @@ class AttachTestServer:
                 "setsid", "-w", *(["-c"] if has_tty else []), "sh", "-c", ctx.query["sh"],
                 stdin=stdin, stdout=stdout, stderr=stderr,
             )  # fmt: skip
-            self.pids.append(process.pid)
+            self.processes.append(process)
             async with asyncio.TaskGroup() as group:
                 if has_tty:
                     os.close(slave_fd)
@@ -192,6 +200,7 @@ def serving(
         async with listen(http_server.application("test", "1", endpoints)):
             ready.set()
             await stop.wait()
+            attach_server.kill_programs()
 
     thread = threading.Thread(target=loop.run_until_complete, args=(main(),))
     thread.start()
@@ -450,7 +459,6 @@ def test_three_interrupts_exit_even_if_the_job_ignores_them(server: tuple[Attach
             if count < 3:
                 wait_until("the signal is received", lambda: server[0].frames.count(frames.SignalFrame(2)) >= count)  # noqa: B023
         assert process.wait(TIMEOUT_S) == 130
-    os.killpg(_process_group(server[0].pids[0]), signal.SIGKILL)
 
 
 def test_closed_stdout_sends_sighup_to_the_job(server: tuple[AttachTestServer, str]) -> None:
