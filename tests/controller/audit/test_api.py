@@ -97,3 +97,10 @@ async def test_each_filter_selects_its_entries(controller: ControllerDaemon, cli
         assert await audit(controller, KEY, action="x", **{name: value}) == [first], name
     for name, value in {"since": "2", "limit": "1", "app_name": "blog"}.items():
         assert await audit(controller, KEY, action="x", **{name: value}) == [second], name
+
+
+async def test_action_filter_matches_any_part_of_the_name(controller: ControllerDaemon) -> None:
+    entry = AuditEntry(timestamp=1, actor="ann", action="add_log_drain", outcome="ok", address="a")
+    controller.backend.audit.add(entry)
+    for part, expected in {"add": [entry], "log": [entry], "drain": [entry], "remove": []}.items():
+        assert await audit(controller, actor="ann", action=part) == expected, part

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client import Store
+from discovery.client import VALUE_MAX_BYTES, Store
 from discovery.wire.errors import ServiceError
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.conftest import DaemonProcess
@@ -134,3 +134,12 @@ async def test_graceful_stop_transfers_leadership(cluster: DaemonProcessCluster)
     assert cluster.processes[leader].stop() == 0
     await cluster.put("second", b"2")
     assert any(f"leadership transfer from {leader}" in process.log for process in cluster.processes.values())
+
+
+async def test_largest_value_is_replicated(cluster: DaemonProcessCluster) -> None:
+    cluster.start()
+    await cluster.wait_all_voting()
+    value = b"x" * VALUE_MAX_BYTES
+    await cluster.put("largest", value)
+    for id in cluster.processes:
+        assert await cluster.get(id, "largest") == value

@@ -146,3 +146,10 @@ def test_single_node_external_store_and_malformed_problems_are_described() -> No
     assert "no redundancy" in fault_tolerance(replace(report, nodes=report.nodes[:1]))
     assert node_rows(cluster_report(a=store_view(is_external=True)))[0].raft_role == "external"
     assert "/problems/x" in decode_conditions("/problems/x", b"{}")[0].message
+
+
+@pytest.mark.parametrize(("up_nodes", "tolerance"), [("abcde", "2"), ("abcd", "1"), ("abc", "no")])
+def test_quorum_includes_the_voters_that_are_down(up_nodes: str, tolerance: str) -> None:
+    view = store_view(up_nodes, members=tuple(StoreMember(id=name, is_leader=name == "a") for name in "abcde"))
+    report = cluster_report(None, **dict.fromkeys(up_nodes, view))
+    assert fault_tolerance(report) == f"{len(up_nodes)} of 5 voting nodes are working: {tolerance} more may fail."

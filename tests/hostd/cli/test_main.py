@@ -206,3 +206,12 @@ def test_admin_command_completes_its_arguments(
     path = write_program(tmp_path / "hostd-blobstore", f"exec {sys.executable} -m controller.admin.blobstore")
     result = run_hostd(PATH=path, _HOSTD_COMPLETE=f"{shell}_complete", COMP_WORDS=line, COMP_CWORD=word_index)
     assert expected in result.stdout
+
+
+@pytest.mark.parametrize("command", ["up", "down"])
+def test_setting_options_are_applied(
+    command: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)  # A command that ignores the option must not affect a real node.
+    assert main([command, "--host-ip=nowhere"]) == 64
+    assert "invalid setting host_ip='nowhere'" in capsys.readouterr().err

@@ -306,3 +306,14 @@ def test_loop_device_belongs_to_its_image_and_needs_no_thaw(tmp_path: Path) -> N
             image
         ]
         assert loopdev.find_attached(other_file) is None
+
+
+def test_volume_is_mounted_after_an_automatic_repair(volumes: VolumeStore, tmp_path: Path) -> None:
+    with contextlib.closing(mount_volume(volumes)) as disk:
+        (data_dir(disk) / "file").write_text("intact")
+    wait_until("the loop device is detached", lambda: not loop_devices_in(tmp_path))
+    damage = f"set_inode_field {DATA_DIR}/file links_count 2\nset_super_value error_count 1\n"
+    subprocess.run(["debugfs", "-w", "-f", "-", volumes.path_of("data")], input=damage, text=True, check=True)
+    with contextlib.closing(mount_volume(volumes)) as disk:
+        file = data_dir(disk) / "file"
+        assert (file.read_text(), file.stat().st_nlink) == ("intact", 1)
