@@ -99,6 +99,9 @@ async def test_first_administrator_uses_every_factor(
     await check_page(page, "Six-digit codes")
     token = next(cookie["value"] for cookie in await page.context.cookies() if cookie["name"] == "__Host-session")
     await press(page, "Sign out")
+    # A background request of the account page can reach the sign-in page first, with /account as its destination.
+    await expect(page.get_by_role("button", name="Use a passkey")).to_be_visible()
+    await page.goto("/")
     await press(page, "Use a passkey")
     await page.wait_for_url("/")
 
