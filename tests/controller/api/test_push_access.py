@@ -39,6 +39,17 @@ from tests.controller.fake_host import DIGEST, FakeHost
 LAYERS = (LayerRef(digest=DIGEST, size_bytes=1),)
 
 
+def new_build_job(artifact_ids: tuple[str, ...]) -> NewJob:
+    return NewJob(
+        args=BUILD_COMMAND,
+        inherits_env=False,
+        artifact_ids=artifact_ids,
+        is_detached=True,
+        volumes=(VolumeMount(name="build-cache", path="/cache"),),
+        labels={"purpose": "build"},
+    )
+
+
 @pytest.fixture
 async def push_client(controller: ControllerDaemon) -> AsyncIterator[FullControllerClient]:
     async with FullControllerClient(f"http://127.0.0.1:{controller.port}", PUSH_KEY) as client:
@@ -101,14 +112,7 @@ async def test_push_key_runs_only_builds_and_release_commands(
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     release = await new_release(client, app, processes={"release": ProcessType(args=("migrate",))})
-    build_job = NewJob(
-        args=BUILD_COMMAND,
-        inherits_env=False,
-        artifact_ids=release.artifact_ids,
-        is_detached=True,
-        volumes=(VolumeMount(name="build-cache", path="/cache"),),
-        labels={"purpose": "build"},
-    )
+    build_job = new_build_job(release.artifact_ids)
     release_job = NewJob(args=RELEASE_COMMAND, release_id=release.id, is_detached=True, labels={"purpose": "release"})
     data_mount = VolumeMount(name="data", path="/cache")
     changes: list[dict[str, Any]] = [{"args": ("sh",)}, {"volumes": (data_mount,)}, {"labels": {}}]
@@ -169,14 +173,7 @@ async def test_push_key_cannot_extend_a_job_or_stage_settings(
     app = await client.create_app(NewApp(name="new"))
     release = await new_release(client, app)
     slug = await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS))
-    build = NewJob(
-        args=BUILD_COMMAND,
-        inherits_env=False,
-        artifact_ids=release.artifact_ids,
-        is_detached=True,
-        volumes=(VolumeMount(name="build-cache", path="/cache"),),
-        labels={"purpose": "build"},
-    )
+    build = new_build_job(release.artifact_ids)
     script = NewJob(args=("seed",), release_id=release.id, is_detached=True, labels={"purpose": POSTDEPLOY_PURPOSE})
     changes = {
         "is_detached": False,
