@@ -247,10 +247,14 @@ class MembershipManager:
             await self._apply_change(change, timeout_s)
             return
         deadline_s = clock.monotonic_s() + timeout_s
+        may_be_applied = False
         while True:
             leader_id = member.core.leader_id
             result = await member.rpc.call(leader_id, change, deadline_s - clock.monotonic_s()) if leader_id else None
-            if isinstance(result, OkReply) or _is_change_applied(change, member.core.membership):
+            # After an attempt with an unknown outcome, the leader may refuse the retry as a duplicate.
+            if leader_id and result is None:
+                may_be_applied = True
+            if isinstance(result, OkReply) or (may_be_applied and _is_change_applied(change, member.core.membership)):
                 return
             if isinstance(result, ErrorReply) and result.code != NotLeader.code:
                 raise _to_service_error(result)
@@ -409,7 +413,7 @@ def _is_change_applied(change: MembershipChange, current_membership: Membership 
     peer = current_membership.find(change.member_id) if current_membership else None
     match change.verb:
         case "add":
-            return peer is not None and peer.address == change.address
+            return peer is not None and peer.address == change.address and change.uuid in ("", peer.uuid)
         case "remove":
             return peer is None
         case "promote":

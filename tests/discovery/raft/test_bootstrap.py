@@ -29,7 +29,7 @@ from discovery.raft.transport.messages import (
     RpcResult,
 )
 from discovery.raft.transport.rpc import RpcClient
-from discovery.wire.errors import Conflict, DeadlineExceeded
+from discovery.wire.errors import AlreadyExists, Conflict, DeadlineExceeded, NotFound
 from tests.support.virtual_time import VirtualTimeLoop
 
 EMPTY, WITH_DATA = ProbeReply(0, 1, False), ProbeReply(0, 1, True)
@@ -203,6 +203,28 @@ def test_leader_admits_only_the_registered_node(member: ScriptedMember) -> None:
         assert [getattr(result, "code", "ok") for result in results] == ["not_found", "not_found", "ok", "ok"]
         assert member.core.membership == Membership(7, (LOCAL_PEER, Peer("c", "c:2", 9, False, False, "node-c")))
         assert member.core.last_index == 3, "the repeated request must not add an entry"
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_refusal_is_ignored_only_after_a_lost_reply(member: ScriptedMember) -> None:
+    async def scenario() -> None:
+        member.follow("b")
+        conflicting_add = MembershipChange("add", "c", "c:1", "other-node")
+        with pytest.raises(DeadlineExceeded):
+            await member.manager.change(conflicting_add, 1)
+        for change, error in ((conflicting_add, AlreadyExists), (MembershipChange("remove", "typo"), NotFound)):
+            member.replies["b"] = ErrorReply(error.code, "")
+            with pytest.raises(error):
+                await member.manager.change(change, 1)
+
+        member.replies["b"] = None
+        async with asyncio.TaskGroup() as group:
+            group.create_task(member.manager.change(MembershipChange("remove", "c"), 5))
+            await asyncio.sleep(1)
+            member.follow("b", CLUSTER.without_member("c"))
+            member.replies["b"] = ErrorReply(NotFound.code, "")
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
