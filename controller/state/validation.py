@@ -251,7 +251,7 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
         raise Invalid(f"process type {name} has more than {PROCESS_FILES_MAX} files", hint="put them into the image")
     check_resources(process.resources)
     # The build cache is not backed up, and may be discarded.
-    if any(volume.name == BUILD_CACHE_VOLUME for volume in process.volumes):
+    if any(volume.name.removeprefix(f"{owner.id}.") == BUILD_CACHE_VOLUME for volume in process.volumes):
         raise Invalid(f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds", hint="choose another name")
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace

@@ -142,8 +142,9 @@ def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
         validation.check_job(NewJob(args=("true",), resources=resources))
 
 
-def test_release_cannot_store_data_in_the_build_cache() -> None:
-    mounts = (VolumeMount(name="build-cache", path="/data"),)
+@pytest.mark.parametrize("name", ["build-cache", "1.build-cache"])
+def test_release_cannot_store_data_in_the_build_cache(name: str) -> None:
+    mounts = (VolumeMount(name=name, path="/data"),)
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
     with pytest.raises(Invalid, match="reserved for builds"):
         validation.validate_release(new, App(id="1", name="example"), 0)
