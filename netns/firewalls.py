@@ -88,7 +88,7 @@ class Firewalls:
 
     def _variants(self) -> Iterator[Variant]:
         """Yield the iptables variants that have a filter table, without creating one as a side effect."""
-        if "chain FORWARD {" in self._nft.run("list chains ip"):
+        if re.search(r"chain (FORWARD|INPUT) \{", self._nft.run("list chains ip")):
             yield "nft"
         try:
             if "filter" in _LEGACY_TABLES_PATH.read_text().split():

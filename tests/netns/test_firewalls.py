@@ -67,3 +67,9 @@ def test_blocked_ports_are_reported_by_table_and_protocol(firewalls: Firewalls, 
         f"nft 'insert rule {table} {chain} udp dport {{ 11 }} accept'",
         "nft 'insert rule ip other passing iifname br0 accept; insert rule ip other passing oifname br0 accept'",
     ]
+
+
+async def test_rule_is_added_if_only_the_input_chain_exists(firewalls: Firewalls) -> None:
+    set_rules("table ip filter { chain INPUT { type filter hook input priority filter; policy drop; }; }")
+    await firewalls.ensure()
+    assert filter_rules() == ["-A INPUT -i br0 -m comment --comment node -j ACCEPT"]
