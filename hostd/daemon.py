@@ -412,12 +412,14 @@ async def run(settings: HostdConfig) -> None:
         except Exception as error:
             if not ready.is_set():
                 raise _first_leaf(error) from error
+            was_stable = clock.monotonic_s() - started_at_s > _REOPEN_DELAY_MAX_S * 2
+            if was_stable:
+                delay_s = _REOPEN_DELAY_MIN_S
             log.exception("a component failed; reopening the node in %g s", delay_s)
         if stop.is_set():
             return
         await asyncio.sleep(delay_s)
-        was_stable = clock.monotonic_s() - started_at_s > _REOPEN_DELAY_MAX_S * 2
-        delay_s = _REOPEN_DELAY_MIN_S if was_stable else min(delay_s * 2, _REOPEN_DELAY_MAX_S)
+        delay_s = min(delay_s * 2, _REOPEN_DELAY_MAX_S)
 
 
 def _first_leaf(error: BaseException) -> BaseException:

@@ -266,7 +266,7 @@ async def test_failure_is_fatal_only_before_the_node_was_ready(
     times_s, _ = await run_daemon_with(
         stand_in, monkeypatch, "fail " + "unready+fail " * 5 + "late+fail fail sigterm+fail"
     )
-    assert (times_s[:7], times_s[8] - times_s[7] <= 2) == ([0, 1, 3, 7, 15, 31, 61], True)
+    assert times_s == [0, 1, 3, 7, 15, 31, 61, 123, 125]
 
 
 @pytest.mark.parametrize("steps", ["retire mesh shutdown", "retire+sigterm"])
