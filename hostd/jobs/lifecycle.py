@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Any
 from zlib import crc32
 
@@ -161,9 +161,22 @@ class JobRun:
         self._fds = self._network = self.output = self.input = None
         self._needs_relaunch.clear()
 
-    async def _launch(self) -> bool:
+    @contextlib.asynccontextmanager
+    async def _slot_unless_stopped(self) -> AsyncIterator[None]:
+        """Hold a launch or download slot. After a stop request, the block may run without one."""
         has_layers = all(self._context.storage.layers.has(layer.digest) for layer in self.spec.layers)
-        async with self._context.launch_slots if has_layers else self._context.download_slots:
+        slots = self._context.launch_slots if has_layers else self._context.download_slots
+        async with contextlib.AsyncExitStack() as stack:
+            async with asyncio.TaskGroup() as group:
+                slot_task = group.create_task(stack.enter_async_context(slots))
+                stop_task = group.create_task(self._stop_requested.wait())
+                await asyncio.wait({slot_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+                slot_task.cancel()
+                stop_task.cancel()
+            yield
+
+    async def _launch(self) -> bool:
+        async with self._slot_unless_stopped():
             outcome = await self._launch_unless_stopped()
             if outcome is None:
                 await self._end("done", None, "stopped")

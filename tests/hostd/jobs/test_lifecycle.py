@@ -575,3 +575,14 @@ async def test_command_probe_passes_only_on_exit_status_zero(real_launcher: Real
         assert "not found" in await probe(replace(check, command=("nosuchprogram",)))
         hanging_check = replace(check, command=("sleep", "600"), timeout_s=0.1)
         assert await probe(hanging_check) == "the command was killed after 0.1 s"
+
+
+async def test_job_that_waits_for_a_slot_can_be_stopped(real_launcher: RealLauncher, tmp_path: Path) -> None:
+    async with job_host(real_launcher, tmp_path) as host:
+        await host.open()
+        async with host.context.launch_slots, asyncio.timeout(20):
+            await host.submit("stopped")
+            await host.submit("next", "true")
+            assert outcome(await host.jobs.stop("stopped")) == ("done", "stopped", None)
+            assert host.job("next").status == "pending"
+        assert (await host.jobs.wait("next")).exit_status == 0
