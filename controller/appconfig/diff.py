@@ -146,7 +146,7 @@ def _resolve_process(old: ProcessConfig | None, wanted: AppConfig, type: str, *,
     sizes = {mount.name: mount.size_bytes for mount in old.volumes}
     volumes = [replace(mount, size_bytes=mount.size_bytes or sizes.get(mount.name, 0)) for mount in new.volumes]
     files = [_resolve_file(_by_path(old.files).get(file.path), file) for file in new.files]
-    runs_image_default = type != "web" and wanted.source is not None and wanted.source.image
+    runs_image_default = type not in ("web", RELEASE_PROCESS) and wanted.source is not None and wanted.source.image
     return replace(
         new,
         count=count,

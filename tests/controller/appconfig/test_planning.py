@@ -296,3 +296,8 @@ has_access_log: true
     result = plan(snapshot, config(expected), prune=PRUNABLE_SECTIONS)
     assert (result.changes, result.notes) == ([], [])
     assert target_release(snapshot, result.target).processes == snapshot.release.processes
+
+
+def test_release_process_can_be_configured_with_an_image_source() -> None:
+    wanted = config("{source: {image: nginx}, processes: {release: {env: {A: a}}}}")
+    assert plan(AppSnapshot(app=App(id="", name="shop"), domain="cluster.test"), wanted).deploys_source
