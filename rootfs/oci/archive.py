@@ -97,11 +97,10 @@ class _DirectorySource:
             fd = syscalls.openat2(self._fd, name, flags, 0, resolve)
         except (KernelError, ValueError) as error:
             raise ImageInvalid(f"the directory has no {name[:200]!r}") from error
-        file = os.fdopen(fd, "rb")
         if not stat.S_ISREG(os.fstat(fd).st_mode):
-            file.close()
+            os.close(fd)
             raise ImageInvalid(f"{name[:200]!r} is not a regular file")
-        return file
+        return os.fdopen(fd, "rb")
 
 
 class _ArchiveSource:

@@ -560,3 +560,11 @@ def test_images_of_a_layout_are_named_by_their_annotations(
     annotations = [{"io.containerd.image.name": full_name, "org.opencontainers.image.ref.name": tag} for tag in tags]
     layout = oci_layout(*(manifest(files) | {"annotations": entry} for entry in annotations), files=files)
     assert [stored.name for stored in import_archive(store, tmp_path, archive(layout))] == expected
+
+
+def test_directory_in_place_of_the_manifest_is_refused(store: ImageStore, tmp_path: Path) -> None:
+    manifest = tmp_path / "layout" / "manifest.json"
+    manifest.mkdir(parents=True)
+    with pytest.raises(ImageInvalid):
+        import_images(store, manifest.parent)
+    assert manifest not in [fd.resolve() for fd in Path("/proc/self/fd").iterdir()]
