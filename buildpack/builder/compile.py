@@ -45,6 +45,7 @@ from buildpack.builder import (
 )
 from buildpack.builder.errors import BuildError, ImagesRequired
 
+_STACK_MARKER = ".stack"
 CACHE_MAX_BYTES = 2 * 1024**3
 SLUG_MAX_BYTES = 1024**3
 HEROKU_STACK = "heroku-24"
@@ -310,12 +311,12 @@ def limit_cache_size(cache: Path) -> None:
     total_bytes = slug.disk_usage_bytes(cache)
     if total_bytes > limit_bytes:
         output.detail(f"Clearing the build cache, which has grown to {slug.format_size(total_bytes)}")
-        _empty_directory(cache)
+        _empty_directory(cache, keep=_STACK_MARKER)
 
 
 def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
     """Clear the cache unless it was written on this stack, because another stack has different libraries."""
-    marker = cache / ".stack"
+    marker = cache / _STACK_MARKER
     cache.mkdir(parents=True, exist_ok=True)
     if marker.is_file() and marker.read_text() == stack:
         return
@@ -325,8 +326,10 @@ def clear_cache_of_other_stack(cache: Path, stack: str) -> None:
     marker.write_text(stack)
 
 
-def _empty_directory(directory: Path) -> None:
+def _empty_directory(directory: Path, *, keep: str | None = None) -> None:
     for path in directory.iterdir():
+        if path.name == keep:
+            continue
         if path.is_dir() and not path.is_symlink():
             shutil.rmtree(path, ignore_errors=True)
         else:

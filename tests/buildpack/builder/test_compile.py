@@ -133,12 +133,13 @@ def test_disk_usage_counts_hard_links_once(tmp_path: Path) -> None:
 @pytest.mark.needs_root
 def test_cache_above_half_of_its_volume_is_cleared(tmp_path: Path) -> None:
     with mount_small_disk(tmp_path) as cache:
+        compile.clear_cache_of_other_stack(cache, "trixie")
         (cache / "x").write_bytes(b"x" * 200_000)
         compile.limit_cache_size(cache)
         assert (cache / "x").exists()
         (cache / "y").write_bytes(b"x" * 200_000)
         compile.limit_cache_size(cache)
-        assert list(cache.iterdir()) == []
+        assert os.listdir(cache) == [".stack"]
 
 
 def test_cache_is_cleared_once_when_stack_changes(tmp_path: Path) -> None:
