@@ -147,10 +147,10 @@ class SyncHttpClient:
                 upload.seek(0)
             target = self.prefix + path + ("?" + urlencode(query) if query else "")
             connection.request(method, target, upload or payload, headers)
-            response = connection.getresponse()
-            if response.status >= 400:
-                raise error_from_response(response.status, response.read(), self.address)
-            yield response
+            with connection.getresponse() as response:  # A close-delimited response owns the socket.
+                if response.status >= 400:
+                    raise error_from_response(response.status, response.read(), self.address)
+                yield response
         except TimeoutError as error:
             if error.errno:  # ETIMEDOUT from the kernel, as opposed to the socket timeout.
                 raise Unavailable(f"{self.address}: connection lost: the peer stopped responding") from error

@@ -41,3 +41,19 @@ async def test_failure_is_classified_by_its_likely_cause(
         with pytest.raises(error_class) as caught:
             await asyncio.to_thread(lambda: list(client.events("/", int)))
     assert hint in caught.value.hint if hint else not caught.value.hint
+
+
+async def test_partly_read_close_delimited_response_is_closed() -> None:
+    disconnected = asyncio.Event()
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(b'HTTP/1.1 200 OK\r\n\r\nevent: error\ndata: {"code": "conflict", "message": ""}\n')
+            await reader.read()
+        disconnected.set()
+
+    with closing(await asyncio.start_server(respond, "127.0.0.1", 0)) as server:
+        client = SyncHttpClient(f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        with pytest.raises(Conflict) as _caught:  # The traceback keeps the response from being garbage collected.
+            await asyncio.to_thread(lambda: list(client.events("/", int)))
+        await asyncio.wait_for(disconnected.wait(), 10)
