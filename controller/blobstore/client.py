@@ -238,6 +238,8 @@ class BlobClient:
                 failures.append(error)
             except TimeoutError:
                 failures.append(Unavailable(f"the download from the blob store at {url} stalled"))
+            except OSError as error:  # from opening or closing the file
+                raise _write_error(error) from error
         other_errors = (error for error in failures if not isinstance(error, NotFound))
         raise next(other_errors, None) or BlobNotFound(f"blob {digest} not found on any of {len(failures)} instances")
 
@@ -251,7 +253,7 @@ class BlobClient:
                 try:
                     file.write(chunk)
                 except OSError as error:
-                    raise InsufficientStorage(f"failed to write the downloaded blob: {error.strerror}") from error
+                    raise _write_error(error) from error
 
             while True:
                 offset_bytes = file.tell()
@@ -318,3 +320,7 @@ class BlobClient:
         """Delete a temporary blob and revoke its tickets. A missing blob is not an error."""
         with contextlib.suppress(NotFound):
             await self._request(url, "DELETE", f"/temp/{name}")
+
+
+def _write_error(error: OSError) -> InsufficientStorage:
+    return InsufficientStorage(f"failed to write the downloaded blob: {error.strerror}")

@@ -88,8 +88,9 @@ async def test_download_may_be_slow_but_must_match_its_digest(tmp_path: Path) ->
             await client.fetch(f"sha256:{'0' * 64}/../../disk", tmp_path / "blob")
 
 
-async def test_download_to_a_full_disk_is_reported_as_such(stores: BlobStoreCluster) -> None:
+@pytest.mark.parametrize("size_bytes", [1, 20_000])
+async def test_download_to_a_full_disk_is_reported_as_such(stores: BlobStoreCluster, size_bytes: int) -> None:
     await stores.start("one")
-    digest = await store_blob(stores.url("one"), bytes(20_000))
+    digest = await store_blob(stores.url("one"), bytes(size_bytes))
     with pytest.raises(InsufficientStorage):
         await BlobClient(BLOBSTORE_URL, "key").fetch(digest, Path("/dev/full"))
