@@ -14,8 +14,12 @@ READ_TIMEOUT_S = 90.0
 _READ_BYTES = 64 * 1024
 
 
+class WebSocketLost(ConnectionResetError):
+    """The connection of a client WebSocket was lost."""
+
+
 class ClientWebSocket:
-    """A client WebSocket. Its methods raise `OSError` if the connection is lost."""
+    """A client WebSocket. Its methods raise `WebSocketLost` if the connection is lost."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, protocol: WebSocketProtocol) -> None:
         self._reader = reader
@@ -30,15 +34,11 @@ class ClientWebSocket:
 
     async def send_bytes(self, data: bytes) -> None:
         """Send a binary message."""
-        self._protocol.send_message(data)
-        self._write()
-        await self._writer.drain()
+        await self._send(data)
 
     async def send_text(self, data: str) -> None:
         """Send a text message."""
-        self._protocol.send_message(data)
-        self._write()
-        await self._writer.drain()
+        await self._send(data)
 
     async def receive(self) -> dict[str, Any]:
         """Return the next message in ASGI format, or `websocket.disconnect` after the last one."""
@@ -54,6 +54,14 @@ class ClientWebSocket:
             self._protocol.send_close()
             self._write()
 
+    async def _send(self, data: bytes | str) -> None:
+        try:
+            self._protocol.send_message(data)
+            self._write()
+            await self._writer.drain()
+        except OSError as error:
+            raise WebSocketLost(str(error)) from error
+
     def _write(self) -> None:
         self._writer.write(bytes(self._protocol.outgoing))
         self._protocol.outgoing.clear()
@@ -62,7 +70,9 @@ class ClientWebSocket:
         try:
             async with asyncio.timeout(READ_TIMEOUT_S):
                 data = await self._reader.read(_READ_BYTES)
+            self._protocol.receive_data(data)
         except TimeoutError as error:
-            raise ConnectionResetError("the server stopped responding") from error
-        self._protocol.receive_data(data)
+            raise WebSocketLost("the server stopped responding") from error
+        except OSError as error:
+            raise WebSocketLost(str(error)) from error
         self._write()

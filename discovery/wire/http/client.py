@@ -12,8 +12,8 @@ import copy
 import socket
 import ssl
 import string
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -301,13 +301,24 @@ class HttpClient:
     ) -> AsyncIterator[AsyncIterator[bytes]]:
         """Send a request and yield an iterator over the response body. Only connecting has a timeout."""
         payload = data if body is None else msgspec.json.encode(body)
-        try:
-            async with self._send(method, path, payload, query, headers or {}) as response:
+        async with AsyncExitStack() as stack:
+            with self._translate_stream_errors():
+                response = await stack.enter_async_context(self._send(method, path, payload, query, headers or {}))
                 if response.status >= 400:
                     raise error_from_response(response.status, await response.read(), self.address)
                 if headers and "Range" in headers and response.status != 206:
                     raise Unavailable(f"{self.address} cannot resume the download: got status {response.status}")
-                yield aiter(response)
+            yield self._iter_body(response)
+
+    async def _iter_body(self, response: HttpResponse) -> AsyncIterator[bytes]:
+        with self._translate_stream_errors():
+            async for part in response:
+                yield part
+
+    @contextmanager
+    def _translate_stream_errors(self) -> Iterator[None]:
+        try:
+            yield
         except _CONNECTION_ERRORS as error:
             raise Unavailable(f"{self.address}: stream interrupted: {error}") from error
 
@@ -344,20 +355,21 @@ class HttpClient:
     @asynccontextmanager
     async def websocket(self, path: str, query: dict[str, str] | None = None) -> AsyncIterator[ClientWebSocket]:
         """Open an attach connection. See `discovery.wire.attach.frames` for the messages."""
-        from discovery.wire.attach.websocket import ClientWebSocket  # Only attaching needs wsproto.
+        from discovery.wire.attach.websocket import ClientWebSocket, WebSocketLost  # Only attaching needs wsproto.
         from discovery.wire.attach.wsclient import WebSocketProtocol
 
         connection = await self._connect()
         try:
             client = WebSocketProtocol(self.address, self._target(path, query), self._headers)
             websocket = ClientWebSocket(connection.reader, connection.writer, client)
-            async with asyncio.timeout(self.timeout_s):
-                await websocket.open()
+            try:
+                async with asyncio.timeout(self.timeout_s):
+                    await websocket.open()
+            except TimeoutError as error:
+                raise Unavailable(f"{self.address}{path}: no response within {self.timeout_s:g} s") from error
             yield websocket
             await websocket.close()
-        except TimeoutError as error:
-            raise Unavailable(f"{self.address}{path}: no response within {self.timeout_s:g} s") from error
-        except OSError as error:
+        except WebSocketLost as error:
             raise Unavailable(f"{self.address}{path}: connection lost: {error}") from error
         finally:
             self._close_connection(connection)

@@ -9,9 +9,11 @@ from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from pathlib import Path
 
 import pytest
+from starlette.responses import Response
 
 from discovery.wire.errors import DeadlineExceeded, Internal, NotFound, Unavailable
 from discovery.wire.http.client import IDLE_TIMEOUT_S, HttpClient
+from discovery.wire.http.server import RESPONSE_SENT, Endpoint, RequestContext, application, listen_unix, open_websocket
 from tests.support.virtual_time import VirtualTimeLoop
 
 
@@ -124,6 +126,40 @@ def test_extra_headers_stay_with_their_client_and_an_ignored_range_is_an_error(t
                     pass
         assert heads[0].startswith(b"GET /v1/a%20b?x=1&y=%26 ")
         assert [b"User: alice" in head for head in heads] == [True, False]
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(asyncio.wait_for(scenario(), 600))
+
+
+async def test_websocket_reports_only_its_own_errors_as_a_lost_connection(tmp_path: Path) -> None:
+    async def attach(ctx: RequestContext) -> Response:
+        async with open_websocket(ctx):
+            return RESPONSE_SENT
+
+    app = application("t", "1", [Endpoint("GET", "/", attach, "", kind="websocket")])
+    async with listen_unix(app, tmp_path / "s"), HttpClient(f"unix://{tmp_path}/s") as client:
+        for error_class in (FileNotFoundError, BrokenPipeError, TimeoutError):
+            with pytest.raises(error_class):
+                async with client.websocket("/"):
+                    raise error_class
+
+        async def send_after_close() -> None:
+            async with client.websocket("/") as websocket:
+                await websocket.receive()
+                await websocket.send_text("late")
+
+        with pytest.raises(Unavailable, match="connection lost"):
+            await send_after_close()
+
+
+def test_stream_reports_only_its_own_errors_as_an_interruption(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with scripted(tmp_path, [OK[:-1]], [OK]) as (client, _):
+            with pytest.raises(Unavailable, match="stream interrupted"):
+                await anext(client.events("/", int))
+            with pytest.raises(OSError, match="No space left"):
+                async with client.stream("GET", "/") as chunks:
+                    Path("/dev/full").write_bytes(await anext(chunks))
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
