@@ -1,18 +1,31 @@
 """Choose ports for servers that cannot bind port 0 themselves.
 
 A port from `bind` to port 0 is in the kernel's ephemeral range, so any outgoing connection can take it before the
-server starts. These ports are below that range, and each pytest-xdist worker has its own block.
+server starts. These ports are below that range, and each process has its own block, also across concurrent runs.
 """
 
 from __future__ import annotations
 
 import itertools
-import os
 import socket
 
-_BLOCK_COUNT, _PORTS_PER_BLOCK = 12, 1000
-_WORKER_NUMBER = int(os.environ.get("PYTEST_XDIST_WORKER", f"gw{os.getpid()}").removeprefix("gw"))
-_FIRST_PORT = 20_000 + _WORKER_NUMBER % _BLOCK_COUNT * _PORTS_PER_BLOCK
+_PORTS_PER_BLOCK = 500
+
+
+def _reserve_block() -> int:
+    """Return the first port of a block. An abstract socket (unix(7)) reserves it until this process exits."""
+    with socket.socket(socket.AF_UNIX) as lock:
+        for first_port in range(20_000, 32_000, _PORTS_PER_BLOCK):
+            try:
+                lock.bind(f"\0hostd-test-ports-{first_port}")
+            except OSError:
+                continue
+            lock.detach()
+            return first_port
+    raise RuntimeError("other test processes have reserved every block of ports; wait until one of them ends")
+
+
+_FIRST_PORT = _reserve_block()
 _candidate_ports = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + _PORTS_PER_BLOCK))
 
 
