@@ -4,6 +4,7 @@
 {
   const RETRY_MIN_MS = 1000;
   const RETRY_MAX_MS = 10000;
+  const NAVIGATION_TIMEOUT_MS = 10000;
   const interruptions = new Set();
 
   function setInterrupted(key, isInterrupted) {
@@ -58,7 +59,14 @@
 
   // A form that deletes or renames the page's object navigates by itself. A reload would cancel that.
   const isSubmitting = () => document.querySelector("form.htmx-request");
-  const leave = () => isSubmitting() || location.reload();
+  // The same holds until the next page arrives. A download or a cancelled navigation brings none, hence the deadline.
+  let navigationDeadlineMs = 0;
+  addEventListener("beforeunload", () => (navigationDeadlineMs = performance.now() + NAVIGATION_TIMEOUT_MS));
+
+  function leave() {
+    if (performance.now() < navigationDeadlineMs) setTimeout(dashboard.refresh, NAVIGATION_TIMEOUT_MS);
+    else if (!isSubmitting()) location.reload();
+  }
 
   function isEdited(node) {
     if (node.matches("select")) return node.selectedIndex !== Math.max(0, [...node].findIndex((option) => option.defaultSelected));

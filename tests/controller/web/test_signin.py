@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 
 import msgspec
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import Page, Route, expect
 
 from controller.audit.types import AuditPage
 from controller.auth.signin import links
@@ -99,9 +99,6 @@ async def test_first_administrator_uses_every_factor(
     await check_page(page, "Six-digit codes")
     token = next(cookie["value"] for cookie in await page.context.cookies() if cookie["name"] == "__Host-session")
     await press(page, "Sign out")
-    # A background request of the account page can reach the sign-in page first, with /account as its destination.
-    await expect(page.get_by_role("button", name="Use a passkey")).to_be_visible()
-    await page.goto("/")
     await press(page, "Use a passkey")
     await page.wait_for_url("/")
 
@@ -247,3 +244,33 @@ async def test_provider_account_signs_in_its_one_user_who_can_approve_the_cli(
     await new.post("/account/sessions/end-others")
     account = await new.get("/account")
     assert (account.status, "laptop" in account.text) == (200, False)
+
+
+async def test_ended_session_does_not_cancel_a_pending_navigation(
+    page: Page, web: PageClient, controller: ControllerDaemon
+) -> None:
+    link = await links.create(controller.backend.signin.accounts, None, web.origin)
+    await page.goto(link.url)
+    await page.get_by_label("User name").fill("alice")
+    await page.get_by_label("Password").fill(PASSWORD)
+    await page.get_by_label("Code from the app").fill(totp_code(await page.locator("#totp-key").inner_text()))
+    await press(page, "Save and sign in")
+    await expect(page.locator("main")).to_contain_text("Save your recovery codes")
+
+    async def answer_after_refresh(route: Route) -> None:
+        await has_refreshed.wait()
+        await route.continue_()
+
+    has_refreshed = asyncio.Event()
+    await page.expose_function("report", has_refreshed.set)
+    await page.goto("/account")
+    await page.route("**/signout", answer_after_refresh)
+    # The session ends and the page notices that, while the browser still waits for the answer to the form.
+    await page.evaluate("""addEventListener("submit", async () => {
+        await fetch("/signout?undelayed", {method: "POST", redirect: "manual"});
+        await dashboard.refresh();
+        report();
+    })""")
+    await press(page, "Sign out")
+    await expect(page.get_by_label("User name")).to_be_visible()
+    assert page.url == f"{web.origin}/signin"
