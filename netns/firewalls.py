@@ -67,7 +67,12 @@ class Firewalls:
         checked only for the ports, and only if the host has a global IPv6 address.
         """
         chains = [chain for chain in _chains(self._nft.run("list ruleset")) if chain.drops_by_default]
-        problems = [f"hostd cannot add its rules to iptables: {error}" for error in self._errors.values()]
+        # iptables-nft cannot parse every hand-written table of the same name. That is harmless if no rule is needed.
+        needs_nft_rules = any(
+            chain.table == "ip filter" and not _mentions_bridge(chain.table_text, self._bridge) for chain in chains
+        )
+        errors = [error for variant, error in self._errors.items() if variant == "legacy" or needs_nft_rules]
+        problems = [f"hostd cannot add its rules to iptables: {error}" for error in errors]
         for table in dict.fromkeys(chain.table for chain in chains):
             dropping_chains = [chain for chain in chains if chain.table == table]
             is_ipv6 = table.startswith("ip6 ")

@@ -73,3 +73,18 @@ async def test_rule_is_added_if_only_the_input_chain_exists(firewalls: Firewalls
     set_rules("table ip filter { chain INPUT { type filter hook input priority filter; policy drop; }; }")
     await firewalls.ensure()
     assert filter_rules() == ["-A INPUT -i br0 -m comment --comment node -j ACCEPT"]
+
+
+@pytest.mark.parametrize(("policy", "rule"), [("drop", "iifname br0 accept;"), ("accept", "")])
+async def test_native_table_that_lets_jobs_pass_is_no_problem(firewalls: Firewalls, policy: str, rule: str) -> None:
+    rules = f"{rule} meta l4proto {{ tcp, udp }} th dport 53 accept;"
+    set_rules(f"table ip filter {{ chain INPUT {{ type filter hook input priority 0; policy {policy}; {rules} }}; }}")
+    await firewalls.ensure()
+    assert firewalls.find_problems([]) == ()
+
+
+async def test_failure_to_add_a_needed_rule_is_reported(firewalls: Firewalls, monkeypatch: pytest.MonkeyPatch) -> None:
+    set_rules("table ip filter { chain INPUT { type filter hook input priority filter; policy drop; }; }")
+    monkeypatch.setenv("PATH", "/nonexistent")
+    await firewalls.ensure()
+    assert firewalls.find_problems([])[0].startswith("hostd cannot add its rules to iptables")
