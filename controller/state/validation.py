@@ -252,7 +252,10 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
     check_resources(process.resources)
     # The build cache is not backed up, and may be discarded.
     if any(volume.name.removeprefix(f"{owner.id}.") == BUILD_CACHE_VOLUME for volume in process.volumes):
-        raise Invalid(f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds", hint="choose another name")
+        raise Invalid(
+            f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds",
+            hint="choose another name. If the app already mounts it, copy its files first: they are in no backup",
+        )
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
