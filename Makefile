@@ -39,7 +39,7 @@ ifeq ($(shell id -u),0)
 endif
 
 # The three tiers are defined in tests/tiers.py. ARGS holds further options for pytest.
-test: images ## Install the test dependencies and run the first tier (fifteen to twenty minutes on two cores; without root, only a part)
+test: images ## Install the test dependencies and run the first tier (twenty minutes on two cores the first time; without root, only a part)
 	@$(TIER) test $(ARGS)
 
 test-cluster: images ## Test the operations that can lose data or take a cluster down (root, ten minutes)
