@@ -57,11 +57,15 @@ from controller.state.leader import FencedStore, Leadership
 from controller.state.missing_blobs import MissingBlobs
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore
 from discovery.client import Services
+from discovery.kit.health import TaskHealth
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import TlsFiles
 from hostd.client import NodeRecords
+from hostd.problems import report_task_failures
 from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
 from router.client import Routes
 
@@ -122,6 +126,7 @@ class ControllerDaemon:
         self._services = services
         self._missing_blobs = MissingBlobs(store, services, settings.tls) if settings.tls else None
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
+        self.health = TaskHealth()
         self.routes = Routes(store)
         self.hosts = HostTracker(services, NodeRecords(store), socket_dir=settings.host_sockets_dir)
         self.desired = DesiredState(store)
@@ -169,10 +174,11 @@ class ControllerDaemon:
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve the API and take part in leader elections until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self.hosts.run(), name="hosts")
-            group.create_task(self.backend.audit.run(), name="audit log")
-            group.create_task(self.backend.changes.run(), name="change feed")
+        async with supervise(self.health) as supervisor:
+            report_task_failures(supervisor, self.store.raw, "controller", self._settings.controller_id)
+            supervisor.start("hosts", self.hosts.run)
+            supervisor.start("audit log", self.backend.audit.run)
+            supervisor.start("change feed", self.backend.changes.run)
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:
                 log.info("controller listening on port %d", port)
@@ -186,45 +192,50 @@ class ControllerDaemon:
 
     async def _lead(self) -> None:
         """Wait to be elected, then run the leader's tasks until leadership is lost."""
-        async with self.leadership.lead() as term, asyncio.TaskGroup() as group:
+        async with self.leadership.lead() as term, supervise(self.health) as supervisor:
             await self.hosts.fence()
-            scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
-            deployer = Deployer(self.store, self.desired, self.hosts, scheduler)
-            problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
-            monitor = ProblemMonitor(self.store, self.desired, self.hosts, self._settings.controller_id)
-            load = LoadTracker(self.store.raw)
-            sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
-            tasks = [
-                # Reload for each term, because a watch from before the election may lag behind the previous leader.
-                group.create_task(self.desired.run(), name="desired state"),
-                group.create_task(scheduler.run(), name="scheduler"),
-                group.create_task(NetworkPolicyPublisher(self.store, self.desired, self.hosts).run(), name="network"),
-                group.create_task(deployer.run(), name="deployer"),
-                group.create_task(load.run(), name="load"),
-                group.create_task(log_drains.report_failures(self.store, self.hosts), name="log drains"),
-                group.create_task(sleep.run(), name="sleep"),
-                group.create_task(self.backend.trash.run(self.desired, self.backend.audit), name="deleted apps"),
-                group.create_task(self._deliveries.run(), name="webhook deliveries"),
-                group.create_task(problems.run(), name="app problems"),
-                group.create_task(monitor.run(), name="problem monitor"),
-                group.create_task(AlertDispatcher(self.backend.alert_channels, monitor.debouncer).run(), name="alerts"),
-                group.create_task(AliasDomains(self.store.raw, self._settings.domain).run(), name="alias domains"),
-                group.create_task(CertificateManager(self.store.raw, self.desired).run(), name="certificates"),
-                group.create_task(Cron(self.store, self.desired, self.hosts, self.jobs).run(), name="cron"),
-                group.create_task(
-                    ResourceManager(self.store, self.desired, self.hosts, self.jobs).run(), name="resources"
-                ),
-                group.create_task(VolumeBackupManager(self.store, self.desired, self.hosts).run(), name="backups"),
-                group.create_task(Autoscaler(self.store, self.desired, self.hosts, load).run(), name="autoscaler"),
-                group.create_task(
-                    manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)), name="acme"
-                ),
-            ]
-            if self._missing_blobs:
-                tasks.append(group.create_task(self._missing_blobs.run(), name="missing blobs"))
+            # Reload for each term, because a watch from before the election may lag behind the previous leader.
+            informers = Informers(self.store.raw, supervisor)
+            scheduler = self._start_scheduling(supervisor, informers)
+            self._start_edge(supervisor, informers, scheduler)
+            self._start_resources(supervisor, informers)
+            self._start_reporting(supervisor, informers)
             await term.lost.wait()
-            for task in tasks:
-                task.cancel()
+
+    def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:
+        scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
+        supervisor.start("desired state", self.desired.run)
+        supervisor.start("scheduler", scheduler.run)
+        supervisor.start("deployer", Deployer(self.store, self.desired, self.hosts, scheduler).run)
+        supervisor.start("deleted apps", lambda: self.backend.trash.run(self.desired, self.backend.audit))
+        problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
+        supervisor.start("app problems", problems.run)
+        return scheduler
+
+    def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:
+        load = LoadTracker(self.store.raw)
+        sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
+        supervisor.start("load", load.run)
+        supervisor.start("sleep", sleep.run)
+        supervisor.start("autoscaler", Autoscaler(self.store, self.desired, self.hosts, load).run)
+        supervisor.start("alias domains", AliasDomains(self.store.raw, self._settings.domain).run)
+        supervisor.start("certificates", CertificateManager(self.store.raw, self.desired).run)
+        supervisor.start("acme", lambda: manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)))
+
+    def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
+        supervisor.start("network", NetworkPolicyPublisher(self.store, self.desired, self.hosts).run)
+        supervisor.start("cron", Cron(self.store, self.desired, self.hosts, self.jobs).run)
+        supervisor.start("resources", ResourceManager(self.store, self.desired, self.hosts, self.jobs).run)
+        supervisor.start("backups", VolumeBackupManager(self.store, self.desired, self.hosts).run)
+
+    def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:
+        monitor = ProblemMonitor(self.store, self.desired, self.hosts, self._settings.controller_id)
+        supervisor.start("problem monitor", monitor.run)
+        supervisor.start("alerts", AlertDispatcher(self.backend.alert_channels, monitor.debouncer).run)
+        supervisor.start("log drains", lambda: log_drains.report_failures(self.store, self.hosts))
+        supervisor.start("webhook deliveries", self._deliveries.run)
+        if self._missing_blobs:
+            supervisor.start("missing blobs", self._missing_blobs.run)
 
 
 async def serve(settings: ControllerSettings) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, Unavailable
 
 
 class ServiceNotFound(NotFound):
@@ -23,3 +23,15 @@ class TransactionFailed(Conflict):
     """A comparison in the transaction failed, usually because of a concurrent write."""
 
     code = "transaction_failed"
+
+
+class RecordUnreadable(Internal):
+    """A record exists but cannot be decoded. `detail["key"]` is its key. Never treat the record as absent."""
+
+    code = "record_unreadable"
+
+
+class NotSynced(Unavailable):
+    """An informer has not loaded its table, so it cannot say which records exist."""
+
+    code = "not_synced"

@@ -13,10 +13,10 @@ from contextlib import aclosing, suppress
 
 from controller.resources.store_keys import APPLIANCE_DATA_PREFIX
 from controller.scheduler.hosts import HostTracker
-from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
 from controller.types import ChangeNotice
 from discovery.client import Store
+from discovery.kit.notifier import ChangeNotifier
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import NODES_PREFIX, PROBLEMS_PREFIX, SAMPLE_INTERVAL_S

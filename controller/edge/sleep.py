@@ -25,12 +25,12 @@ from controller.scheduler.backoff import CrashHistory
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker
-from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
 from controller.state.ownership import linked_app_ids
 from controller.state.store import ControllerStore, encode, event_put
 from controller.types import is_web
 from discovery.client import Services, compare_exists, compare_missing, compare_revision, compare_value
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

@@ -32,10 +32,10 @@ from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import UNKNOWN_HOST_TIMEOUT_S
-from controller.scheduler.notifier import ChangeNotifier
 from controller.state.store import ControllerStore
 from controller.types import BucketAccess
 from discovery.client import compare_value
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Delete
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

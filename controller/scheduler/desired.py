@@ -15,10 +15,10 @@ import msgspec
 from msgspec.json import Decoder
 
 from controller.scheduler.diff import JobGroup
-from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace, ownership
 from controller.types import App, AutoscaleRule, DeletedApp, Deployment, Formation, Schedule, is_web
 from discovery.client import Store
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import WatchEvent
 from discovery.wire.errors import ServiceError
 from hostd.types import VolumeRecord

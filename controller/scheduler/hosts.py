@@ -15,12 +15,12 @@ from typing import NamedTuple
 
 from controller.errors import AppJobNotFound
 from controller.scheduler.diff import JobGroup, ObservedJob
-from controller.scheduler.notifier import ChangeNotifier
 from controller.scheduler.observed import Fleet, HostInfo, Workload, claim_of, workload_of
 from controller.scheduler.translate import ORIGIN_BOOTSTRAP, TargetHost, state_of, target_host_of
 from controller.state.leader import fencing_token
 from controller.types import NodeState
 from discovery.client import Services
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError

@@ -10,8 +10,8 @@ import msgspec
 from msgspec.json import Decoder
 from msgspec.structs import replace
 
-from controller.scheduler.notifier import ChangeNotifier
 from discovery.client import Store
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import WatchEvent
 from router import client
 from router.types import AcmeResult, AcmeSettings, AcmeStatus, CertificateRecord, EdgeSettings, Route

@@ -16,8 +16,8 @@ from typing import ClassVar, NoReturn
 
 from controller.errors import EngineFailed
 from controller.resources.types import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
-from controller.scheduler.notifier import ChangeNotifier
 from discovery.client import Store
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Compare
 from discovery.wire.errors import Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB

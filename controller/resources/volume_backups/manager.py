@@ -38,10 +38,10 @@ from controller.resources.volume_backups.types import (
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker
-from controller.scheduler.notifier import ChangeNotifier
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode, event_put
 from discovery.client import compare_exists, compare_revision, compare_value
+from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError

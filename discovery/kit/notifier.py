@@ -19,11 +19,11 @@ class ChangeNotifier:
         self._event.set()
         self._event = asyncio.Event()
 
-    async def wait(self, version: int, timeout_s: float) -> bool:
+    async def wait(self, version: int, timeout_s: float | None) -> bool:
         """Wait until the version differs from `version`. Return `False` on timeout."""
         return await self.wait_until(lambda: self.version != version, timeout_s)
 
-    async def wait_until(self, predicate: Callable[[], bool], timeout_s: float) -> bool:
+    async def wait_until(self, predicate: Callable[[], bool], timeout_s: float | None) -> bool:
         """Wait until `predicate` is true, checking after every notification. Return `False` on timeout."""
         try:
             async with asyncio.timeout(timeout_s):
