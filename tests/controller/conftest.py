@@ -23,6 +23,7 @@ from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery, memory_discovery
+from tests.support.task_faults import forbid_task_bugs
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
@@ -51,6 +52,12 @@ async def run_signer_in_process(request: dict[str, Any], into: type[T]) -> T:
 @pytest.fixture(autouse=True)
 def signer_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_ca, "_run_signer", run_signer_in_process)
+
+
+@pytest.fixture(autouse=True)
+def task_bugs() -> Iterator[list[BaseException]]:
+    with forbid_task_bugs() as bugs:
+        yield bugs
 
 
 @pytest.fixture

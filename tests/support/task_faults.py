@@ -10,6 +10,7 @@ import pytest
 
 from discovery.kit.health import TaskHealth
 from discovery.kit.notifier import ChangeNotifier
+from discovery.wire.errors import ServiceError
 
 
 class InjectedFault(Exception):
@@ -52,3 +53,25 @@ def task_faults() -> Iterator[TaskFaults]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TaskHealth, "attempt", intercept)
         yield faults
+
+
+@contextmanager
+def forbid_task_bugs() -> Iterator[list[BaseException]]:
+    """Raise the unexpected exceptions of supervised tasks when the block ends, since a supervisor only logs them.
+
+    A `ServiceError` or an `InjectedFault` is expected. A test that provokes another one clears the yielded list.
+    """
+    bugs: list[BaseException] = []
+    record_failure = TaskHealth.record_failure
+
+    def intercept(health: TaskHealth, task: str, key: str, error: BaseException) -> int:
+        _, unexpected = BaseExceptionGroup(f"{task} {key}", [error]).split((ServiceError, InjectedFault))
+        if unexpected is not None:
+            bugs.append(unexpected)
+        return record_failure(health, task, key, error)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TaskHealth, "record_failure", intercept)
+        yield bugs
+    if bugs:
+        raise BaseExceptionGroup(f"supervised tasks raised {len(bugs)} unexpected exceptions", bugs[:3])
