@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from controller.errors import InvalidName
-from hostd.types import ImageDefaults, LayerRef, Port, Resources, SecretFile, StrictStruct, VolumeMount
+from hostd.types import ImageDefaults, LayerRef, Port, Resources, SecretFile, VolumeMount
 from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
 
 APP_NAME_LENGTH_MAX = 40
@@ -115,21 +115,21 @@ def service_name(app_name: str, type: str) -> str:
     return f"{app_name}-{type}" if type == "web" else f"{app_name}--{type}"
 
 
-class NetworkPeer(StrictStruct, frozen=True, kw_only=True, order=True):
+class NetworkPeer(msgspec.Struct, frozen=True, kw_only=True, order=True):
     """One app, or all apps of a team."""
 
     kind: Literal["app", "team"]
     name: str
 
 
-class NetworkAccess(StrictStruct, frozen=True, kw_only=True):
+class NetworkAccess(msgspec.Struct, frozen=True, kw_only=True):
     """Who can connect to an app's ports: `allowed`, and its own `team`. If that is empty, the apps without a team."""
 
     team: str
     allowed: tuple[NetworkPeer, ...]
 
 
-class NewLogDrain(StrictStruct, frozen=True, kw_only=True):
+class NewLogDrain(msgspec.Struct, frozen=True, kw_only=True):
     """A receiver of logs, at a `syslog+tls://`, `https://` or `http://` URL. `url` and `headers` are secret.
 
     If `ca_pem` is set, only that CA is trusted.
@@ -140,7 +140,7 @@ class NewLogDrain(StrictStruct, frozen=True, kw_only=True):
     ca_pem: str = ""
 
 
-class LogDrainInfo(StrictStruct, frozen=True, kw_only=True):
+class LogDrainInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A log drain without its secrets. `errors` is by node. The counts are sums over all but the `missing_nodes`."""
 
     id: str
@@ -153,7 +153,7 @@ class LogDrainInfo(StrictStruct, frozen=True, kw_only=True):
     dropped_bytes: int
 
 
-class Link(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A host name and TCP port at which an app's jobs reach either a `service` or an attached resource.
 
     `variable` identifies the resource by the variable that holds its URL.
@@ -165,7 +165,7 @@ class Link(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     variable: str = ""
 
 
-class App(StrictStruct, frozen=True, kw_only=True):
+class App(msgspec.Struct, frozen=True, kw_only=True):
     """An application.
 
     `release_id` is the current release, or empty if there is none yet. `meta["system"]` marks a system app.
@@ -199,7 +199,7 @@ class AppStatus(App, frozen=True, kw_only=True):
     host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
-class NewApp(StrictStruct, frozen=True, kw_only=True):
+class NewApp(msgspec.Struct, frozen=True, kw_only=True):
     """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
 
     name: str = ""
@@ -209,13 +209,13 @@ class NewApp(StrictStruct, frozen=True, kw_only=True):
     """A team's name. The default is no team if the caller may deploy to the whole cluster, or else the only choice."""
 
 
-class NewReviewApp(StrictStruct, frozen=True, kw_only=True):
+class NewReviewApp(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
     branch: str
 
 
-class AppSetup(StrictStruct, frozen=True, kw_only=True):
+class AppSetup(msgspec.Struct, frozen=True, kw_only=True):
     """A request to set up an app before its first deploy, as its app.json describes.
 
     `defaults` are values of variables, `generated` are the names of random secrets, and `required` has the description
@@ -238,7 +238,7 @@ class AppSetupResult(msgspec.Struct, frozen=True, kw_only=True):
     is_postdeploy_done: bool = False
 
 
-class ReviewResource(StrictStruct, frozen=True, kw_only=True):
+class ReviewResource(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of a review app's resource. The fields are those of `controller.resources.types.ResourceInfo`."""
 
     name: str
@@ -247,7 +247,7 @@ class ReviewResource(StrictStruct, frozen=True, kw_only=True):
     message: str = ""
 
 
-class AppChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class AppChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An update to an app. Fields that are `None` are left unchanged."""
 
     meta: dict[str, str] | None = None
@@ -255,7 +255,7 @@ class AppChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     links: tuple[Link, ...] | None = None
 
 
-class AppDeleted(StrictStruct, frozen=True, kw_only=True):
+class AppDeleted(msgspec.Struct, frozen=True, kw_only=True):
     """The number of objects that were deleted with an app."""
 
     app_id: str
@@ -264,7 +264,7 @@ class AppDeleted(StrictStruct, frozen=True, kw_only=True):
     volume_count: int = 0
 
 
-class DeletedApp(StrictStruct, frozen=True, kw_only=True):
+class DeletedApp(msgspec.Struct, frozen=True, kw_only=True):
     """An app that can be restored. `expires_in_s` counts down only while the cluster runs."""
 
     app: App
@@ -273,14 +273,14 @@ class DeletedApp(StrictStruct, frozen=True, kw_only=True):
     expires_in_s: float
 
 
-class NewAppRestore(StrictStruct, frozen=True, kw_only=True):
+class NewAppRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restore a deleted app, optionally under another name or without routes that are in use."""
 
     name: str = ""
     skips_conflicts: bool = False
 
 
-class AppRestored(StrictStruct, frozen=True, kw_only=True):
+class AppRestored(msgspec.Struct, frozen=True, kw_only=True):
     """A restored app, and the names of its former routes that other apps now use."""
 
     app: App
@@ -290,7 +290,7 @@ class AppRestored(StrictStruct, frozen=True, kw_only=True):
 NodeState = Literal["up", "down", "removed"]
 
 
-class AppVolume(StrictStruct, frozen=True, kw_only=True):
+class AppVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A volume of an app and its location. `host_id` is empty until a job first uses the volume.
 
     `problem` explains why jobs cannot use it now, and how to fix that. `error` explains why the last move failed.
@@ -306,13 +306,13 @@ class AppVolume(StrictStruct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class MoveVolume(StrictStruct, frozen=True, kw_only=True):
+class MoveVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A request to move a volume. Naming its current node cancels a move in progress."""
 
     host_id: str
 
 
-class NewArtifact(StrictStruct, frozen=True, kw_only=True):
+class NewArtifact(msgspec.Struct, frozen=True, kw_only=True):
     """A request to register an image or a slug.
 
     `layers` are ordered from bottom to top. Setting `id` makes the request idempotent.
@@ -331,7 +331,7 @@ class Artifact(NewArtifact, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class ProcessType(StrictStruct, frozen=True, kw_only=True):
+class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of one process type of a release. Most fields mirror `hostd.types.JobSpec`.
 
     Only system apps may set `grants` and `store_prefixes`. A grant gives access to a host interface: `discovery`,
@@ -380,7 +380,7 @@ def common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
     return tuple(volume for volume in first if all(volume in volumes for volumes in others))
 
 
-class NewRelease(StrictStruct, frozen=True, kw_only=True):
+class NewRelease(msgspec.Struct, frozen=True, kw_only=True):
     """A request to create a release: an immutable set of artifacts, environment variables and process types.
 
     `artifact_ids` are ordered from bottom to top. Setting `id` makes the request idempotent.
@@ -419,7 +419,7 @@ def initial_counts(release: NewRelease, base: NewRelease | None) -> dict[str, in
     return {type: count for type, count in counts.items() if count and type not in deployed_types}
 
 
-class ReleaseRef(StrictStruct, frozen=True, kw_only=True):
+class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
     """A reference to the release that should become current.
 
     If `base_id` is set, the request succeeds only while that release is current. An empty `base_id` requires that the
@@ -430,7 +430,7 @@ class ReleaseRef(StrictStruct, frozen=True, kw_only=True):
     base_id: str | msgspec.UnsetType = msgspec.UNSET
 
 
-class Formation(StrictStruct, frozen=True, kw_only=True):
+class Formation(msgspec.Struct, frozen=True, kw_only=True):
     """The desired number of jobs for each process type of a release."""
 
     app_id: str
@@ -439,14 +439,14 @@ class Formation(StrictStruct, frozen=True, kw_only=True):
     updated_at: float = 0
 
 
-class Scale(StrictStruct, frozen=True, kw_only=True):
+class Scale(msgspec.Struct, frozen=True, kw_only=True):
     """A request to scale. Omitted process types keep their counts. An empty `release_id` means the current release."""
 
     processes: dict[str, int]
     release_id: str = ""
 
 
-class NewAutoscaleRule(StrictStruct, frozen=True, kw_only=True):
+class NewAutoscaleRule(msgspec.Struct, frozen=True, kw_only=True):
     """A request to autoscale a process type between two counts.
 
     `target` is the desired load per job. For `cpu`, it is a percentage of one core, or of the job's CPU quota if that
@@ -472,7 +472,7 @@ class AutoscaleRule(NewAutoscaleRule, frozen=True, kw_only=True):
         return f"{load:.0f}% CPU" if self.metric == "cpu" else f"{round(load, 1):g} concurrent requests"
 
 
-class AutoscaleChange(StrictStruct, frozen=True, kw_only=True):
+class AutoscaleChange(msgspec.Struct, frozen=True, kw_only=True):
     """A change that autoscaling made. It is the data of an event of kind `autoscale`."""
 
     old_count: int
@@ -481,7 +481,7 @@ class AutoscaleChange(StrictStruct, frozen=True, kw_only=True):
     changed_at: float
 
 
-class AutoscaleStatus(StrictStruct, frozen=True, kw_only=True):
+class AutoscaleStatus(msgspec.Struct, frozen=True, kw_only=True):
     """A rule and its effect. `load_per_job` is `None` if it cannot be measured. `changes` are newest first.
 
     `pause_reason` explains why the rule is not being applied, and `wait_reason` why jobs cannot be placed.
@@ -498,7 +498,7 @@ class AutoscaleStatus(StrictStruct, frozen=True, kw_only=True):
 JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
 
 
-class AppJob(StrictStruct, frozen=True, kw_only=True):
+class AppJob(msgspec.Struct, frozen=True, kw_only=True):
     """The last observed state of a job of an app. `type` is empty for a one-off job.
 
     `up` means that the job is running and passes its health check, if it has one. `down` means that it was stopped on
@@ -523,7 +523,7 @@ class AppJob(StrictStruct, frozen=True, kw_only=True):
     """See `hostd.types.Job`."""
 
 
-class NewJob(StrictStruct, frozen=True, kw_only=True):
+class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request to run a one-off job.
 
     An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
@@ -556,7 +556,7 @@ class NewJob(StrictStruct, frozen=True, kw_only=True):
 SCHEDULE_RUN_TIMEOUT_S = 86400.0
 
 
-class NewSchedule(StrictStruct, frozen=True, kw_only=True):
+class NewSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """A request to schedule a command. `cron_expression` follows crontab(5). `time_zone` is an IANA name."""
 
     name: str
@@ -566,7 +566,7 @@ class NewSchedule(StrictStruct, frozen=True, kw_only=True):
     timeout_s: float = SCHEDULE_RUN_TIMEOUT_S
 
 
-class ScheduleRun(StrictStruct, frozen=True, kw_only=True):
+class ScheduleRun(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of one scheduled run. `reason` explains why it failed or was missed."""
 
     due_at: float
@@ -593,26 +593,26 @@ class Schedule(NewSchedule, frozen=True, kw_only=True):
 DeploymentStatus = Literal["pending", "running", "complete", "failed"]
 
 
-class NewRestart(StrictStruct, frozen=True, kw_only=True):
+class NewRestart(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restart jobs. `target` is a process type, a job ID, or empty for all process types."""
 
     target: str = ""
 
 
-class RestartPlan(StrictStruct, frozen=True, kw_only=True):
+class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The jobs that a restart replaces, and the other jobs of the same process type."""
 
     job_ids: tuple[str, ...]
     kept_job_ids: tuple[str, ...] = ()
 
 
-class AppRename(StrictStruct, frozen=True, kw_only=True):
+class AppRename(msgspec.Struct, frozen=True, kw_only=True):
     """A request to rename an app."""
 
     name: str
 
 
-class RenamePlan(StrictStruct, frozen=True, kw_only=True):
+class RenamePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The two names of a rename. At its end, `stale_apps` names the linking apps that could not be restarted."""
 
     old_name: str
@@ -620,7 +620,7 @@ class RenamePlan(StrictStruct, frozen=True, kw_only=True):
     stale_apps: tuple[str, ...] = ()
 
 
-class Deployment(StrictStruct, frozen=True, kw_only=True):
+class Deployment(msgspec.Struct, frozen=True, kw_only=True):
     """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
 
     `processes` are the target counts of the new release. `old_processes` are the counts that a rollback restores.
@@ -650,7 +650,7 @@ class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
     processes: dict[str, int] = {}
 
 
-class DeploymentEvent(StrictStruct, frozen=True, kw_only=True):
+class DeploymentEvent(msgspec.Struct, frozen=True, kw_only=True):
     """One step of a deployment. The last event has the status `complete` or `failed`."""
 
     deployment_id: str
@@ -683,7 +683,7 @@ class GitAccess(msgspec.Struct, kw_only=True):
     error: str = ""
 
 
-class UploadInfo(StrictStruct, frozen=True, kw_only=True):
+class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The client's description of an uploaded archive. `digest` lets the client recognize unchanged files later."""
 
     commit: Annotated[str, msgspec.Meta(pattern=COMMIT_PATTERN)] = ""
@@ -693,7 +693,7 @@ class UploadInfo(StrictStruct, frozen=True, kw_only=True):
     """A release that is not current yet, whose configuration is deployed together with the code."""
 
 
-class GitBranch(StrictStruct, frozen=True, kw_only=True):
+class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
     """A branch of a repository with an HTTP or HTTPS URL. A private one needs `token`: `TOKEN` or `USER:TOKEN`."""
 
     url: str
@@ -701,7 +701,7 @@ class GitBranch(StrictStruct, frozen=True, kw_only=True):
     token: str = ""
 
 
-class NewBuild(StrictStruct, frozen=True, kw_only=True):
+class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
     """A request to deploy either an image or the latest commit of a branch, unless that commit is `skip_commit`."""
 
     image_reference: str = ""
@@ -727,7 +727,7 @@ class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     outcome: BuildOutcome | None = None
 
 
-class NewRoute(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to add a route. `router.types.Route` describes the fields.
 
     For a TCP or UDP route, the `port` 0 selects a free port. An empty `service` means `APP-web`. `basic_auth` maps user
@@ -753,7 +753,7 @@ class NewRoute(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     tls_mode: TlsMode = "off"
 
 
-class RouteChange(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key.
 
     `basic_auth` is merged into the route's logins: a password adds or replaces that user, and `None` removes the user.
@@ -820,7 +820,7 @@ class AppProbe(msgspec.Struct, frozen=True, kw_only=True):
         return f"{reason} at {self.url.url}" if reason and self.url else reason
 
 
-class NewCertificate(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class NewCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to serve a PEM chain for `names`, or by default for every eligible name that it covers.
 
     Without a `private_key`, the key must be part of `certificate`, or be that of the certificate being replaced.
@@ -831,7 +831,7 @@ class NewCertificate(StrictStruct, frozen=True, kw_only=True, omit_defaults=True
     names: tuple[str, ...] = ()
 
 
-class CertificateInfo(StrictStruct, frozen=True, kw_only=True):
+class CertificateInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The certificate that is served for a host name. `source` is empty if there is none yet.
 
     `app` is the name of the app that routes it. `certificate_name` differs from `name` if a wildcard covers it.
@@ -849,14 +849,14 @@ class CertificateInfo(StrictStruct, frozen=True, kw_only=True):
     renew_at: float = 0
 
 
-class CaCertificate(StrictStruct, frozen=True, kw_only=True):
+class CaCertificate(msgspec.Struct, frozen=True, kw_only=True):
     """The common name and the PEM certificate of the cluster CA."""
 
     name: str
     certificate: str
 
 
-class Maintenance(StrictStruct, frozen=True, kw_only=True):
+class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
 
     is_enabled: bool
@@ -866,7 +866,7 @@ DEFAULT_SLEEP_AFTER_S = 900.0
 SLEEP_AFTER_MAX_S = 30 * 86400.0
 
 
-class SleepSettings(StrictStruct, frozen=True, kw_only=True):
+class SleepSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The time without a request after which an app's web processes are stopped. 0 disables sleep."""
 
     after_s: float
@@ -879,7 +879,7 @@ class SleepStatus(SleepSettings, frozen=True, kw_only=True):
     obstacle: str = ""
 
 
-class AccessLogSetting(StrictStruct, frozen=True, kw_only=True):
+class AccessLogSetting(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the routers log an app's HTTP requests."""
 
     is_enabled: bool
@@ -890,7 +890,7 @@ DEFAULT_REGISTRY = "docker.io"
 REGISTRY_LOGIN_TIMEOUT_S = 120.0
 
 
-class ImageRegistry(StrictStruct, frozen=True, kw_only=True):
+class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's settings for the registry at `host` (`HOST[:PORT]`), without its password.
 
     `mirror` (`HOST[:PORT][/PREFIX]`) is tried first, with the settings of its own host. `is_insecure` allows plain HTTP
@@ -904,7 +904,7 @@ class ImageRegistry(StrictStruct, frozen=True, kw_only=True):
     ca_pem: str = ""
 
 
-class RegistryChange(StrictStruct, frozen=True, kw_only=True):
+class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
     """An update to an `ImageRegistry`. `None` leaves a field unchanged, and an empty string clears it."""
 
     username: str | None = None
@@ -914,7 +914,7 @@ class RegistryChange(StrictStruct, frozen=True, kw_only=True):
     ca_pem: str | None = None
 
 
-class SshKey(StrictStruct, frozen=True, kw_only=True):
+class SshKey(msgspec.Struct, frozen=True, kw_only=True):
     """An SSH public key that may push and clone.
 
     `fingerprint` is the MD5 fingerprint in colon-separated hex, and `sha256` is OpenSSH's SHA256 fingerprint. `apps`
@@ -938,7 +938,7 @@ class GitPermissions(msgspec.Struct, frozen=True, kw_only=True):
     can_push: bool
 
 
-class NewSshKey(StrictStruct, frozen=True, kw_only=True):
+class NewSshKey(msgspec.Struct, frozen=True, kw_only=True):
     """A request to register an SSH key. `apps` are app names or IDs. If it is empty, the key may access all apps."""
 
     public_key: str
@@ -955,7 +955,7 @@ class ChangeNotice(msgspec.Struct, frozen=True, kw_only=True):
     topic: str
 
 
-class Event(StrictStruct, frozen=True, kw_only=True):
+class Event(msgspec.Struct, frozen=True, kw_only=True):
     """A change to an app, release, deployment, formation, job, schedule, scheduled run, route or SSH key.
 
     `kind` names the type of object, with the suffix `_deleted` for a deletion. IDs increase but are not consecutive. In
@@ -970,7 +970,7 @@ class Event(StrictStruct, frozen=True, kw_only=True):
     data: dict[str, Any] = {}
 
 
-class ClusterInfo(StrictStruct, frozen=True, kw_only=True):
+class ClusterInfo(msgspec.Struct, frozen=True, kw_only=True):
     """General information about a cluster."""
 
     version: str
@@ -985,13 +985,13 @@ class ClusterInfo(StrictStruct, frozen=True, kw_only=True):
     """git-receive's public keys, each as `TYPE BASE64`."""
 
 
-class DashboardInfo(StrictStruct, frozen=True, kw_only=True):
+class DashboardInfo(msgspec.Struct, frozen=True, kw_only=True):
     """Where the dashboard is served. Each origin is `https://HOST`, and the first is the one for links."""
 
     origins: tuple[str, ...]
 
 
-class BucketAccess(StrictStruct, frozen=True, kw_only=True):
+class BucketAccess(msgspec.Struct, frozen=True, kw_only=True):
     """The location of an S3-compatible blob bucket, and the credentials for it.
 
     `url` is `https://HOST/BUCKET` or `https://BUCKET.HOST`. `prefix` is this cluster's key prefix in the bucket.

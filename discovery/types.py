@@ -25,7 +25,7 @@ class WatchEvent(msgspec.Struct, frozen=True, kw_only=True):
     is_current: bool = False
 
 
-class Instance(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Instance(msgspec.Struct, frozen=True, kw_only=True):
     """An endpoint of a service. `host:port` must be reachable from every node in the cluster."""
 
     id: str
@@ -53,21 +53,21 @@ class InstanceEvent(msgspec.Struct, frozen=True, kw_only=True):
     instance: Instance | None = None
 
 
-class ServiceMeta(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ServiceMeta(msgspec.Struct, frozen=True, kw_only=True):
     """User-defined metadata of a service. To write it, `index` must be the current index, or 0 to create it."""
 
     data: dict[str, str] = {}
     index: int = 0
 
 
-class Service(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Service(msgspec.Struct, frozen=True, kw_only=True):
     """A named set of instances. `leader_type` is `oldest` (by creation) or `manual`."""
 
     name: str = ""
     leader_type: str = "oldest"
 
 
-class LeaderChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LeaderChoice(msgspec.Struct, frozen=True, kw_only=True):
     """The instance to set as the leader of a service whose leader type is `manual`."""
 
     id: str

@@ -19,6 +19,7 @@ import msgspec
 
 from discovery.types import StoreMember
 from discovery.wire.errors import ErrorBody, Invalid
+from discovery.wire.fields import DECODE_ERRORS, decode_strict
 
 JobId = NewType("JobId", str)
 
@@ -99,11 +100,7 @@ def parse_job_id(text: str) -> JobId:
     return JobId(text)
 
 
-class StrictStruct(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Base class of external input. Decoding rejects unknown fields."""
-
-
-class HealthCheck(StrictStruct, frozen=True, kw_only=True):
+class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     """The health check of a port.
 
     The kinds are:
@@ -148,7 +145,7 @@ class HealthCheck(StrictStruct, frozen=True, kw_only=True):
         return 30.0 if self.start_timeout_s is msgspec.UNSET else self.start_timeout_s
 
 
-class ExecSpec(StrictStruct, frozen=True, kw_only=True):
+class ExecSpec(msgspec.Struct, frozen=True, kw_only=True):
     """An additional command to run inside a running job. Empty fields default to the job's spec.
 
     `env` is merged over the job's environment. `user` may be a name from the job's image. `has_tty` allocates a
@@ -173,7 +170,7 @@ class ExecStarted(msgspec.Struct, frozen=True, kw_only=True):
     pid: int
 
 
-class Port(StrictStruct, frozen=True, kw_only=True):
+class Port(msgspec.Struct, frozen=True, kw_only=True):
     """A port that the job listens on, published as `host_ip:number`.
 
     The program listens on `number`, or on `target` if that is not 0. A `target` slows down the start. The port to
@@ -197,7 +194,7 @@ class Port(StrictStruct, frozen=True, kw_only=True):
     target: int = 0
 
 
-class JobLink(StrictStruct, frozen=True, kw_only=True):
+class JobLink(msgspec.Struct, frozen=True, kw_only=True):
     """A host name and TCP port at which a job reaches another service.
 
     Connections go to a random instance of `service`. Without a service, they go to `internal_port` of
@@ -257,7 +254,7 @@ def link_addresses(links: Sequence[JobLink]) -> dict[str, IPv4Address]:
     return dict(zip(sorted({link.hostname for link in links}), _LINK_NETWORK.hosts(), strict=False))
 
 
-class LayerRef(StrictStruct, frozen=True, kw_only=True):
+class LayerRef(msgspec.Struct, frozen=True, kw_only=True):
     """A reference to an image layer.
 
     `url` is `http://HOST:PORT/PATH` or `http[s]://SERVICE.discoverd/PATH`, and is resolved at download time. It may be
@@ -272,7 +269,7 @@ class LayerRef(StrictStruct, frozen=True, kw_only=True):
     unpacked_max_bytes: int = 0
 
 
-class ImageDefaults(StrictStruct, frozen=True, kw_only=True):
+class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
     """The defaults that an image sets for its jobs, from its OCI configuration."""
 
     entrypoint: tuple[str, ...] = ()
@@ -311,7 +308,7 @@ class ImageDefaults(StrictStruct, frozen=True, kw_only=True):
         return tuple(path for path in paths if path != "/" and not f"{path}/".startswith(mount_prefixes))
 
 
-class HostImage(StrictStruct, frozen=True, kw_only=True):
+class HostImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image in the host's store. `layers` start with the lowest. `reference` is empty unless it was pulled."""
 
     name: str
@@ -321,7 +318,7 @@ class HostImage(StrictStruct, frozen=True, kw_only=True):
     reference: str = ""
 
 
-class ImageUser(StrictStruct, frozen=True, kw_only=True):
+class ImageUser(msgspec.Struct, frozen=True, kw_only=True):
     """A user as resolved from an image's /etc/passwd and /etc/group.
 
     `groups` are the supplementary groups. `home` may be empty.
@@ -338,14 +335,14 @@ class ImageUser(StrictStruct, frozen=True, kw_only=True):
         return ",".join(map(str, (f"{self.uid}:{self.gid}", *self.groups)))
 
 
-class PruneResult(StrictStruct, frozen=True, kw_only=True):
+class PruneResult(msgspec.Struct, frozen=True, kw_only=True):
     """The result of `hostd image prune`: bytes of blobs and partial downloads, and the number of unpacked layers."""
 
     freed_bytes: int
     layer_count: int
 
 
-class VolumeMount(StrictStruct, frozen=True, kw_only=True):
+class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
     """A mount of a named, persistent directory on this host. It is created on first use and outlives the job.
 
     `size_bytes` limits the volume's size. An existing, smaller volume grows if no job has it mounted. With 0, a new
@@ -364,7 +361,7 @@ class VolumeMount(StrictStruct, frozen=True, kw_only=True):
     size_bytes: int = 0
 
 
-class BindMount(StrictStruct, frozen=True, kw_only=True):
+class BindMount(msgspec.Struct, frozen=True, kw_only=True):
     """A host path mounted into the job. This is privileged and reserved for the platform's own jobs."""
 
     source: str
@@ -393,7 +390,7 @@ def check_mounts(volumes: Sequence[VolumeMount], bind_mounts: Sequence[BindMount
             )
 
 
-class SecretFile(StrictStruct, frozen=True, kw_only=True):
+class SecretFile(msgspec.Struct, frozen=True, kw_only=True):
     """A read-only file in the job. Its content is never written to disk, except in hostd's own database.
 
     `path` is absolute, or relative to `/run/secrets`. Set either `content` (text) or `content_base64`. The API never
@@ -416,7 +413,7 @@ def redact_secrets(secrets: tuple[SecretFile, ...]) -> tuple[SecretFile, ...]:
     return tuple(msgspec.structs.replace(secret, content="", content_base64="") for secret in secrets)
 
 
-class Resources(StrictStruct, frozen=True, kw_only=True):
+class Resources(msgspec.Struct, frozen=True, kw_only=True):
     """The resource limits of a job.
 
     `cpu_weight` is a weight, where 1000 is one full share. `cpu_quota_millicores` is a hard limit, or 0 for none. A job
@@ -464,7 +461,7 @@ def _out_of_range(resource: str, value: int, allowed: str) -> Invalid:
     return Invalid(f"{field}: {amount} is outside the allowed range of {allowed}", field=field)
 
 
-class JobSpec(StrictStruct, frozen=True, kw_only=True):
+class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The desired state of one job.
 
     Attributes:
@@ -786,7 +783,7 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, text=f"{self.text[:-excess]} [{excess} more characters in `flynn log`]")
 
 
-class LogSearch(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class LogSearch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A page of the lines that contain `text`, ignoring case. Empty fields match every line.
 
     With `since` (inclusive), the page has the oldest `limit` matches, and otherwise the newest. `before` is exclusive.
@@ -803,8 +800,8 @@ class LogSearch(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     def from_json(cls, text: str) -> LogSearch:
         """Decode a search. Raises `Invalid`."""
         try:
-            return msgspec.json.decode(text, type=cls)
-        except msgspec.MsgspecError as error:
+            return decode_strict(text, cls)
+        except DECODE_ERRORS as error:
             raise Invalid(f"invalid log search: {error}") from None
 
     def to_json(self) -> str:
@@ -827,7 +824,7 @@ class LogSearch(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
         return lines[: self.limit] if self.since else lines[-self.limit :]
 
 
-class SignalRequest(StrictStruct, frozen=True, kw_only=True):
+class SignalRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A signal to send to a job, 1 to 64."""
 
     number: int
@@ -1027,7 +1024,7 @@ class ClusterReport(msgspec.Struct, frozen=True, kw_only=True):
         return next((report.store for report in (self.local_report, *self.reports.values()) if report.store), None)
 
 
-class JoinTokenRequest(StrictStruct, frozen=True, kw_only=True):
+class JoinTokenRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a `JoinToken` that is valid for `ttl_s` seconds."""
 
     ttl_s: int = msgspec.field(name="valid_s", default=3600)
@@ -1043,7 +1040,7 @@ class JoinToken(msgspec.Struct, frozen=True, kw_only=True):
     """The shell command that uses the token. Older daemons omit it."""
 
 
-class NewCa(StrictStruct, frozen=True, kw_only=True):
+class NewCa(msgspec.Struct, frozen=True, kw_only=True):
     """The CA that replaces the cluster's current CA. All fields are PEM.
 
     `probe_certificate` is a certificate with its key from the CA that is being replaced, to verify that nodes
@@ -1055,7 +1052,7 @@ class NewCa(StrictStruct, frozen=True, kw_only=True):
     probe_certificate: str = ""
 
 
-class JoinRequest(StrictStruct, frozen=True, kw_only=True):
+class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A host's request to join the cluster, with its preferred name and its mesh parameters.
 
     `secret` is random and known only to this host. A repeated request must have the same one. `previous_uuid` is the
@@ -1139,14 +1136,14 @@ def parse_volume_name(text: str) -> VolumeName | None:
     return VolumeName(*match.groups("")) if match else None
 
 
-class VolumeMove(StrictStruct, frozen=True, kw_only=True):
+class VolumeMove(msgspec.Struct, frozen=True, kw_only=True):
     """A move in progress: the target host, and the ID that the volume will have there."""
 
     host_id: str
     id: str
 
 
-class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
+class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The identity and location of an app's volume. The controller writes it, and `hostd remove` reads it.
 
     `state` is `new` until a host has durably created the volume, and no job mounts it before that. It is `missing`
@@ -1185,7 +1182,7 @@ class VolumeRecord(StrictStruct, frozen=True, kw_only=True):
         return self.state != "new" and self.name != BUILD_CACHE_VOLUME
 
 
-class VolumeSource(StrictStruct, frozen=True, kw_only=True):
+class VolumeSource(msgspec.Struct, frozen=True, kw_only=True):
     """A volume on another node."""
 
     host_id: str

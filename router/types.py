@@ -17,14 +17,14 @@ AcmeErrorKind = Literal["", "precheck", "unavailable", "refused"]
 """The name is not ready for an order, a CA or DNS server did not work, or a CA rejected the order."""
 
 
-class BasicAuthUser(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class BasicAuthUser(msgspec.Struct, frozen=True, kw_only=True):
     """A login for HTTP basic authentication (RFC 7617). `digest` is the result of `router.client.basic_auth_digest`."""
 
     username: str
     digest: str
 
 
-class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Route(msgspec.Struct, frozen=True, kw_only=True):
     """A route to a service. `owner` is the ID of the app that it belongs to.
 
     An `http` route has a `domain`, which may be a wildcard such as `*.example.com`, and a `path` that starts and ends
@@ -81,7 +81,7 @@ class Route(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
         return f"{self.certificate.strip()}\n{self.private_key.strip()}\n"
 
 
-class RouteStatus(Route, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class RouteStatus(Route, frozen=True, kw_only=True):
     """A route and its status. `problem` explains why a router cannot serve it as configured."""
 
     problem: str = ""

@@ -6,8 +6,6 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from hostd.types import StrictStruct
-
 ProblemSeverity = Literal["critical", "warning"]
 
 
@@ -41,7 +39,7 @@ class Alert(msgspec.Struct, frozen=True, kw_only=True):
     is_delivered: bool = False
 
 
-class NewAlertChannel(StrictStruct, frozen=True, kw_only=True):
+class NewAlertChannel(msgspec.Struct, frozen=True, kw_only=True):
     """A request to add a channel.
 
     `url` is `https://...` or `http://...` for a webhook. For e-mail it is `smtp://HOST[:587]` (STARTTLS),
@@ -70,7 +68,7 @@ class AlertChannel(NewAlertChannel, frozen=True, kw_only=True):
     signing_secret: str = ""
 
 
-class AlertChannelInfo(StrictStruct, frozen=True, kw_only=True):
+class AlertChannelInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A channel as clients see it. `signing_secret` is set only in the response to the request that adds it.
 
     `error` describes the last delivery if it failed, and `pending_count` is the number of undelivered messages.
@@ -84,7 +82,7 @@ class AlertChannelInfo(StrictStruct, frozen=True, kw_only=True):
     signing_secret: str = ""
 
 
-class SendRequest(StrictStruct, frozen=True, kw_only=True):
+class SendRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The input of one delivery attempt. `cluster` is the cluster's domain. `dashboard_url` may be empty."""
 
     channel: AlertChannel
@@ -93,14 +91,14 @@ class SendRequest(StrictStruct, frozen=True, kw_only=True):
     dashboard_url: str = ""
 
 
-class SendResult(StrictStruct, frozen=True):
+class SendResult(msgspec.Struct, frozen=True):
     """The result of one attempt. A message that only some recipients accepted is delivered, and has an `error`."""
 
     is_delivered: bool
     error: str = ""
 
 
-class NodeJob(StrictStruct, frozen=True, kw_only=True):
+class NodeJob(msgspec.Struct, frozen=True, kw_only=True):
     """An active job. `pin_reason` explains why it would stay on a draining node, and is empty if it would move."""
 
     id: str
@@ -143,7 +141,7 @@ class NodeList(msgspec.Struct, frozen=True, kw_only=True):
     fault_tolerance: str = "The nodes have not been checked yet."
 
 
-class JoinCommand(StrictStruct, frozen=True, kw_only=True):
+class JoinCommand(msgspec.Struct, frozen=True, kw_only=True):
     """A shell command that joins one machine to the cluster. It is equivalent to root on every node."""
 
     command: str

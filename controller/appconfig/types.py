@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from typing import Literal
 
+import msgspec
+
 from controller.resources.volume_backups.types import NewVolumeBackupPolicy
 from controller.types import Link, NewAutoscaleRule, NewRoute, NewSchedule, Release
-from hostd.types import Port, Resources, SecretFile, StrictStruct, VolumeMount
+from hostd.types import Port, Resources, SecretFile, VolumeMount
 
 NO_RELEASE = Release(artifact_ids=(), app_id="", number=0)
 """The settings of an app that has no release."""
@@ -14,14 +16,14 @@ PRUNABLE_SECTIONS = ("env", "processes", "routes", "links", "cron")
 """The sections whose entries can be removed without losing data."""
 
 
-class SourceConfig(StrictStruct, frozen=True, kw_only=True):
+class SourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The code of an app: either an image reference, or a directory to build."""
 
     image: str = ""
     directory: str = ""
 
 
-class ProcessConfig(StrictStruct, frozen=True, kw_only=True):
+class ProcessConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A process type. `controller.types.ProcessType` describes most fields, and calls the limits `resources`.
 
     Without a `count`, an existing type keeps its count and a new one gets one job. A type with a `command` or an
@@ -48,7 +50,7 @@ class ProcessConfig(StrictStruct, frozen=True, kw_only=True):
     autoscale: NewAutoscaleRule | None = None
 
 
-class ResourceConfig(StrictStruct, frozen=True, kw_only=True):
+class ResourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A database. Apps that give the same `name` share it. A limit of 0 keeps the current or the default value."""
 
     provider: str
@@ -58,7 +60,7 @@ class ResourceConfig(StrictStruct, frozen=True, kw_only=True):
     volume_bytes: int = 0
 
 
-class ReviewConfig(StrictStruct, frozen=True, kw_only=True):
+class ReviewConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of review apps: the name of their template app, and the variable of the resource they copy."""
 
     is_enabled: bool = True
@@ -66,7 +68,7 @@ class ReviewConfig(StrictStruct, frozen=True, kw_only=True):
     copy_data: str = ""
 
 
-class AppConfig(StrictStruct, frozen=True, kw_only=True):
+class AppConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The configuration of an app. A setting or a variable that is `None` keeps its current value.
 
     Attributes:
@@ -92,7 +94,7 @@ class AppConfig(StrictStruct, frozen=True, kw_only=True):
     has_access_log: bool | None = None
 
 
-class ConfigChange(StrictStruct, frozen=True, kw_only=True):
+class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     """One difference between two configurations, such as that of `processes.web.count`. It has no secret values."""
 
     action: Literal["+", "-", "~"]

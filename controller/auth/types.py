@@ -8,8 +8,6 @@ from typing import Literal
 
 import msgspec
 
-from hostd.types import StrictStruct
-
 AccessRole = Literal["viewer", "deployer", "admin"]
 ROLES: tuple[AccessRole, ...] = ("viewer", "deployer", "admin")
 """Each role includes the ones before it."""
@@ -22,7 +20,7 @@ TOKEN_TTL_MAX_S = 366 * 86400.0
 DEFAULT_TOKEN_TTLS_S: dict[TokenKind, float] = {"session": 12 * 3600.0, "cli": 30 * 86400.0, "api": 90 * 86400.0}
 
 
-class RoleChoice(StrictStruct, frozen=True, kw_only=True):
+class RoleChoice(msgspec.Struct, frozen=True, kw_only=True):
     """A role, and the separate permission to read secrets."""
 
     role: AccessRole
@@ -47,7 +45,7 @@ class GrantInfo(RoleChoice, frozen=True, kw_only=True):
         return f"{self.role} of {scope}" + (" with secrets" if self.can_read_secrets else "")
 
 
-class User(StrictStruct, frozen=True, kw_only=True):
+class User(msgspec.Struct, frozen=True, kw_only=True):
     """A person, with at most one grant for each scope."""
 
     id: str
@@ -56,7 +54,7 @@ class User(StrictStruct, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class NewUser(StrictStruct, frozen=True, kw_only=True):
+class NewUser(msgspec.Struct, frozen=True, kw_only=True):
     """A request to add a user, optionally with a first role."""
 
     name: str
@@ -72,7 +70,7 @@ class UserInfo(msgspec.Struct, frozen=True, kw_only=True):
     created_at: float
 
 
-class Team(StrictStruct, frozen=True, kw_only=True):
+class Team(msgspec.Struct, frozen=True, kw_only=True):
     """A group of apps. Its members are the users who have a grant on it."""
 
     id: str
@@ -80,19 +78,19 @@ class Team(StrictStruct, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class NewTeam(StrictStruct, frozen=True, kw_only=True):
+class NewTeam(msgspec.Struct, frozen=True, kw_only=True):
     """A request to create a team."""
 
     name: str
 
 
-class AppMove(StrictStruct, frozen=True, kw_only=True):
+class AppMove(msgspec.Struct, frozen=True, kw_only=True):
     """A request to move an app to a team, or with an empty name out of its team."""
 
     team: str
 
 
-class AccessToken(StrictStruct, frozen=True, kw_only=True):
+class AccessToken(msgspec.Struct, frozen=True, kw_only=True):
     """A stored token. It may do what both its user and its `limit` allow. The cluster key's tokens have no user."""
 
     id: str

@@ -21,7 +21,7 @@ class DiskStatus(msgspec.Struct, frozen=True, kw_only=True):
     free_bytes: int
 
 
-class NewTicket(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+class NewTicket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A ticket that grants the holder of `token` limited access for `ttl_s` seconds.
 
     Without `digests`, it permits one `method` request for a temporary blob. An upload is limited to `max_bytes`.

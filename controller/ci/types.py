@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from typing import Literal
 
+import msgspec
+
 from controller.types import GitBranch
-from hostd.types import StrictStruct
 
 DeliveryAction = Literal["none", "deploy", "review", "close"]
 DeliveryState = Literal["queued", "running", "deployed", "released", "deleted", "skipped", "ignored", "failed"]
 
 
-class Webhook(StrictStruct, frozen=True, kw_only=True):
+class Webhook(msgspec.Struct, frozen=True, kw_only=True):
     """An app's stored webhook: the branch to deploy, and the secret that authenticates the forge."""
 
     git: GitBranch
     secret: str
 
 
-class Delivery(StrictStruct, frozen=True, kw_only=True):
+class Delivery(msgspec.Struct, frozen=True, kw_only=True):
     """An authenticated request from the forge, and its result. The deliveries of an app are numbered from 1.
 
     `action` deploys `branch` to the app (`deploy`) or to its review app (`review`), or deletes that (`close`).
@@ -39,7 +40,7 @@ class Delivery(StrictStruct, frozen=True, kw_only=True):
         return self.state in ("queued", "running")
 
 
-class PullRequest(StrictStruct, frozen=True, kw_only=True):
+class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a pull request. `updated_at` is from the forge's clock, and is compared only with that clock."""
 
     number: int
@@ -48,7 +49,7 @@ class PullRequest(StrictStruct, frozen=True, kw_only=True):
     updated_at: float
 
 
-class DeliveryQueue(StrictStruct, frozen=True, kw_only=True):
+class DeliveryQueue(msgspec.Struct, frozen=True, kw_only=True):
     """An app's pending and recent deliveries, oldest first, and what is needed to recognize a replayed one.
 
     `commits` has the last commit that a delivery deployed, by the ID of the app or review app.
@@ -59,7 +60,7 @@ class DeliveryQueue(StrictStruct, frozen=True, kw_only=True):
     commits: dict[str, str] = {}
 
 
-class WebhookInfo(StrictStruct, frozen=True, kw_only=True):
+class WebhookInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A webhook as clients see it. `secret` is set only in the response to the request that configures it."""
 
     url: str
@@ -72,7 +73,7 @@ class WebhookInfo(StrictStruct, frozen=True, kw_only=True):
     deliveries: tuple[Delivery, ...] = ()
 
 
-class DeliveryLog(StrictStruct, frozen=True, kw_only=True):
+class DeliveryLog(msgspec.Struct, frozen=True, kw_only=True):
     """A delivery and the end of its build output."""
 
     delivery: Delivery

@@ -14,7 +14,6 @@ from typing import Literal
 import msgspec
 
 from controller.types import BucketAccess
-from hostd.types import StrictStruct
 
 BACKUP_PROVIDER = "backups"
 RETENTION_S = 7 * 86400.0
@@ -26,7 +25,7 @@ TASK_REQUEST_PATH = "/run/secrets/task.json"
 # Records
 
 
-class Login(StrictStruct, frozen=True):
+class Login(msgspec.Struct, frozen=True):
     """Credentials for a database. The password of a repository is an SSH private key."""
 
     username: str
@@ -36,7 +35,7 @@ class Login(StrictStruct, frozen=True):
         return f"Login({self.username!r})"
 
 
-class Database(StrictStruct, frozen=True, kw_only=True):
+class Database(msgspec.Struct, frozen=True, kw_only=True):
     """The desired state of one database in a server.
 
     `name` and the user names are generated, and consist of `a-z 0-9 _`. Apps are given the first login. A second one
@@ -55,7 +54,7 @@ def database_digest(database: Database) -> str:
     return hashlib.sha256(msgspec.json.encode(database)).hexdigest()[:32]
 
 
-class CopySource(StrictStruct, frozen=True, kw_only=True):
+class CopySource(msgspec.Struct, frozen=True, kw_only=True):
     """The data to copy into a new resource: that of `resource`, either live or from its backups.
 
     `target_at` is the time to restore to. 0 selects the newest state in the backups.
@@ -66,7 +65,7 @@ class CopySource(StrictStruct, frozen=True, kw_only=True):
     target_at: float = 0
 
 
-class Resource(StrictStruct, frozen=True, kw_only=True):
+class Resource(msgspec.Struct, frozen=True, kw_only=True):
     """A database and the apps that use it.
 
     Attributes:
@@ -98,7 +97,7 @@ class Resource(StrictStruct, frozen=True, kw_only=True):
     created_at: float = 0
 
 
-class ApplianceSecrets(StrictStruct, frozen=True, kw_only=True):
+class ApplianceSecrets(msgspec.Struct, frozen=True, kw_only=True):
     """An appliance's administrator password, self-signed TLS certificate (PEM) and SSH host key (OpenSSH formats)."""
 
     admin_password: str
@@ -111,7 +110,7 @@ class ApplianceSecrets(StrictStruct, frozen=True, kw_only=True):
         return "ApplianceSecrets()"
 
 
-class Verification(StrictStruct, frozen=True, kw_only=True):
+class Verification(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome of the last test restore. `verified_at` is the time of the last one that succeeded.
 
     `start_error` is set while the job of the next one cannot be started. The controller keeps trying.
@@ -124,7 +123,7 @@ class Verification(StrictStruct, frozen=True, kw_only=True):
     verified_at: float = 0
 
 
-class Appliance(StrictStruct, frozen=True, kw_only=True):
+class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     """A database service. `id` and `name` are also those of its system app.
 
     Attributes:
@@ -157,7 +156,7 @@ class Appliance(StrictStruct, frozen=True, kw_only=True):
     verification: Verification = Verification()
 
 
-class VolumeBackupPolicy(StrictStruct, frozen=True, kw_only=True):
+class VolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduled backups of the volume `name` of an app. `repository` is assigned by the controller.
 
     With `has_failover`, the volume is restored on another node once its own has been down for `failover_grace_s`.
@@ -186,7 +185,7 @@ class Inventory(msgspec.Struct, kw_only=True):
 # Configuration and status of appliance jobs
 
 
-class SftpAccess(StrictStruct, frozen=True, kw_only=True):
+class SftpAccess(msgspec.Struct, frozen=True, kw_only=True):
     """A backup store's address and host key, and a client's private key. The client sees its repository as `/`."""
 
     host: str
@@ -196,7 +195,7 @@ class SftpAccess(StrictStruct, frozen=True, kw_only=True):
     host_key: str
 
 
-class RepositoryAccess(StrictStruct, frozen=True, kw_only=True):
+class RepositoryAccess(msgspec.Struct, frozen=True, kw_only=True):
     """The location of a repository: either `sftp`, or `bucket` with the repository at exactly `bucket.prefix`."""
 
     name: str
@@ -208,7 +207,7 @@ class RepositoryAccess(StrictStruct, frozen=True, kw_only=True):
         return f"RepositoryAccess({self.name!r})"
 
 
-class ApplianceConfig(StrictStruct, frozen=True, kw_only=True):
+class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The desired state of an appliance, as its jobs receive it.
 
     `members` maps member numbers to the IP addresses of their nodes. A primary in `leaving_members` switches over
@@ -294,7 +293,7 @@ class ApplianceStatus(msgspec.Struct, kw_only=True):
         return any(member.role == "primary" for member in self.members.values())
 
 
-class ImageStatus(StrictStruct, frozen=True, kw_only=True):
+class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The build state of an on-demand image. `artifact_id` is empty until the first build has succeeded."""
 
     artifact_id: str = ""
@@ -303,7 +302,7 @@ class ImageStatus(StrictStruct, frozen=True, kw_only=True):
     error: str = ""
 
 
-class TaskRequest(StrictStruct, frozen=True, kw_only=True):
+class TaskRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The input of a one-off job that runs `controller.resources.job.task`.
 
     Attributes:
@@ -330,7 +329,7 @@ class TaskRequest(StrictStruct, frozen=True, kw_only=True):
 # API
 
 
-class NewResource(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
+class NewResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A request to add a resource to an app.
 
     `variable` receives the URL. It defaults to the provider's usual one, or for a copy to one derived from the new
@@ -348,7 +347,7 @@ class NewResource(StrictStruct, frozen=True, kw_only=True, omit_defaults=True):
     source: CopySource | None = None
 
 
-class NewAttachment(StrictStruct, frozen=True, kw_only=True):
+class NewAttachment(msgspec.Struct, frozen=True, kw_only=True):
     """A request to attach a resource as `variable`, by default the provider's usual one.
 
     A resource that holds that variable stays attached under a variable derived from its name, if `may_displace` is set.
@@ -358,14 +357,14 @@ class NewAttachment(StrictStruct, frozen=True, kw_only=True):
     may_displace: bool = False
 
 
-class ApplianceResize(StrictStruct, frozen=True, kw_only=True):
+class ApplianceResize(msgspec.Struct, frozen=True, kw_only=True):
     """A request to change the limits of a resource's appliance. 0 keeps a value. Volumes can only grow."""
 
     memory_bytes: int = 0
     volume_bytes: int = 0
 
 
-class NewResourceJob(StrictStruct, frozen=True, kw_only=True):
+class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`."""
 
     operation: Literal["console", "diagnose", "dump", "load"]

@@ -7,7 +7,7 @@ same types appear in both, so the policy belongs to the decoding function and no
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar
 
 import msgspec
@@ -23,6 +23,13 @@ def decode_strict(raw: bytes | str, into: type[T]) -> T:
     """Decode JSON. Raises `msgspec.ValidationError` for an unknown field at any depth, or another decoding error."""
     value = msgspec.json.decode(raw, type=into)
     refuse_unknown_fields(msgspec.json.decode(raw), value)
+    return value
+
+
+def convert_query(query: Mapping[str, str], into: type[T]) -> T:
+    """Convert query parameters to a struct. Raises `msgspec.ValidationError`, also for an unknown parameter."""
+    value = msgspec.convert(query, into, strict=False)
+    refuse_unknown_fields(dict(query), value)
     return value
 
 

@@ -23,7 +23,7 @@ from discovery.wire.http.client import HttpClient
 from hostd.config import HostdConfig
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
-from hostd.types import UPDATES_PREFIX, StrictStruct
+from hostd.types import UPDATES_PREFIX
 from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
 UpdateOutcome = Literal["running", "updated", "postponed", "rolled-back", "failed"]
 
 
-class UpdateRequest(StrictStruct, frozen=True, kw_only=True):
+class UpdateRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to switch a node to a version. It is safe to retry with the same `id`."""
 
     id: str

@@ -11,6 +11,7 @@ import msgspec
 
 from discovery.wire.attach import frames
 from discovery.wire.errors import ErrorBody, Invalid, ServiceError
+from discovery.wire.fields import decode_strict
 from hostd import admission
 from hostd.runtime import launch
 from hostd.runtime.cgroup.tree import CgroupState
@@ -62,7 +63,7 @@ class JobSpecFuzzer:
 
     def run(self, data: bytes) -> str:
         try:
-            job_spec = msgspec.json.decode(data, type=JobSpec)
+            job_spec = decode_strict(data, JobSpec)
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
             return "undecodable"
         try:

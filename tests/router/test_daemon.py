@@ -206,7 +206,7 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
         "http/c.test/": b"no JSON",
         "http/d.test/": b'{"id": "d", "kind": "http", "service": "web", "domain": "a b\\n"}',
         "tcp/99999": b'{"id": "t", "kind": "tcp", "service": "web", "port": 99999}',
-        "http/e.test/": b'{"id": "e", "kind": "http", "service": "web", "domain": "e.test", "unknown": 1}',
+        "http/e.test/": b'{"id": "e", "kind": "http", "service": "web", "domain": "e.test", "port": "x"}',
     }
     async with backend("web") as instance, running_discovery(short_dir), Store(f"unix://{short_dir}/d.sock") as store:
         async with Services(f"unix://{short_dir}/d.sock") as services:

@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-import msgspec
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
@@ -28,6 +27,7 @@ from controller.types import BuildEvent, BuildOutcome, NewBuild, UploadInfo
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import Internal, ServiceError, Unauthorized
+from discovery.wire.fields import convert_query
 from discovery.wire.http import server
 from discovery.wire.http.protocol import protocol_factory
 from discovery.wire.http.server import Endpoint, RequestContext
@@ -103,7 +103,7 @@ class BuildApi:
         """Store the whole upload first, so that a slow client holds neither a lock nor a build slot."""
         query = dict(http.query)
         requester = query.pop("requester")
-        info = msgspec.convert(query, UploadInfo, strict=False)
+        info = convert_query(query, UploadInfo)
         try:
             with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
                 async for chunk in server.iter_body(http):

@@ -29,7 +29,6 @@ from controller.admin.backup.encryption import decrypting
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
-from hostd.types import StrictStruct
 
 FORMAT_VERSION = 3
 """Format 3 adds databases. An older version would restore the apps without them, so it must refuse the file."""
@@ -41,13 +40,13 @@ _INDEX_NAME = "index.json"
 _NEW_BACKUP_HINT = "take another backup"
 
 
-class ArchiveChunk(StrictStruct, frozen=True):
+class ArchiveChunk(msgspec.Struct, frozen=True):
     name: str
     size_bytes: int
     sha256: str
 
 
-class BackupIndex(StrictStruct, frozen=True, kw_only=True):
+class BackupIndex(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a backup, and the version of hostd that wrote it."""
 
     format: int = FORMAT_VERSION

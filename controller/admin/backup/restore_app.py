@@ -62,7 +62,7 @@ from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
-from hostd.types import HOST_SERVICE, StrictStruct, VolumeRecord, serious_conditions
+from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
 from router import client as router
 from router.types import CertificateRecord, EdgeSettings, Route
 
@@ -72,7 +72,7 @@ POLL_INTERVAL_S = 0.5
 _RETRY_HINT = "run the same command again"
 
 
-class RestoreJournal(StrictStruct, frozen=True, kw_only=True):
+class RestoreJournal(msgspec.Struct, frozen=True, kw_only=True):
     """A restore in progress. `staged_volumes` maps each uploaded but uncommitted volume to its host."""
 
     backup_id: str

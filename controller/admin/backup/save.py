@@ -54,7 +54,6 @@ from hostd.types import (
     PROBLEMS_PREFIX,
     REDUNDANT_VOLUMES_KEY,
     UPDATES_PREFIX,
-    StrictStruct,
     VolumeRecord,
 )
 from router.client import (
@@ -115,7 +114,7 @@ _ID_PREFIXES = (
 """The prefixes of the records that a deleted app keeps. Each is followed by the ID of the app or of a deployment."""
 
 
-class BackupRecord(StrictStruct, frozen=True):
+class BackupRecord(msgspec.Struct, frozen=True):
     """A store key and its value."""
 
     key: str

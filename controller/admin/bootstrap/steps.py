@@ -13,13 +13,13 @@ import msgspec
 
 from controller.types import NewRoute, ProcessType
 from discovery.wire.errors import Invalid
-from hostd.types import StrictStruct
+from discovery.wire.fields import DECODE_ERRORS, decode_strict
 
 _REFERENCE_PATTERN = re.compile(r"\{\{([a-z0-9-]+)\.([a-z0-9_]+)\}\}")
 StepOutputs = Mapping[str, Mapping[str, str]]
 
 
-class AppPlan(StrictStruct, frozen=True, kw_only=True):
+class AppPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A system app: its processes, the host image they run, and the minimum number of jobs of each type."""
 
     name: str
@@ -29,7 +29,7 @@ class AppPlan(StrictStruct, frozen=True, kw_only=True):
     scale: dict[str, int]
 
 
-class Step(StrictStruct, frozen=True, kw_only=True, tag_field="action"):
+class Step(msgspec.Struct, frozen=True, kw_only=True, tag_field="action"):
     id: str
 
     @property
@@ -121,7 +121,7 @@ SecretStep = GenRandom | GenSshKey | GenTlsCert
 """The steps whose output `hostd rotate` and `hostd restore --new-keys` replace."""
 
 
-class BootstrapManifest(StrictStruct, frozen=True, kw_only=True):
+class BootstrapManifest(msgspec.Struct, frozen=True, kw_only=True):
     steps: tuple[AnyStep, ...]
 
     def without_dashboard(self) -> BootstrapManifest:
@@ -131,8 +131,8 @@ class BootstrapManifest(StrictStruct, frozen=True, kw_only=True):
 def parse_manifest(raw: bytes) -> BootstrapManifest:
     """Parse a manifest and check that every reference points to an earlier step. Raises `Invalid`."""
     try:
-        manifest = msgspec.json.decode(raw, type=BootstrapManifest)
-    except msgspec.MsgspecError as error:
+        manifest = decode_strict(raw, BootstrapManifest)
+    except DECODE_ERRORS as error:
         raise Invalid(f"invalid manifest: {error}") from error
     known_ids = {"cluster"}
     for step in manifest.steps:

@@ -11,7 +11,7 @@ ShortText = Annotated[str, msgspec.Meta(max_length=256)]
 LongText = Annotated[str, msgspec.Meta(max_length=16384)]
 
 
-class SigninRecord(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SigninRecord(msgspec.Struct, frozen=True, kw_only=True):
     def __repr__(self) -> str:
         return f"{type(self).__name__}(...)"  # Most fields are secrets.
 

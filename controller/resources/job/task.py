@@ -6,12 +6,11 @@ import asyncio
 import sys
 from pathlib import Path
 
-import msgspec
-
 from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, Provider
 from controller.resources.providers.registry import find_provider
 from controller.resources.types import TASK_REQUEST_PATH, TaskRequest
 from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.fields import decode_strict
 
 
 async def execute(provider: Provider, request: TaskRequest) -> None:
@@ -51,7 +50,7 @@ async def copy_once(provider: Provider, request: TaskRequest) -> None:
 
 def main() -> int:
     """Run the task. A failure is reported as the last line on stderr, which the controller stores."""
-    request = msgspec.json.decode(Path(TASK_REQUEST_PATH).read_bytes(), type=TaskRequest)
+    request = decode_strict(Path(TASK_REQUEST_PATH).read_bytes(), TaskRequest)
     provider = find_provider(request.provider)
     try:
         if request.operation == "console":

@@ -27,6 +27,7 @@ from controller.resources.volume_backups.types import (
     VolumeJobRequest,
     VolumeJobResult,
 )
+from discovery.wire.fields import decode_strict
 
 RECENT_SNAPSHOT_COUNT = 24
 _ST_NOSYMFOLLOW = 0x2000  # statfs(2)
@@ -111,7 +112,7 @@ async def _perform_until_stopped(request: VolumeJobRequest) -> VolumeJobResult:
 
 def main() -> None:
     """Run the request in `REQUEST_PATH`."""
-    request = msgspec.json.decode(Path(REQUEST_PATH).read_bytes(), type=VolumeJobRequest)
+    request = decode_strict(Path(REQUEST_PATH).read_bytes(), VolumeJobRequest)
     result = asyncio.run(_perform_until_stopped(request))
     # Indentation gives short lines, which the log does not split.
     sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(result)) + b"\n")

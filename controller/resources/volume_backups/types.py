@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from controller.resources.types import RepositoryAccess, StoredBackup
-from hostd.types import PROBLEMS_PREFIX, StrictStruct
+from hostd.types import PROBLEMS_PREFIX
 
 VOLUME_BACKUPS_PREFIX = "/controller/volume_backups/"
 """Key prefix of each `VolumeBackupState`, followed by the app ID."""
@@ -20,14 +20,14 @@ VolumeRunKind = Literal["backup", "verify", "restore", "failover"]
 # Records
 
 
-class PendingRestore(StrictStruct, frozen=True, kw_only=True):
+class PendingRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A request to replace the copy `volume_id`. It is invalid once the volume has another ID."""
 
     backup: StoredBackup
     volume_id: str
 
 
-class CompletedRestore(StrictStruct, frozen=True, kw_only=True):
+class CompletedRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A restore onto `host_id`, which replaced the copy `old_volume_id` on `old_host_id`."""
 
     backup: StoredBackup
@@ -38,7 +38,7 @@ class CompletedRestore(StrictStruct, frozen=True, kw_only=True):
     restored_at: float
 
 
-class VolumeBackupStatus(StrictStruct, frozen=True, kw_only=True):
+class VolumeBackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The backups of one volume.
 
     Attributes:
@@ -69,7 +69,7 @@ class VolumeBackupStatus(StrictStruct, frozen=True, kw_only=True):
     replaced_copies: dict[str, str] = msgspec.field(default_factory=dict, name="kept_copies")
 
 
-class VolumeRunItem(StrictStruct, frozen=True, kw_only=True):
+class VolumeRunItem(msgspec.Struct, frozen=True, kw_only=True):
     """One volume of a run. `volume_id` is the volume's ID when the run began.
 
     The job mounts `name_on_host`. For a backup that is the volume. Otherwise it is a new one, which receives `backup`.
@@ -84,7 +84,7 @@ class VolumeRunItem(StrictStruct, frozen=True, kw_only=True):
     needs_repair: bool = False
 
 
-class VolumeRun(StrictStruct, frozen=True, kw_only=True):
+class VolumeRun(msgspec.Struct, frozen=True, kw_only=True):
     """A job in progress. Only a failover has more than one item."""
 
     kind: VolumeRunKind
@@ -93,7 +93,7 @@ class VolumeRun(StrictStruct, frozen=True, kw_only=True):
     items: tuple[VolumeRunItem, ...]
 
 
-class VolumeBackupState(StrictStruct, frozen=True, kw_only=True):
+class VolumeBackupState(msgspec.Struct, frozen=True, kw_only=True):
     """The volume backups of one app, which has one run at a time.
 
     `waiting_reason` explains why a due run cannot start yet.
@@ -118,7 +118,7 @@ class VolumeBackupState(StrictStruct, frozen=True, kw_only=True):
 # Input and output of the job
 
 
-class VolumeJobItem(StrictStruct, frozen=True, kw_only=True):
+class VolumeJobItem(msgspec.Struct, frozen=True, kw_only=True):
     """A volume that is mounted at `MOUNTS_DIR/NAME`, and the backup to restore into it."""
 
     name: str
@@ -127,7 +127,7 @@ class VolumeJobItem(StrictStruct, frozen=True, kw_only=True):
     needs_repair: bool = False
 
 
-class VolumeJobRequest(StrictStruct, frozen=True, kw_only=True):
+class VolumeJobRequest(msgspec.Struct, frozen=True, kw_only=True):
     """The content of `REQUEST_PATH`."""
 
     kind: VolumeRunKind
@@ -145,7 +145,7 @@ class VolumeJobResult(msgspec.Struct, frozen=True, kw_only=True):
 # API
 
 
-class NewVolumeBackupPolicy(StrictStruct, frozen=True, kw_only=True):
+class NewVolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """A request to enable or change the backups of a volume. `None` keeps the current value, or selects the default."""
 
     interval_s: float | None = None
@@ -153,7 +153,7 @@ class NewVolumeBackupPolicy(StrictStruct, frozen=True, kw_only=True):
     failover_grace_s: float | None = None
 
 
-class NewVolumeRestore(StrictStruct, frozen=True, kw_only=True):
+class NewVolumeRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restore a volume. `backup_id` may be a unique prefix. If it is empty, the newest backup is used."""
 
     backup_id: str = ""

@@ -35,6 +35,7 @@ from discovery.wire.acceptor import Acceptor, close_server
 from discovery.wire.attach import frames
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import DeadlineExceeded, ErrorBody, Internal, Invalid, NotFound, ServiceError
+from discovery.wire.fields import DECODE_ERRORS, decode_strict
 from discovery.wire.http.filepart import FilePart
 from discovery.wire.http.protocol import protocol_factory
 from discovery.wire.keepalive import enable_keepalive
@@ -209,12 +210,12 @@ async def decode_body(request: HTTPConnection, body_type: type[T], max_bytes: in
     """Read a JSON request body and decode it. An empty body counts as `{}`.
 
     Raises:
-        Invalid: The body is too large, malformed or does not match `body_type`.
+        Invalid: The body is too large, is malformed, does not match `body_type` or has an unknown field.
         DeadlineExceeded: The body did not arrive in time.
     """
     try:
-        return msgspec.json.decode(await read_body(request, max_bytes) or b"{}", type=body_type)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        return decode_strict(await read_body(request, max_bytes) or b"{}", body_type)
+    except DECODE_ERRORS as error:
         raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
 
 
@@ -506,8 +507,8 @@ async def receive_first_message(websocket: WebSocket, into: type[T], timeout_s: 
     if (text := message.get("text")) is None:
         raise Invalid(f"the first message must be a text message that contains the {into.__name__}")
     try:
-        return msgspec.json.decode(text, type=into)
-    except msgspec.MsgspecError as error:
+        return decode_strict(text, into)
+    except DECODE_ERRORS as error:
         raise Invalid(f"invalid {into.__name__}: {error}", hint="see /openapi.json for the fields") from error
 
 

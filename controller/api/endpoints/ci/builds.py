@@ -13,6 +13,7 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.types import BuildEvent, NewBuild, UploadInfo
 from discovery.wire.errors import Invalid, ServiceError
+from discovery.wire.fields import convert_query
 from discovery.wire.http.server import iter_body, send_events
 
 _UPLOAD_QUERY = {
@@ -36,7 +37,7 @@ async def upload_build(request: ApiRequest[None]) -> Response:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
     http = request.http
     try:
-        info = msgspec.convert(http.query, UploadInfo, strict=False)
+        info = convert_query(http.query, UploadInfo)
     except msgspec.ValidationError as error:
         raise Invalid(f"query parameters: {error}", hint="see /openapi.json") from error
     return await _relay(
