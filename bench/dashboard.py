@@ -20,7 +20,7 @@ from bench.measure import Row, interleave, row
 from bench.support.interrupts import raise_if_interrupted
 from controller.auth.directory import UserDirectory
 from controller.auth.permissions import ROOT_GRANT
-from controller.auth.types import User
+from controller.model.auth import User
 from controller.state.store import ControllerStore, new_id
 from discovery.client import Services, Store
 from vagrant.lab.apps import new_app

@@ -11,25 +11,6 @@ from hostd.types import ImageDefaults
 LAYERS_MAX = 127
 
 
-class Bundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A git bundle in the blob store. `refs_digest` identifies the repository's refs after the bundle is applied."""
-
-    digest: str
-    size_bytes: int
-    refs_digest: str
-
-
-class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository as stored in the cluster: one complete bundle, followed by incremental ones.
-
-    `head` is the ref of the deployed branch. `lfs_digests` identify the deployed commit's Git LFS objects.
-    """
-
-    bundles: tuple[Bundle, ...]
-    head: str
-    lfs_digests: tuple[str, ...] = ()
-
-
 class BuiltLayer(msgspec.Struct, frozen=True, kw_only=True):
     """A layer of an image, as a build job reports it. The fields are those of `hostd.types.LayerRef`."""
 

@@ -239,7 +239,7 @@ class AppSetupResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ReviewResource(msgspec.Struct, frozen=True, kw_only=True):
-    """The progress of a review app's resource. The fields are those of `controller.resources.types.ResourceInfo`."""
+    """The progress of a review app's resource. The fields are those of `controller.model.resources.ResourceInfo`."""
 
     name: str
     variable: str

@@ -3,12 +3,56 @@
 from __future__ import annotations
 
 import discovery.tables
-from discovery.kit.table import BackupPolicy, Owner, Table, TableCatalog
-from hostd.types import PROBLEMS_PREFIX, Condition
+from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
+from hostd.types import ClusterRecord, Condition, JoinTokenRecord, LogDrain, NetworkPolicy, Node, VolumeRecord
 
 CATALOG = TableCatalog(discovery.tables.CATALOG)
 
-PROBLEMS = CATALOG.add(
-    Table(PROBLEMS_PREFIX, list[Condition], owner=Owner.CLUSTER, backup=BackupPolicy.OMIT, is_derived=True)
-)
+PROBLEMS = CATALOG.add(Table("/problems/", list[Condition], owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
 """The current conditions of each source, which `hostd doctor` and the alerts report."""
+
+NODES = CATALOG.add(Table("/discoverd/nodes/", Node, owner=Owner.NODE, backup=OMIT))
+ROSTER = CATALOG.add(Table("/discoverd/nodes", ClusterRecord, owner=Owner.CLUSTER, backup=OMIT))
+"""The prefix of `NODES` starts with this key, so one read returns a consistent `Roster`."""
+JOIN_TOKENS = CATALOG.add(Table("/discoverd/tokens/", JoinTokenRecord, owner=Owner.CLUSTER, backup=OMIT))
+ROUTED_TCP_PORTS = CATALOG.add(
+    Table(
+        "/discoverd/routed_ports/", list[int], owner=Owner.CLUSTER, backup=OMIT, name_pattern=r"[^/]+", is_derived=True
+    )
+)
+"""By host address, the ports of the TCP routes that its router listens on."""
+ROUTED_UDP_PORTS = CATALOG.add(
+    Table("/discoverd/routed_ports/udp/", list[int], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+NETWORK_POLICY = CATALOG.add(
+    Table("/discoverd/network_policy", NetworkPolicy, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+
+UPDATE_LOCK = CATALOG.add(Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True))
+"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
+UPDATE_VERSION = CATALOG.add(
+    Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""The version of the code that the cluster was installed with or last updated to."""
+PENDING_UPDATES = CATALOG.add(
+    Table("/update/pending/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""By node UUID, the version that the node must switch to when it returns."""
+
+# The controller writes these.
+CONTROLLER_LEADER = CATALOG.add(
+    Table("/controller/leader", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""The job ID of the controller leader, under its lease."""
+VOLUMES = CATALOG.add(
+    Table("/controller/desired/volumes/", VolumeRecord, owner=Owner.APP, backup=INCLUDE, separator=".")
+)
+"""By `APP_ID.NAME`."""
+REDUNDANT_VOLUMES = CATALOG.add(
+    Table("/controller/redundant_volumes", list[str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""The IDs of database volumes whose data is also on another member, which is the primary."""
+APP_LOG_DRAINS = CATALOG.add(Table("/controller/log_drains/apps/", list[LogDrain], owner=Owner.APP, backup=INCLUDE))
+CLUSTER_LOG_DRAINS = CATALOG.add(
+    Table("/controller/log_drains/cluster", list[LogDrain], owner=Owner.CLUSTER, backup=INCLUDE)
+)

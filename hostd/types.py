@@ -1213,3 +1213,11 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     name: str
     size_bytes: int
+
+
+class JoinTokenRecord(msgspec.Struct, frozen=True):
+    """A token in the store: the node that issued it and, once used, the new node and the hash of its secret."""
+
+    issuer_uuid: str
+    node: Node | None = None
+    secret_hash: str = ""

@@ -24,6 +24,7 @@ import msgspec
 from discovery.client import Store, compare_revision
 from discovery.types import Delete, Put, WatchEvent
 from hostd.types import INTERNAL_ROUTER_PORTS
+from router import tables
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
 from router.types import (
     AcmeSettings,
@@ -481,13 +482,9 @@ class Routes:
         return self._store.watch(ROUTES_PREFIX)
 
 
-class _StoredRoute(Route, frozen=True, kw_only=True, omit_defaults=True):
-    """A route without its default values. Routers of older versions reject fields that they do not know."""
-
-
 def encode_route(route: Route) -> bytes:
     """Encode a route for the store."""
-    return msgspec.json.encode(_StoredRoute(**msgspec.structs.asdict(route)))
+    return tables.ROUTES.encode(route)
 
 
 def decode_route(value: bytes) -> Route:

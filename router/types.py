@@ -295,3 +295,11 @@ class AcmeResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     error_kind: AcmeErrorKind = ""
     retry_after_s: dict[str, float] = {}
     dns_answers: tuple[str, ...] = ()
+
+
+class PendingOrder(msgspec.Struct, frozen=True, kw_only=True):
+    """An unfinished order. It is stored before the CA is asked, and `url` is added once the CA has answered."""
+
+    directory: str
+    private_key: str
+    url: str = ""

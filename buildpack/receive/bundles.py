@@ -28,9 +28,9 @@ import msgspec
 from buildpack.errors import PushInProgress, PushOvertaken, RepositoryMissing
 from buildpack.receive.lfs_quota import LfsQuota
 from buildpack.receive.repositories import Repositories
-from buildpack.types import Bundle, BundleChain
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
+from controller.model.apps import Bundle, BundleChain
 from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from discovery.errors import TransactionFailed

@@ -67,10 +67,10 @@ from buildpack.receive.repositories import (
     wait_for_exit,
 )
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
-from buildpack.types import BundleChain
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
 from controller.errors import AppNotFound, AppProtected
+from controller.model.apps import BundleChain
 from controller.types import App, GitAccess, parse_app_name
 from discovery.client import Store
 from discovery.wire import clock

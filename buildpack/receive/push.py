@@ -27,8 +27,8 @@ from buildpack.receive.pipeline.verification import verify
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
-from buildpack.types import BundleChain
 from controller.client import ControllerClient
+from controller.model.apps import BundleChain
 from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, GitAccess
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError

@@ -44,8 +44,8 @@ from controller.admin.bootstrap.steps import (
 )
 from controller.admin.rootcommand import RootClients, print_line
 from controller.edge.dashboard import dashboard_app
+from controller.model.resources import Appliance, Inventory
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import Appliance, Inventory
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from discovery.client import Store, compare_value

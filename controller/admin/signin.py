@@ -14,10 +14,10 @@ from controller.admin import rootcommand
 from controller.auth.directory import UserDirectory
 from controller.auth.signin import links
 from controller.auth.signin.accounts import SigninAccounts
-from controller.auth.signin.types import OIDC_CALLBACK_PATH, OidcProvider
 from controller.auth.signin.worker import SigninWorkers
 from controller.cli import output
 from controller.edge.dashboard import require_dashboard_origins
+from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
 from controller.state.keyspace import OIDC_PROVIDER_KEY
 from controller.state.store import ControllerStore, encode
 from discovery.wire.cli import CliGroup, parse_url

@@ -13,7 +13,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.alerts.types import (
+from controller.apps.provisioning import AppProvisioner
+from controller.edge.dashboard import dashboard_origins
+from controller.model.alerts import (
     Alert,
     AlertChannel,
     AlertChannelInfo,
@@ -22,8 +24,6 @@ from controller.alerts.types import (
     SendRequest,
     SendResult,
 )
-from controller.apps.provisioning import AppProvisioner
-from controller.edge.dashboard import dashboard_origins
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode, event_put, new_id
 from discovery.client import compare_missing, compare_revision

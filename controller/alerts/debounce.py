@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from controller.alerts.problems import PROCESS_KINDS
-from controller.alerts.types import Problem
+from controller.model.alerts import Problem
 
 START_DELAY_S = 30.0
 END_DELAY_S = 60.0

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from controller.alerts.channels import AlertChannels, alerts_prefix, failure_condition
 from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.problems import from_condition
-from controller.alerts.types import Alert, AlertChannel
+from controller.model.alerts import Alert, AlertChannel
 from controller.state import keyspace
 from controller.state.store import encode, event_put, new_id
 from discovery.types import Delete, Put

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from controller.alerts import problems
 from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.nodes import NodeChecker
-from controller.alerts.types import Problem
-from controller.ci.types import Delivery, DeliveryQueue
+from controller.model.alerts import Problem
+from controller.model.ci import Delivery, DeliveryQueue
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace

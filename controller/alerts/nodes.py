@@ -8,7 +8,7 @@ import math
 
 from msgspec.structs import replace
 
-from controller.alerts.types import NodeJob, NodeList, NodeSummary, NodeUsage
+from controller.model.alerts import NodeJob, NodeList, NodeSummary, NodeUsage
 from controller.scheduler.hosts import HostTracker, TrackedHost
 from controller.scheduler.translate import state_of
 from controller.state import keyspace

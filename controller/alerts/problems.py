@@ -7,8 +7,8 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from controller.alerts.types import Problem
-from controller.ci.types import Delivery
+from controller.model.alerts import Problem
+from controller.model.ci import Delivery
 from controller.state.validation import is_system
 from controller.types import App, Deployment, Schedule
 from hostd.types import Condition, Job

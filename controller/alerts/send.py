@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.alerts.types import SendRequest, SendResult
+from controller.model.alerts import SendRequest, SendResult
 from discovery.wire import clock
 
 SOCKET_TIMEOUT_S = 15.0

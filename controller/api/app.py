@@ -47,7 +47,7 @@ from controller.audit.draft import AuditDraft
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
 from controller.auth.signin.throttle import network_of
-from controller.auth.types import Principal, PrincipalKind
+from controller.model.auth import Principal, PrincipalKind
 from discovery.wire.http.server import Application, Endpoint, RequestContext, decode_body, openapi, routes_of
 from discovery.wire.version import VERSION
 

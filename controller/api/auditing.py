@@ -8,9 +8,9 @@ from typing import Any
 
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.audit.draft import AuditDraft
-from controller.auth.types import TokenInfo, UserInfo
-from controller.ci.types import Delivery
-from controller.resources.types import ResourceInfo
+from controller.model.auth import TokenInfo, UserInfo
+from controller.model.ci import Delivery
+from controller.model.resources import ResourceInfo
 from controller.types import App, AppJob, Formation, Release, SshKey
 from discovery.wire.http import forwarded
 from discovery.wire.http.server import RequestContext

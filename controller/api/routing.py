@@ -34,11 +34,11 @@ from controller.auth.authenticator import token_principal
 from controller.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.auth.permissions import AccessTarget, Permission, is_allowed
 from controller.auth.signin.service import SigninService
-from controller.auth.types import Principal, Team
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
 from controller.edge.certificates.service import CertificateService
 from controller.metrics.service import MetricsService
+from controller.model.auth import Principal, Team
 from controller.resources.service import ResourceService
 from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker

@@ -8,9 +8,9 @@ from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.apps.trash import deleted_app_not_found
 from controller.auth.directory import team_not_found
 from controller.auth.permissions import AccessTarget, Permission
-from controller.auth.types import Team
+from controller.model.auth import Team
+from controller.model.resources import Resource
 from controller.resources.records import find_resource, resource_not_found
-from controller.resources.types import Resource
 from controller.state import keyspace
 from controller.state.deployments import deployment_not_found
 from controller.state.store import ControllerStore, app_not_found

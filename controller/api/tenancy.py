@@ -12,8 +12,8 @@ from controller.api.routing import ApiRequest
 from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission, check_permission
 from controller.errors import ArtifactNotFound
+from controller.model.resources import NewAttachment, NewResource
 from controller.resources.records import find_resource, resource_not_found
-from controller.resources.types import NewAttachment, NewResource
 from controller.state import keyspace
 from controller.state.store import app_not_found
 from controller.types import (

@@ -13,10 +13,10 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.appconfig.types import NO_RELEASE
+from controller.model.resources import NewResource
 from controller.resources import records
 from controller.resources.providers.registry import find_provider
 from controller.resources.service import ResourceService
-from controller.resources.types import NewResource
 from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import (

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from controller.appconfig.diff import complete_ports
 from controller.appconfig.types import NO_RELEASE, AppConfig, ProcessConfig, ResourceConfig, ReviewConfig, SourceConfig
-from controller.resources.types import ResourceInfo
-from controller.resources.volume_backups.types import NewVolumeBackupPolicy, VolumeBackupReport
+from controller.model.resources import ResourceInfo
+from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
 from controller.state.ownership import qualify_volumes
 from controller.types import (
     BUILD_MEMORY_META_KEY,

@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from controller.resources.volume_backups.types import NewVolumeBackupPolicy
+from controller.model.volume_backups import NewVolumeBackupPolicy
 from controller.types import Link, NewAutoscaleRule, NewRoute, NewSchedule, Release
 from hostd.types import Port, Resources, SecretFile, VolumeMount
 

@@ -12,8 +12,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
+from controller.model.cluster import StoredRegistry
 from controller.scheduler.hosts import HostTracker
-from controller.state.registries import StoredRegistry, read_registries
+from controller.state.registries import read_registries
 from controller.state.store import ControllerStore, encode
 from controller.types import (
     BUILD_COMMAND,

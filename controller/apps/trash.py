@@ -20,6 +20,7 @@ from controller.apps.rename import renamed_route
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
 from controller.errors import AppExists, AppNotFound
+from controller.model.apps import ParkedRecord
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.state import keyspace, ownership
@@ -55,13 +56,6 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S = 5.0
 COUNTDOWN_STEP_S = 600.0
 """The leader subtracts this from the retention time whenever that much has passed on its monotonic clock."""
-
-
-class ParkedRecord(msgspec.Struct, frozen=True):
-    """The stored value of a route or certificate, and the name that its app had."""
-
-    app_name: str
-    value: bytes
 
 
 def _is_default(route: Route, app_name: str, settings: EdgeSettings) -> bool:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from controller.audit.recorder import AuditRecorder
-from controller.audit.types import ANONYMOUS_ACTOR, AuditEntry, AuditOutcome
+from controller.model.audit import ANONYMOUS_ACTOR, AuditEntry, AuditOutcome
 from controller.types import App
 from discovery.wire import clock
 from discovery.wire.errors import Forbidden, Internal, ServiceError, Unauthorized

@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from controller.audit import storage
-from controller.audit.types import ANONYMOUS_ACTOR, AuditEntry
+from controller.model.audit import ANONYMOUS_ACTOR, AuditEntry
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from controller.audit.types import AuditEntry, AuditPage
+from controller.model.audit import AuditEntry, AuditPage, SegmentSummary
 from controller.state.keyspace import AUDIT_PREFIX
 from discovery.client import Store, compare_exists
 from discovery.types import Delete, KeyValue, Put
@@ -26,16 +26,6 @@ SEGMENT_BATCHES_MAX = 120
 """A transaction is limited to 128 operations."""
 SEGMENT_INPUT_BYTES = 32 * 1024
 _BATCHES, _SEGMENTS, _INDEX = (f"{AUDIT_PREFIX}{name}/" for name in ("batches", "segments", "index"))
-
-
-class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
-    """A segment's record in the index. `name` is `PARTITION/NUMBER-RANDOM`, which stays unique after a restore."""
-
-    name: str
-    number: int
-    first_at: float
-    last_at: float
-    size_bytes: int
 
 
 def _pack(entries: Sequence[AuditEntry]) -> bytes:

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from controller.auth.directory import ROOT_NAME, DirectorySnapshot, UserDirectory, hash_secret
 from controller.auth.permissions import ROOT_GRANT
-from controller.auth.types import TOKEN_PREFIX, Principal, PrincipalKind, User
 from controller.errors import TlsRequired
+from controller.model.auth import TOKEN_PREFIX, Principal, PrincipalKind, User
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 from discovery.wire.http.server import password_of

@@ -20,8 +20,8 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from controller.auth.types import DEFAULT_TOKEN_TTLS_S, TOKEN_PREFIX, AccessToken, RoleGrant, Team, TokenKind, User
 from controller.errors import InvalidName, TeamNotFound, UserNotFound
+from controller.model.auth import DEFAULT_TOKEN_TTLS_S, TOKEN_PREFIX, AccessToken, RoleGrant, Team, TokenKind, User
 from controller.state import keyspace
 from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put, new_id
 from controller.types import REVIEW_PARENT_META_KEY, App

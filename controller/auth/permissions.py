@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import StrEnum, auto
 
-from controller.auth.types import ROLES, AccessRole, Principal, PrincipalKind, RoleChoice, RoleGrant, Team
+from controller.model.auth import ROLES, AccessRole, Principal, PrincipalKind, RoleChoice, RoleGrant, Team
 from controller.state import validation
 from controller.types import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App
 from discovery.wire.errors import Forbidden

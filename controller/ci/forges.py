@@ -13,8 +13,8 @@ from urllib.parse import parse_qs
 import msgspec
 
 from controller.ci.builds import is_branch
-from controller.ci.types import Delivery, PullRequest
 from controller.errors import TlsRequired
+from controller.model.ci import Delivery, PullRequest
 from controller.types import GitBranch
 from discovery.wire.errors import Invalid, Unauthorized
 

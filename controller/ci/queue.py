@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from controller.ci.types import Delivery, DeliveryQueue, PullRequest
+from controller.model.ci import Delivery, DeliveryQueue, PullRequest
 from discovery.wire.errors import Unavailable
 
 PENDING_MAX = 50

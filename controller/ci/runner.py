@@ -17,8 +17,8 @@ from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
 from controller.ci.builds import BuildClient
 from controller.ci.queue import next_delivery, start_next, with_delivery
-from controller.ci.types import Delivery, DeliveryQueue
 from controller.ci.webhooks import WebhookService
+from controller.model.ci import Delivery, DeliveryQueue
 from controller.resources.review import ensure_review_resources
 from controller.resources.service import ResourceService
 from controller.state import keyspace

@@ -18,8 +18,8 @@ from controller.apps.provisioning import AppProvisioner
 from controller.ci import forges
 from controller.ci.builds import check_git_branch
 from controller.ci.queue import enqueue
-from controller.ci.types import Delivery, DeliveryLog, DeliveryQueue, Webhook
 from controller.errors import WebhookNotFound
+from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, Webhook
 from controller.state import keyspace, validation
 from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, GitBranch, NewRoute

@@ -14,7 +14,7 @@ from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
 from controller.errors import AppHasVolumes
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from controller.types import (
     APPLIANCE_META_KEY,
     REVIEW_PARENT_META_KEY,

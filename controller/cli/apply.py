@@ -29,8 +29,8 @@ from controller.cli.resources.selection import find_resource
 from controller.cli.scale import scale_and_wait
 from controller.cli.session import Session
 from controller.errors import ReleaseOutdated
-from controller.resources.types import NewAttachment, NewResource, ResourceInfo
-from controller.resources.volume_backups.types import VolumeBackupReport
+from controller.model.resources import NewAttachment, NewResource, ResourceInfo
+from controller.model.volume_backups import VolumeBackupReport
 from controller.types import (
     BUILD_MEMORY_META_KEY,
     REVIEW_COPY_META_KEY,

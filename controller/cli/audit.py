@@ -7,10 +7,10 @@ from typing import get_args
 
 import click
 
-from controller.audit.types import PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
+from controller.model.audit import PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 

@@ -11,10 +11,10 @@ from urllib.parse import quote
 
 import click
 
-from controller.auth.types import CallerInfo, UserInfo
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import APP_OPTION, Session
+from controller.model.auth import CallerInfo, UserInfo
 from controller.types import App, NewSshKey, SshKey
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound

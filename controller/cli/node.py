@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 import click
 
-from controller.alerts.types import JoinCommand, NodeList
 from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
+from controller.model.alerts import JoinCommand, NodeList
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import NotFound
 

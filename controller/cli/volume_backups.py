@@ -10,7 +10,7 @@ from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
 from controller.cli.resources.operations import BACKUP_KEYS_ADVICE
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.resources.volume_backups.types import (
+from controller.model.volume_backups import (
     NewVolumeBackupPolicy,
     NewVolumeRestore,
     VolumeBackupReport,

@@ -7,10 +7,10 @@ import sys
 
 import click
 
-from controller.ci.types import DeliveryLog, WebhookInfo
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.ci import DeliveryLog, WebhookInfo
 from controller.types import GitBranch
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound

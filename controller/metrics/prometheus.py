@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from controller.alerts.types import Problem
 from controller.metrics.service import UsageSnapshot, merge
+from controller.model.alerts import Problem
 from controller.scheduler.diff import ObservedJob
 from controller.types import App
 from hostd.types import NODE_SERIES, NodeStats, UsageSums

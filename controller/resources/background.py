@@ -10,14 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
-from controller.resources import planning
-from controller.resources.configs import appliance_config, repository_bucket
-from controller.resources.images import ApplianceImages
-from controller.resources.inventory import InventoryStore, is_applied, resource_url
-from controller.resources.providers.registry import server_provider
-from controller.resources.reports import current_history, is_verification_due, repository_for
-from controller.resources.tasks import TaskJobs
-from controller.resources.types import (
+from controller.model.resources import (
     Appliance,
     ApplianceStatus,
     ImageStatus,
@@ -27,6 +20,13 @@ from controller.resources.types import (
     TaskRequest,
     Verification,
 )
+from controller.resources import planning
+from controller.resources.configs import appliance_config, repository_bucket
+from controller.resources.images import ApplianceImages
+from controller.resources.inventory import InventoryStore, is_applied, resource_url
+from controller.resources.providers.registry import server_provider
+from controller.resources.reports import current_history, is_verification_due, repository_for
+from controller.resources.tasks import TaskJobs
 from controller.scheduler.hosts import HostTracker, group_of
 from controller.state.store import ControllerStore
 from controller.types import BucketAccess

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
-from controller.resources.types import (
+from controller.model.resources import (
     Appliance,
     ApplianceConfig,
     BackupKey,

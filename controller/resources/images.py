@@ -9,8 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from controller.errors import ArtifactNotFound
+from controller.model.resources import JOB_UID, ImageStatus
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import JOB_UID, ImageStatus
 from controller.scheduler.hosts import TrackedHost
 from controller.state.store import ControllerStore
 from controller.types import Artifact

@@ -15,15 +15,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from controller.resources.providers.registry import find_provider
-from controller.resources.store_keys import (
-    APPLIANCE_DATA_PREFIX,
-    IMAGES_PREFIX,
-    INVENTORY_PREFIX,
-    INVENTORY_VERSION_KEY,
-    appliance_prefix,
-)
-from controller.resources.types import (
+from controller.model.resources import (
     ApplianceStatus,
     BackupHistory,
     DatabaseStatus,
@@ -32,6 +24,14 @@ from controller.resources.types import (
     MemberReport,
     Resource,
     database_digest,
+)
+from controller.resources.providers.registry import find_provider
+from controller.resources.store_keys import (
+    APPLIANCE_DATA_PREFIX,
+    IMAGES_PREFIX,
+    INVENTORY_PREFIX,
+    INVENTORY_VERSION_KEY,
+    appliance_prefix,
 )
 from controller.state import keyspace
 from controller.state.bucket import read_bucket

@@ -16,6 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
+from controller.model.resources import Appliance, ApplianceStatus, Inventory
+from controller.model.volume_backups import VOLUME_BACKUPS_PREFIX, VolumeBackupState
 from controller.resources import planning, records, store_keys
 from controller.resources.background import BackgroundWork
 from controller.resources.configs import appliance_config
@@ -26,8 +28,6 @@ from controller.resources.observed import ObservedMember, member_name, observe_m
 from controller.resources.planning import PlanningInput
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import appliance_problems
-from controller.resources.types import Appliance, ApplianceStatus, Inventory
-from controller.resources.volume_backups.types import VOLUME_BACKUPS_PREFIX, VolumeBackupState
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker

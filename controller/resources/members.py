@@ -14,12 +14,12 @@ from contextlib import suppress
 import msgspec
 
 from controller.errors import AppNotFound, ReleaseNotFound
+from controller.model.resources import JOB_UID, Appliance
 from controller.resources import store_keys
 from controller.resources.observed import ObservedMember, member_name
 from controller.resources.planning import plan_restarts, restart_blockers
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import describe_waiting_restart
-from controller.resources.types import JOB_UID, Appliance
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes

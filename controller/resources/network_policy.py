@@ -15,12 +15,13 @@ from contextlib import suppress
 import msgspec
 
 from controller.errors import ReleaseNotFound
+from controller.model.apps import PortReservation
+from controller.model.resources import BACKUP_PROVIDER, Inventory
 from controller.resources.inventory import decode_inventory
 from controller.resources.store_keys import INVENTORY_PREFIX
-from controller.resources.types import BACKUP_PROVIDER, Inventory
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
-from controller.scheduler.ports import RESERVATIONS_PREFIX, PortReservation
+from controller.scheduler.ports import RESERVATIONS_PREFIX
 from controller.state.keyspace import TEAMS_PREFIX
 from controller.state.network_access import admitted_clients, clients_of, team_client
 from controller.state.store import ControllerStore, encode

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.resources.types import Appliance, ApplianceStatus, MemberReport
+from controller.model.resources import Appliance, ApplianceStatus, MemberReport
 from controller.scheduler.hosts import HostTracker
 from controller.types import NodeState
 from hostd.errors import VolumeCorrupt

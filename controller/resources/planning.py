@@ -7,12 +7,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from controller.resources import records
-from controller.resources.inventory import is_applied
-from controller.resources.observed import ObservedMember
-from controller.resources.providers.registry import server_provider
-from controller.resources.reports import VOLUME_WARNING_PERCENT, current_history
-from controller.resources.types import (
+from controller.model.resources import (
     BACKUP_PROVIDER,
     RETENTION_S,
     Appliance,
@@ -20,6 +15,11 @@ from controller.resources.types import (
     BackupHistory,
     Inventory,
 )
+from controller.resources import records
+from controller.resources.inventory import is_applied
+from controller.resources.observed import ObservedMember
+from controller.resources.providers.registry import server_provider
+from controller.resources.reports import VOLUME_WARNING_PERCENT, current_history
 from discovery.wire.errors import Conflict
 from hostd.types import INTERNAL_ROUTER_PORTS
 

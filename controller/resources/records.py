@@ -9,8 +9,7 @@ import secrets
 from msgspec.structs import replace
 
 from controller.errors import ResourceNotFound
-from controller.resources.providers.registry import server_provider
-from controller.resources.types import (
+from controller.model.resources import (
     BACKUP_PROVIDER,
     RETENTION_S,
     Appliance,
@@ -20,6 +19,7 @@ from controller.resources.types import (
     Login,
     Resource,
 )
+from controller.resources.providers.registry import server_provider
 from controller.state.store import new_id
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME_MAX_BYTES

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from controller.resources.inventory import is_applied
-from controller.resources.observed import ObservedMember, member_name
-from controller.resources.types import (
+from controller.model.resources import (
     BACKUP_PROVIDER,
     Appliance,
     ApplianceStatus,
@@ -18,6 +16,8 @@ from controller.resources.types import (
     ResourceInfo,
     ResourceState,
 )
+from controller.resources.inventory import is_applied
+from controller.resources.observed import ObservedMember, member_name
 from hostd.types import Condition
 
 VOLUME_WARNING_PERCENT = 80

@@ -6,9 +6,9 @@ cannot attach an existing resource or copy one that the operator has not named.
 
 from __future__ import annotations
 
+from controller.model.resources import CopySource, NewResource
 from controller.resources import records
 from controller.resources.service import ResourceService
-from controller.resources.types import CopySource, NewResource
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_COPY_META_KEY, REVIEW_PARENT_META_KEY, App, ReviewResource
 from discovery.wire.errors import Conflict

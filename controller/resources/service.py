@@ -12,16 +12,7 @@ from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
 from controller.errors import ResourceNotFound, ResourceNotReady
-from controller.resources import planning, records, reports
-from controller.resources.configs import backup_keys
-from controller.resources.inventory import InventoryStore, resource_url
-from controller.resources.observed import ObservedMember, observe_members
-from controller.resources.providers.base import Provider
-from controller.resources.providers.registry import find_provider
-from controller.resources.records import find_resource
-from controller.resources.store_keys import appliance_prefix, config_key
-from controller.resources.tasks import TaskJobs
-from controller.resources.types import (
+from controller.model.resources import (
     Appliance,
     ApplianceResize,
     ApplianceStatus,
@@ -38,6 +29,15 @@ from controller.resources.types import (
     TaskRequest,
     format_time,
 )
+from controller.resources import planning, records, reports
+from controller.resources.configs import backup_keys
+from controller.resources.inventory import InventoryStore, resource_url
+from controller.resources.observed import ObservedMember, observe_members
+from controller.resources.providers.base import Provider
+from controller.resources.providers.registry import find_provider
+from controller.resources.records import find_resource
+from controller.resources.store_keys import appliance_prefix, config_key
+from controller.resources.tasks import TaskJobs
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of
 from controller.state.store import ControllerStore, event_put

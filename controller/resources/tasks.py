@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
 from controller.errors import ResourceNotReady
+from controller.model.resources import JOB_UID, TASK_REQUEST_PATH, Appliance, TaskRequest
 from controller.resources.images import ApplianceImages
 from controller.resources.providers.registry import find_provider
-from controller.resources.types import JOB_UID, TASK_REQUEST_PATH, Appliance, TaskRequest
 from controller.scheduler.hosts import HostTracker
 from controller.state.store import ControllerStore
 from controller.types import App, AppJob, NewJob

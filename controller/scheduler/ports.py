@@ -19,6 +19,8 @@ from collections.abc import Collection, Container
 
 import msgspec
 
+from controller import tables
+from controller.model.apps import PortReservation
 from discovery.client import Store, compare_missing, compare_value
 from discovery.types import Delete, Put
 from discovery.wire.errors import Conflict
@@ -30,19 +32,6 @@ log = logging.getLogger(__name__)
 RESERVATIONS_PREFIX = "/ports/"
 """Reservations by first port. Backups omit them because they describe the routers of this cluster only."""
 PORTS_PER_BLOCK = 8
-
-
-class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
-    """The ports `first` to `last`, inclusive. `type` is the process type, or empty for a fixed port."""
-
-    first: int
-    last: int
-    app_id: str
-    type: str = ""
-
-    @property
-    def key(self) -> str:
-        return f"{RESERVATIONS_PREFIX}{self.first}"
 
 
 class PortReservations:
@@ -104,7 +93,12 @@ class PortReservations:
             if reservation.app_id not in app_ids and in_use.isdisjoint(range(reservation.first, reservation.last + 1)):
                 self._cache.pop(reservation.first, None)
                 await self._store.txn(
-                    [compare_value(reservation.key, msgspec.json.encode(reservation))], [Delete(reservation.key)]
+                    [
+                        compare_value(
+                            tables.PORT_RESERVATIONS.key(str(reservation.first)), msgspec.json.encode(reservation)
+                        )
+                    ],
+                    [Delete(tables.PORT_RESERVATIONS.key(str(reservation.first)))],
                 )
                 log.info(
                     "released ports %d to %d of deleted app %s", reservation.first, reservation.last, reservation.app_id
@@ -138,7 +132,12 @@ class PortReservations:
 
     async def _reserve(self, new: PortReservation) -> None:
         """Store a reservation. If its ports are taken, the cache was out of date and is reloaded instead."""
-        if (await self._store.txn([compare_missing(new.key)], [Put(new.key, msgspec.json.encode(new))])).succeeded:
+        if (
+            await self._store.txn(
+                [compare_missing(tables.PORT_RESERVATIONS.key(str(new.first)))],
+                [Put(tables.PORT_RESERVATIONS.key(str(new.first)), msgspec.json.encode(new))],
+            )
+        ).succeeded:
             self._cache[new.first] = new
         else:
             await self._load()

@@ -7,9 +7,10 @@ import ssl
 
 from msgspec.structs import asdict, replace
 
+from controller.model.cluster import StoredRegistry
 from controller.state.keyspace import REGISTRIES_KEY
 from controller.state.store import ControllerStore, encode
-from controller.types import DEFAULT_REGISTRY, ImageRegistry, RegistryChange
+from controller.types import DEFAULT_REGISTRY, RegistryChange
 from discovery.client import compare_revision
 from discovery.types import Put
 from discovery.wire.errors import Invalid
@@ -18,18 +19,6 @@ SETTINGS_MAX_BYTES = 64 * 1024
 _HOST = r"(?=.*[.:])[a-z0-9](?:[a-z0-9.-]{0,251}[a-z0-9])?(?::[0-9]{1,5})?"
 _MIRROR_PATH = r"(?:/[a-z0-9]+(?:[._-][a-z0-9]+)*)*"
 _DEFAULT_REGISTRY_ALIASES = (f"index.{DEFAULT_REGISTRY}", f"registry-1.{DEFAULT_REGISTRY}")
-
-
-class StoredRegistry(ImageRegistry, frozen=True, kw_only=True):
-    """A registry's settings together with its password."""
-
-    password: str = ""
-
-    def __repr__(self) -> str:
-        return f"StoredRegistry({self.host})"
-
-    def without_password(self) -> ImageRegistry:
-        return ImageRegistry(**{name: getattr(self, name) for name in ImageRegistry.__struct_fields__})
 
 
 def parse_host(text: str) -> str:

@@ -22,7 +22,7 @@ from starlette.websockets import WebSocketDisconnect
 from controller.auth.admission import UnfinishedBodies
 from controller.auth.permissions import Permission
 from controller.auth.signin.throttle import network_of
-from controller.auth.types import Team
+from controller.model.auth import Team
 from controller.types import App, DeletedApp
 from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi

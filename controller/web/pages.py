@@ -21,7 +21,7 @@ from starlette.datastructures import ImmutableMultiDict
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from controller.auth.permissions import Permission
-from controller.auth.types import Team
+from controller.model.auth import Team
 from controller.types import App
 from controller.web.api import SessionApi
 from controller.web.background import DetachedTasks

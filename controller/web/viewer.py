@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from controller.auth.permissions import AccessTarget, Permission, check_permission, is_allowed
-from controller.auth.types import CallerInfo, PrincipalKind
+from controller.model.auth import CallerInfo, PrincipalKind
 from controller.web.api import SessionApi
 from discovery.wire.errors import ServiceError
 

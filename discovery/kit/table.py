@@ -53,6 +53,9 @@ class BackupPolicy(enum.Enum):
     CUSTOM = "custom"
 
 
+INCLUDE, OMIT, CUSTOM = BackupPolicy.INCLUDE, BackupPolicy.OMIT, BackupPolicy.CUSTOM
+
+
 @dataclass(frozen=True)
 class Listing(Generic[T]):
     """Records by name, in key order. The caller must decide what the unreadable ones mean."""
@@ -78,6 +81,7 @@ class Table(Generic[T]):
         separator: What follows the owner's ID in a name, if the owner can have several records.
         name_pattern: A regular expression for the names, if the prefix also holds keys of another table.
         is_derived: Whether a loop can compute the records again. Only then does `put` replace an unreadable one.
+        to_stored: Converts a record to the form that is encoded, if that differs from its form in the API.
     """
 
     prefix: str
@@ -89,6 +93,7 @@ class Table(Generic[T]):
     name_pattern: str = ""
     is_json: bool = True
     is_derived: bool = False
+    to_stored: Callable[[T], T] = lambda record: record
 
     def key(self, name: str = "") -> str:
         """Return the store key of a record."""
@@ -130,9 +135,10 @@ class Table(Generic[T]):
         """Encode a record, keeping the unknown fields of the stored value that it replaces."""
         if not self.is_json:
             return record.encode() if isinstance(record, str) else cast(bytes, record)
+        record = self.to_stored(record)
         if replacing is not None:
             with contextlib.suppress(*DECODE_ERRORS):
-                return encode_update(replacing, self._decoder.decode(replacing), record)
+                return encode_update(replacing, self.to_stored(self._decoder.decode(replacing)), record)
         return msgspec.json.encode(record)
 
     def decode_all(self, items: Iterable[KeyValue]) -> Listing[T]:

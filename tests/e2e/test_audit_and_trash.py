@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from controller.audit.types import AuditEntry
+from controller.model.audit import AuditEntry
 from tests.e2e.apps import sample_app
 from tests.support.waiting import wait_until
 from vagrant.lab.sandbox import Sandbox

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import psycopg
 
-from controller.resources.types import BackupReport, ResourceInfo
+from controller.model.resources import BackupReport, ResourceInfo
 from vagrant.lab.databases import connect_from
 from vagrant.lab.machine import Machine
 from vagrant.lab.sandbox import ProcessResult

@@ -31,7 +31,7 @@ from functools import partial
 import msgspec
 import psycopg
 
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from discovery.wire.errors import ServiceError
 from hostd.types import HostStatus
 from tests.lab.database_sessions import AcknowledgedInsert, InsertWorkload, split_brain_problems

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from hostd.types import Job
 from tests.lab.snapshots import is_serving, start_empty_node
 from tests.lab.test_backup import BACKUP_FILE, INTERRUPTED_RESTORE_SCRIPT

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 
+from controller.model.resources import JOB_UID, StoredBackup
 from controller.resources.providers.base import COPY_STARTED
 from controller.resources.providers.postgres.provider import SHARED_CONNECTIONS_MAX
-from controller.resources.types import JOB_UID, StoredBackup
 from hostd.types import MIB, Job
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp

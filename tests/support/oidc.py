@@ -13,7 +13,7 @@ from urllib.error import HTTPError
 from urllib.parse import parse_qsl, urlencode, urlsplit
 from urllib.request import HTTPCookieProcessor, HTTPRedirectHandler, HTTPSHandler, ProxyHandler, Request, build_opener
 
-from controller.auth.signin.types import OidcProvider
+from controller.model.signin import OidcProvider
 from discovery.wire.tls import certificates
 from tests.support import npm
 from tests.support.ports import free_ports

@@ -13,7 +13,7 @@ import msgspec
 from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.rootcommand import RootClients, print_line
 from controller.errors import EngineFailed, ResourceNotReady
-from controller.resources.types import BackupReport, NewResource, NewResourceJob, ResourceInfo
+from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo
 from controller.types import AppJob
 from discovery.wire import clock
 from discovery.wire.attach import frames

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection, Mapping
 import msgspec
 from msgspec.structs import replace
 
+from controller.model.resources import BACKUP_PROVIDER, Inventory, Resource, Verification
 from controller.resources.providers.registry import find_provider
 from controller.resources.records import attached_as, own_variable
 from controller.resources.store_keys import INVENTORY_PREFIX
-from controller.resources.types import BACKUP_PROVIDER, Inventory, Resource, Verification
 
 
 def omission_reason(resource: Resource) -> str:

@@ -41,6 +41,7 @@ from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
+from controller.model.apps import PortReservation, RestoreJournal
 from controller.scheduler import ports
 from controller.scheduler.volumes import new_volume_id
 from controller.state import keyspace, ownership
@@ -70,14 +71,6 @@ T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5
 _RETRY_HINT = "run the same command again"
-
-
-class RestoreJournal(msgspec.Struct, frozen=True, kw_only=True):
-    """A restore in progress. `staged_volumes` maps each uploaded but uncommitted volume to its host."""
-
-    backup_id: str
-    staged_volumes: dict[str, str] = {}
-    is_committed: bool = False
 
 
 class SavedApp:
@@ -308,7 +301,7 @@ class AppRestore:
 
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
         for port in (port for process in self._saved_app.processes for port in process.ports):
-            reservation = await self._records.get(f"{ports.RESERVATIONS_PREFIX}{port.number}", ports.PortReservation)
+            reservation = await self._records.get(f"{ports.RESERVATIONS_PREFIX}{port.number}", PortReservation)
             if reservation and reservation[0].app_id != self._app.id:
                 owner_name = names.get(reservation[0].app_id)
                 raise Conflict(

@@ -17,10 +17,10 @@ from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.save import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
 from controller.errors import AppNotFound
+from controller.model.resources import Inventory, NewResource, Resource
 from controller.resources.inventory import InventoryStore, decode_inventory
 from controller.resources.records import attached_as, is_visible
 from controller.resources.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
-from controller.resources.types import Inventory, NewResource, Resource
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system

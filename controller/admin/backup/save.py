@@ -31,11 +31,11 @@ from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import BUCKET_OUTPUT
 from controller.admin.bootstrap.dashboard import DASHBOARD_PROBLEM_KEY
 from controller.admin.rootcommand import RootClients, print_line
+from controller.model.resources import Inventory
+from controller.model.volume_backups import VOLUME_BACKUP_PROBLEMS_KEY, VOLUME_BACKUPS_PREFIX
 from controller.resources.inventory import decode_inventory
 from controller.resources.records import is_visible
 from controller.resources.store_keys import APPLIANCE_DATA_PREFIX, IMAGES_PREFIX, INVENTORY_PREFIX
-from controller.resources.types import Inventory
-from controller.resources.volume_backups.types import VOLUME_BACKUP_PROBLEMS_KEY, VOLUME_BACKUPS_PREFIX
 from controller.scheduler import ports
 from controller.scheduler.volumes import problem_of
 from controller.state import keyspace

@@ -11,7 +11,7 @@ from controller.appconfig import setup
 from controller.apps.rename import begin_rename
 from controller.apps.status import app_statuses
 from controller.auth.permissions import ROOT_GRANT, Permission, check_permission, has_role
-from controller.auth.types import RoleChoice, Team
+from controller.model.auth import RoleChoice, Team
 from controller.state import validation
 from controller.state.network_access import check_new_links
 from controller.types import (

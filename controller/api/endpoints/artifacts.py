@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps.pulls import check_login
 from controller.auth.permissions import Permission
+from controller.model.cluster import StoredRegistry
 from controller.state import registries, validation
 from controller.types import (
     Artifact,
@@ -71,6 +72,6 @@ async def change_registry(request: ApiRequest[RegistryChange]) -> ImageRegistry:
     return (await registries.change_registry(backend.store, registry.host, request.body)).without_password()
 
 
-async def _requested_registry(request: ApiRequest[Any]) -> registries.StoredRegistry:
+async def _requested_registry(request: ApiRequest[Any]) -> StoredRegistry:
     host = registries.parse_host(request.http.path["host"])
-    return (await registries.read_registries(request.backend.store)).get(host, registries.StoredRegistry(host=host))
+    return (await registries.read_registries(request.backend.store)).get(host, StoredRegistry(host=host))

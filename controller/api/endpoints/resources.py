@@ -9,8 +9,7 @@ from msgspec.structs import replace
 from controller.api.routing import REDACT_QUERY, ApiRequest, EndpointGroup
 from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission
-from controller.resources.providers.registry import find_provider
-from controller.resources.types import (
+from controller.model.resources import (
     ApplianceResize,
     BackupKey,
     BackupReport,
@@ -20,6 +19,7 @@ from controller.resources.types import (
     NewResourceJob,
     ResourceInfo,
 )
+from controller.resources.providers.registry import find_provider
 from controller.types import HIDDEN_VALUE, AppJob
 from discovery.wire.errors import Forbidden
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.resources.volume_backups.types import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport
+from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport
 from controller.types import (
     AppVolume,
     MoveVolume,

@@ -10,9 +10,9 @@ from controller.auth.directory import UserDirectory
 from controller.auth.permissions import ROOT_GRANT
 from controller.auth.signin.throttle import network_of
 from controller.auth.signin.tickets import TicketKind
-from controller.auth.signin.types import OidcIdentity, SignedIn, UserCredentials
-from controller.auth.types import AccessToken, User
 from controller.errors import SigninExpired
+from controller.model.auth import AccessToken, User
+from controller.model.signin import OidcIdentity, SignedIn, UserCredentials
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from discovery.client import compare_exists, compare_revision

@@ -7,24 +7,18 @@ import secrets
 from controller.auth.signin.accounts import SigninAccounts
 from controller.auth.signin.factors import normalize_code, random_code
 from controller.auth.signin.tickets import TicketKind, digest
-from controller.auth.signin.types import CliLogin, CliLoginPoll, CliLoginSource, SignedIn, SigninRecord
 from controller.errors import SigninExpired
+from controller.model.signin import CliLogin, CliLoginPoll, CliLoginSource, PendingLogin, SignedIn
 from discovery.client import Store
 
-
-class _PendingLogin(SigninRecord, frozen=True, kw_only=True):
-    secret_digest: str
-    source: CliLoginSource
-
-
-_LOGINS = TicketKind("cli", _PendingLogin, 600, "the code is wrong, used or expired", "run `flynn login` again")
+_LOGINS = TicketKind("cli", PendingLogin, 600, "the code is wrong, used or expired", "run `flynn login` again")
 _APPROVING_SESSIONS = TicketKind("cli_approval", str, 600)
 
 
 async def start(store: Store, source: CliLoginSource, origin: str) -> CliLogin:
     """Create a login that waits ten minutes for approval."""
     login = CliLogin(url=f"{origin}/cli", code=random_code(3), secret=secrets.token_urlsafe(32))
-    pending = _PendingLogin(secret_digest=digest(login.secret), source=source)
+    pending = PendingLogin(secret_digest=digest(login.secret), source=source)
     await _LOGINS.issue(store, pending, normalize_code(login.code))
     return login
 

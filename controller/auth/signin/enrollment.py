@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from controller.auth.signin import factors
 from controller.auth.signin.tickets import TicketKind
-from controller.auth.signin.types import FactorOffer, NewFactor, Passkey, SigninRecord, UserCredentials
 from controller.auth.signin.worker import SigninWorkers
 from controller.errors import SigninExpired
+from controller.model.signin import FactorOffer, NewFactor, OfferedFactor, Passkey, UserCredentials
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound
@@ -24,13 +24,7 @@ _COSE_ALGORITHMS = (-8, -7, -257)  # EdDSA, ES256, RS256
 CredentialsChange = Callable[[UserCredentials], UserCredentials]
 
 
-class _OfferedFactor(SigninRecord, frozen=True, kw_only=True):
-    user_id: str
-    totp_secret: bytes
-    challenge: bytes
-
-
-_OFFERS = TicketKind("offer", _OfferedFactor, 1800, "this form has expired", "open the link or page again")
+_OFFERS = TicketKind("offer", OfferedFactor, 1800, "this form has expired", "open the link or page again")
 
 
 def base64url(data: bytes) -> str:
@@ -53,7 +47,7 @@ class FactorEnrollment:
 
     async def offer(self, credentials: UserCredentials, user_name: str, origins: Sequence[str]) -> FactorOffer:
         """Generate a TOTP secret and a WebAuthn challenge."""
-        offered = _OfferedFactor(
+        offered = OfferedFactor(
             user_id=credentials.user_id, totp_secret=secrets.token_bytes(20), challenge=secrets.token_bytes(32)
         )
         host = urlsplit(origins[0]).netloc

@@ -14,8 +14,8 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from controller.auth.signin.tickets import digest
-from controller.auth.signin.types import UserCredentials
 from controller.errors import SigninFailed
+from controller.model.signin import UserCredentials
 
 TOTP_STEP_S = 30
 RECOVERY_CODE_COUNT = 8

@@ -13,9 +13,9 @@ from controller.auth.directory import check_name
 from controller.auth.permissions import ROOT_GRANT
 from controller.auth.signin.accounts import SigninAccounts
 from controller.auth.signin.tickets import digest
-from controller.auth.signin.types import SetupLink, SigninRecord, UserCredentials
-from controller.auth.types import User
 from controller.errors import SigninExpired
+from controller.model.auth import User
+from controller.model.signin import FIRST_ADMIN_SLOT, SetupLink, StoredLink, UserCredentials
 from controller.state import keyspace
 from controller.state.store import encode, new_id
 from discovery.client import compare_value
@@ -25,21 +25,6 @@ from discovery.wire.errors import AlreadyExists, Conflict
 
 LIFETIME_S = 3600
 INVITATION_LIFETIME_S = 72 * 3600
-_FIRST_ADMIN_SLOT = "first"
-
-
-class StoredLink(SigninRecord, frozen=True, kw_only=True):
-    """`creator_id` is empty for root and the cluster key."""
-
-    slot: str
-    user_id: str
-    creator_id: str
-    secret_digest: str
-    expires_at: float
-
-    @property
-    def is_for_first_admin(self) -> bool:
-        return self.slot == _FIRST_ADMIN_SLOT
 
 
 def _unusable() -> SigninExpired:
@@ -54,7 +39,7 @@ async def create(accounts: SigninAccounts, user: User | None, origin: str, creat
     lifetime_s = INVITATION_LIFETIME_S if user and not await accounts.has_credentials(user.id) else LIFETIME_S
     secret = secrets.token_hex(20)
     link = StoredLink(
-        slot=user.id if user else _FIRST_ADMIN_SLOT,
+        slot=user.id if user else FIRST_ADMIN_SLOT,
         user_id=user.id if user else new_id(),
         creator_id=creator_id,
         secret_digest=digest(secret),

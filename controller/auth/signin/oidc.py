@@ -11,8 +11,8 @@ from authlib.common.errors import AuthlibBaseError
 from authlib.integrations.base_client import FrameworkIntegration, OAuth2Mixin, OpenIDMixin
 from authlib.integrations.requests_client import OAuth2Session
 
-from controller.auth.signin.types import OidcIdentity, OidcProvider
 from controller.errors import SigninFailed
+from controller.model.signin import OidcIdentity, OidcProvider
 from discovery.wire.errors import Invalid, Unavailable
 
 REQUEST_TIMEOUT_S = 7

@@ -12,8 +12,8 @@ from webauthn import verify_authentication_response, verify_registration_respons
 from webauthn.helpers import bytes_to_base64url, parse_client_data_json, parse_registration_credential_json
 from webauthn.helpers.exceptions import WebAuthnException
 
-from controller.auth.signin.types import Passkey
 from controller.errors import SigninFailed
+from controller.model.signin import Passkey
 from discovery.wire import clock
 
 _RESPONSE_ERRORS = (WebAuthnException, ValueError, LookupError, TypeError)

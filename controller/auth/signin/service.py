@@ -17,46 +17,34 @@ from controller.auth.signin.accounts import SigninAccounts
 from controller.auth.signin.enrollment import FactorEnrollment, base64url
 from controller.auth.signin.throttle import PER_ACCOUNT, PER_SECOND_FACTOR, SigninThrottle, network_of
 from controller.auth.signin.tickets import TicketKind, digest
-from controller.auth.signin.types import (
+from controller.auth.signin.worker import SigninWorkers
+from controller.errors import SigninExpired, SigninFailed
+from controller.model.signin import (
     OIDC_CALLBACK_PATH,
     AccountSetup,
+    CheckedPassword,
     CodeSignin,
     OidcCallback,
     OidcIdentity,
     OidcProvider,
     OidcRedirect,
+    OidcRequest,
     OidcStart,
     PasskeyChallenge,
     PasskeySignin,
     PasswordSignin,
     SecondFactorPrompt,
     SignedIn,
-    SigninRecord,
     UserCredentials,
 )
-from controller.auth.signin.worker import SigninWorkers
-from controller.errors import SigninExpired, SigninFailed
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound
 
-
-class _CheckedPassword(SigninRecord, frozen=True, kw_only=True):
-    user_id: str
-    hash_digest: str
-
-
-class _OidcRequest(SigninRecord, frozen=True, kw_only=True):
-    issuer: str
-    redirect_uri: str
-    parameters: dict[str, str]
-    link: links.StoredLink | None
-
-
-_CHECKED_PASSWORDS = TicketKind("password", _CheckedPassword, 300)
+_CHECKED_PASSWORDS = TicketKind("password", CheckedPassword, 300)
 _PASSKEY_CHALLENGES = TicketKind("passkey", bytes, 300)
-_OIDC_REQUESTS = TicketKind("oidc", _OidcRequest, 600)
+_OIDC_REQUESTS = TicketKind("oidc", OidcRequest, 600)
 
 
 @dataclass(frozen=True)
@@ -110,7 +98,7 @@ class SigninService:
 
     async def start_with_password(self, attempt: SigninAttempt, signin: PasswordSignin) -> SecondFactorPrompt:
         credentials = await self.check_password(attempt, signin.name.strip().lower(), signin.password)
-        checked = _CheckedPassword(user_id=credentials.user_id, hash_digest=digest(credentials.password_hash))
+        checked = CheckedPassword(user_id=credentials.user_id, hash_digest=digest(credentials.password_hash))
         return SecondFactorPrompt(
             ticket=await _CHECKED_PASSWORDS.issue(self._store.raw, checked),
             has_totp=bool(credentials.totp_secret),
@@ -175,7 +163,7 @@ class SigninService:
         uri = start.origin + OIDC_CALLBACK_PATH
         parameters = await self._workers.in_process("oidc:start", dict[str, str], provider=provider, redirect_uri=uri)
         url = parameters.pop("url")
-        request = _OidcRequest(issuer=provider.issuer, redirect_uri=uri, parameters=parameters, link=link)
+        request = OidcRequest(issuer=provider.issuer, redirect_uri=uri, parameters=parameters, link=link)
         return OidcRedirect(url=url, ticket=await _OIDC_REQUESTS.issue(self._store.raw, request))
 
     async def finish_with_oidc(self, attempt: SigninAttempt, callback: OidcCallback) -> SignedIn:

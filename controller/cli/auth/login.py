@@ -11,8 +11,6 @@ from urllib.parse import quote
 import click
 from msgspec.structs import replace
 
-from controller.auth.signin.types import CliLogin, CliLoginPoll, CliLoginResult, NewCliLogin, SetupLink, SignedIn
-from controller.auth.types import TOKEN_PREFIX, CallerInfo, PrincipalKind
 from controller.cli import config, output
 from controller.cli.config import ClusterProfile
 from controller.cli.session import (
@@ -22,6 +20,8 @@ from controller.cli.session import (
     SyncControllerClient,
     refresh_cluster_profile,
 )
+from controller.model.auth import TOKEN_PREFIX, CallerInfo, PrincipalKind
+from controller.model.signin import CliLogin, CliLoginPoll, CliLoginResult, NewCliLogin, SetupLink, SignedIn
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import AlreadyExists, Invalid, ServiceError, Unauthorized, Unavailable

@@ -6,10 +6,10 @@ from urllib.parse import quote
 
 import click
 
-from controller.auth.types import AppMove, NewTeam, Team
 from controller.cli import output
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
+from controller.model.auth import AppMove, NewTeam, Team
 from controller.types import App
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import click
 
-from controller.auth.types import DEFAULT_TOKEN_TTLS_S, ROLES, AccessRole, NewToken, TokenInfo
 from controller.cli import output
 from controller.cli.auth.user import scope_options, secrets_option, selected_scope
 from controller.cli.options import json_option, parse_duration_s, with_cluster
 from controller.cli.session import Session
+from controller.model.auth import DEFAULT_TOKEN_TTLS_S, ROLES, AccessRole, NewToken, TokenInfo
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import NotFound
 

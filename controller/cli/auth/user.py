@@ -6,11 +6,11 @@ from urllib.parse import quote
 
 import click
 
-from controller.auth.types import ROLES, AccessRole, CallerInfo, GrantInfo, NewUser, RoleChoice, UserInfo
 from controller.cli import output
 from controller.cli.auth.login import print_setup_link
 from controller.cli.options import CommandCallback, app_option, json_option, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, Session
+from controller.model.auth import ROLES, AccessRole, CallerInfo, GrantInfo, NewUser, RoleChoice, UserInfo
 from discovery.wire.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 

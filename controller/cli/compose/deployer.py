@@ -30,7 +30,7 @@ from controller.compose.network import HTTP_PORT_LABEL
 from controller.compose.report import format_remarks, replaces_jobs
 from controller.compose.translate import translate_project
 from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation, ServiceStep
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from controller.types import (
     COMPOSE_PROJECT_META_KEY,
     COMPOSE_SERVICE_META_KEY,

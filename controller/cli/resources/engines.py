@@ -27,7 +27,7 @@ from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource, resource_path
 from controller.cli.session import Session
-from controller.resources.types import CopySource, NewResource, NewResourceJob, ResourceInfo
+from controller.model.resources import CopySource, NewResource, NewResourceJob, ResourceInfo
 from controller.types import App
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, CliGroup, CommandFailed

@@ -12,7 +12,7 @@ from controller.cli.resources.operations import poll, redeploy, request_with_ret
 from controller.cli.resources.selection import ENGINES, app_name, find_resource, resource_path
 from controller.cli.session import Session
 from controller.errors import ResourceNotFound
-from controller.resources.types import (
+from controller.model.resources import (
     RETENTION_S,
     ApplianceResize,
     BackupKey,

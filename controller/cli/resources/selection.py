@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from controller.cli.session import Session
 from controller.errors import ResourceNotFound
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from controller.types import App
 from discovery.wire.errors import Invalid
 

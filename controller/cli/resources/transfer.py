@@ -15,7 +15,7 @@ import click
 from controller.cli import output
 from controller.cli.job import attach_to_job
 from controller.cli.session import Session
-from controller.resources.types import NewResourceJob
+from controller.model.resources import NewResourceJob
 from controller.types import AppJob
 from discovery.wire import clock
 from discovery.wire.cli import EXIT_INTERRUPTED, WriteFailed

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
+from controller.model.cluster import ClusterCa
 from controller.state.keyspace import CLUSTER_CA_KEY
 from discovery.client import Store
 from discovery.errors import TransactionFailed
@@ -30,14 +31,6 @@ VALIDITY_S = 365 * 86400
 Apple's clients reject a total of more than 825 days, even from a CA that the user has added.
 """
 SIGNER_TIMEOUT_S = 120.0
-
-
-class ClusterCa(msgspec.Struct, frozen=True, kw_only=True):
-    """The CA's certificate and key in PEM. `name` is its common name, which is unique."""
-
-    name: str
-    certificate: str
-    private_key: str
 
 
 async def ensure_ca(store: Store) -> ClusterCa:

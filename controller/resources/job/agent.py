@@ -18,11 +18,11 @@ from pathlib import Path
 
 import msgspec
 
+from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport
 from controller.resources import store_keys
 from controller.resources.job.primary import PrimaryTasks
 from controller.resources.providers.base import LocalMember
 from controller.resources.providers.registry import server_provider
-from controller.resources.types import JOB_UID, ApplianceConfig, MemberReport
 from discovery.client import Store
 from discovery.errors import LeaseNotFound
 from discovery.wire.errors import Conflict, ServiceError

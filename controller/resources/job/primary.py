@@ -8,15 +8,15 @@ import logging
 import msgspec
 from msgspec.structs import replace
 
-from controller.resources import store_keys
-from controller.resources.providers.base import LocalMember, Provider, ServerProvider
-from controller.resources.types import (
+from controller.model.resources import (
     ApplianceConfig,
     BackupHistory,
     DatabaseStatus,
     RepositoryAccess,
     database_digest,
 )
+from controller.resources import store_keys
+from controller.resources.providers.base import LocalMember, Provider, ServerProvider
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

@@ -6,9 +6,9 @@ import asyncio
 import sys
 from pathlib import Path
 
+from controller.model.resources import TASK_REQUEST_PATH, TaskRequest
 from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, Provider
 from controller.resources.providers.registry import find_provider
-from controller.resources.types import TASK_REQUEST_PATH, TaskRequest
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.fields import decode_strict
 

@@ -19,10 +19,10 @@ from typing import NoReturn, cast
 import asyncssh
 
 from controller.errors import EngineFailed
+from controller.model.resources import BACKUP_PROVIDER, Database
 from controller.resources.providers.base import LocalMember, ServerProvider
 from controller.resources.providers.commands import sync_path
 from controller.resources.providers.restic import NO_SPACE_ERROR
-from controller.resources.types import BACKUP_PROVIDER, Database
 from hostd.types import MIB
 
 UNAUTHENTICATED_CONNS_MAX = 64

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import ClassVar, NoReturn
 
 from controller.errors import EngineFailed
-from controller.resources.types import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
+from controller.model.resources import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
 from discovery.client import Store
 from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Compare

@@ -22,6 +22,7 @@ from typing import NoReturn
 from urllib.parse import parse_qsl, unquote
 
 from controller.errors import EngineFailed
+from controller.model.resources import Database, Login
 from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember, wait_for_exit
 from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
 from controller.resources.providers.snapshots import (
@@ -33,7 +34,6 @@ from controller.resources.providers.snapshots import (
     spool,
     wait_until_ready,
 )
-from controller.resources.types import Database, Login
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import MIB
 

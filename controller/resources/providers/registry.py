@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import cache
 from importlib import import_module
 
+from controller.model.resources import BACKUP_PROVIDER
 from controller.resources.providers.base import Provider, ServerProvider
-from controller.resources.types import BACKUP_PROVIDER
 from discovery.wire.errors import NotFound
 
 _CLASSES = {

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from controller.errors import EngineFailed
+from controller.model.resources import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from controller.resources.providers.commands import (
     COMMAND_TIMEOUT_S,
     TRANSFER_TIMEOUT_S,
@@ -28,7 +29,6 @@ from controller.resources.providers.commands import (
     running_process,
     summarize,
 )
-from controller.resources.types import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from controller.types import BucketAccess
 
 log = logging.getLogger(__name__)

@@ -18,10 +18,10 @@ from pathlib import Path
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from controller.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, BackupHistory, RepositoryAccess, format_time
 from controller.resources.providers.base import LocalMember, Provider
 from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
 from controller.resources.providers.restic import ResticRepository, ResticSnapshot
-from controller.resources.types import ApplianceConfig, BackupHistory, RepositoryAccess, format_time
 from discovery.wire.errors import Invalid, NotFound
 from hostd.types import MIB
 

@@ -18,6 +18,7 @@ from typing import NoReturn
 from urllib.parse import unquote, urlsplit
 
 from controller.errors import EngineFailed
+from controller.model.resources import Database
 from controller.resources.providers.base import LocalMember, wait_for_exit
 from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
 from controller.resources.providers.snapshots import (
@@ -29,7 +30,6 @@ from controller.resources.providers.snapshots import (
     spool,
     wait_until_ready,
 )
-from controller.resources.types import Database
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 

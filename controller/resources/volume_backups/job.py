@@ -18,15 +18,15 @@ from tempfile import TemporaryDirectory
 import msgspec
 
 from controller.errors import EngineFailed
-from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, run_program
-from controller.resources.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
-from controller.resources.volume_backups.types import (
+from controller.model.volume_backups import (
     MOUNTS_DIR,
     REQUEST_PATH,
     VolumeJobItem,
     VolumeJobRequest,
     VolumeJobResult,
 )
+from controller.resources.providers.commands import TRANSFER_TIMEOUT_S, run_program
+from controller.resources.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
 from discovery.wire.fields import decode_strict
 
 RECENT_SNAPSHOT_COUNT = 24

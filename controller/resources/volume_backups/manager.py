@@ -23,18 +23,18 @@ from msgspec.structs import replace
 
 from controller.apps.jobs import HOSTS_TIMEOUT_S
 from controller.errors import ResourceNotReady
-from controller.resources.store_keys import INVENTORY_PREFIX
-from controller.resources.types import VolumeBackupPolicy
-from controller.resources.volume_backups import planning, reports
-from controller.resources.volume_backups.planning import VolumePlanningInput
-from controller.resources.volume_backups.runs import HOST_TIMEOUT_S, VolumeRuns
-from controller.resources.volume_backups.types import (
+from controller.model.resources import VolumeBackupPolicy
+from controller.model.volume_backups import (
     VOLUME_BACKUP_PROBLEMS_KEY,
     VOLUME_BACKUPS_PREFIX,
     VolumeBackupState,
     VolumeJobResult,
     VolumeRun,
 )
+from controller.resources.store_keys import INVENTORY_PREFIX
+from controller.resources.volume_backups import planning, reports
+from controller.resources.volume_backups.planning import VolumePlanningInput
+from controller.resources.volume_backups.runs import HOST_TIMEOUT_S, VolumeRuns
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker

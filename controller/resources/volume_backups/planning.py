@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from controller.errors import VolumeUnavailable
-from controller.resources.types import StoredBackup, VolumeBackupPolicy
-from controller.resources.volume_backups.types import (
+from controller.model.resources import StoredBackup, VolumeBackupPolicy
+from controller.model.volume_backups import (
     CompletedRestore,
     VolumeBackupState,
     VolumeBackupStatus,

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from controller.resources.types import VolumeBackupPolicy, format_time
-from controller.resources.volume_backups.planning import has_elapsed
-from controller.resources.volume_backups.types import (
+from controller.model.resources import VolumeBackupPolicy, format_time
+from controller.model.volume_backups import (
     CompletedRestore,
     VolumeBackupReport,
     VolumeBackupState,
     VolumeBackupStatus,
     VolumeRunKind,
 )
+from controller.resources.volume_backups.planning import has_elapsed
 from hostd.types import Condition, parse_volume_name
 
 RESTORE_NOTICE_PERIOD_S = 86400.0

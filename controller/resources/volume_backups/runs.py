@@ -12,14 +12,8 @@ from collections.abc import Sequence
 import msgspec
 
 from controller.errors import EngineFailed, NoHosts, ResourceNotReady, VolumeUnavailable
-from controller.resources.configs import repository_access
-from controller.resources.images import ApplianceImages
-from controller.resources.inventory import InventoryStore, is_applied
-from controller.resources.types import StoredBackup
-from controller.resources.volume_backups import planning
-from controller.resources.volume_backups.planning import VolumePlanningInput
-from controller.resources.volume_backups.service import repository_host
-from controller.resources.volume_backups.types import (
+from controller.model.resources import StoredBackup
+from controller.model.volume_backups import (
     MOUNTS_DIR,
     REQUEST_PATH,
     VolumeBackupState,
@@ -30,6 +24,12 @@ from controller.resources.volume_backups.types import (
     VolumeRunItem,
     VolumeRunKind,
 )
+from controller.resources.configs import repository_access
+from controller.resources.images import ApplianceImages
+from controller.resources.inventory import InventoryStore, is_applied
+from controller.resources.volume_backups import planning
+from controller.resources.volume_backups.planning import VolumePlanningInput
+from controller.resources.volume_backups.service import repository_host
 from controller.scheduler import translate
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of

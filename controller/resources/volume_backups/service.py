@@ -8,11 +8,8 @@ from typing import Literal
 from msgspec.structs import asdict, replace
 
 from controller.errors import VolumeNotFound
-from controller.resources.inventory import InventoryStore
-from controller.resources.types import Inventory, StoredBackup, VolumeBackupPolicy
-from controller.resources.volume_backups.planning import unsupported_reason
-from controller.resources.volume_backups.reports import build_report
-from controller.resources.volume_backups.types import (
+from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy
+from controller.model.volume_backups import (
     VOLUME_BACKUPS_PREFIX,
     NewVolumeBackupPolicy,
     NewVolumeRestore,
@@ -20,6 +17,9 @@ from controller.resources.volume_backups.types import (
     VolumeBackupReport,
     VolumeBackupState,
 )
+from controller.resources.inventory import InventoryStore
+from controller.resources.volume_backups.planning import unsupported_reason
+from controller.resources.volume_backups.reports import build_report
 from controller.state import keyspace
 from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode
 from controller.types import App

@@ -5,7 +5,8 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.auth.signin.types import (
+from controller.model.auth import TokenInfo
+from controller.model.signin import (
     CliLoginCode,
     CliLoginSource,
     CredentialSummary,
@@ -13,7 +14,6 @@ from controller.auth.signin.types import (
     PasswordChange,
     RecoveryCodes,
 )
-from controller.auth.types import TokenInfo
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.signin import factor_from_form, qr_code
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.alerts.types import AlertChannelInfo, NewAlertChannel, Problem
 from controller.auth.permissions import Permission
+from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
 from controller.web.pages import PageGroup, PageRequest
 
 pages = PageGroup()

@@ -13,8 +13,8 @@ from starlette.responses import Response
 from controller.appconfig.creation import CreationOrder
 from controller.appconfig.envfile import parse_env_file
 from controller.auth.permissions import Permission, has_role
-from controller.auth.types import PrincipalKind, RoleChoice, Team
 from controller.ci.builds import check_git_branch
+from controller.model.auth import PrincipalKind, RoleChoice, Team
 from controller.types import App, GitBranch, NewApp, NewBuild, parse_app_name
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
 from controller.web.pages import PageGroup, PageRequest

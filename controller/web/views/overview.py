@@ -9,9 +9,9 @@ from typing import TypeVar
 
 from starlette.responses import Response
 
-from controller.alerts.types import Problem
 from controller.auth.permissions import Permission
 from controller.metrics.types import ClusterUsage
+from controller.model.alerts import Problem
 from controller.state.validation import is_system
 from controller.types import AppStatus, ChangeNotice
 from controller.web.pages import PageGroup, PageRequest

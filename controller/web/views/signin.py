@@ -8,7 +8,8 @@ from urllib.parse import quote, unquote
 from starlette.responses import JSONResponse, Response
 
 from controller.auth.permissions import Permission
-from controller.auth.signin.types import (
+from controller.errors import SigninFailed
+from controller.model.signin import (
     OIDC_CALLBACK_PATH,
     AccountSetup,
     CodeSignin,
@@ -25,7 +26,6 @@ from controller.auth.signin.types import (
     SignedIn,
     SigninMethods,
 )
-from controller.errors import SigninFailed
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.security import SESSION_COOKIE, local_url, read_cookie, set_cookie
 from discovery.wire.errors import ServiceError, Unauthorized

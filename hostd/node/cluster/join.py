@@ -34,25 +34,17 @@ from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, run_ca, server_pem
-from hostd.types import JoinRequest, JoinResponse, JoinToken, Node, Roster
+from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRecord, Node, Roster
 
 log = logging.getLogger(__name__)
 
 JOIN_TOKENS_PREFIX = "/discoverd/tokens/"
-"""Key prefix. Each token has a `_TokenRecord` under its hash, bound to a lease."""
+"""Key prefix. Each token has a `JoinTokenRecord` under its hash, bound to a lease."""
 _RETRY_WINDOW_S = 120
 """The period in which an admitted node may retry its request, in case the response was lost."""
 _POLL_INTERVAL_S = 1.0
 _LISTEN_TIMEOUT_S = 10.0
 _INSTALLER_SCRIPT = Path(__file__).with_name("join.sh")
-
-
-class _TokenRecord(msgspec.Struct, frozen=True):
-    """A token in the store: the node that issued it and, once used, the new node and the hash of its secret."""
-
-    issuer_uuid: str
-    node: Node | None = None
-    secret_hash: str = ""
 
 
 def _token_key(token: str) -> str:
@@ -98,7 +90,7 @@ class JoinServer:
         pin = (await run_ca("pin", str(self._config.tls_dir))).decode()
         token = secrets.token_urlsafe(18)
         lease = await self._store.lease_grant(ttl_s)
-        await self._store.create(_token_key(token), msgspec.json.encode(_TokenRecord(self._uuid)), lease=lease)
+        await self._store.create(_token_key(token), msgspec.json.encode(JoinTokenRecord(self._uuid)), lease=lease)
         try:
             async with asyncio.timeout(_LISTEN_TIMEOUT_S):  # a script uses the token at once
                 await self._is_listening.wait()
@@ -121,7 +113,7 @@ class JoinServer:
             async for event in self._store.watch(JOIN_TOKENS_PREFIX):
                 if event.value is None:
                     token_keys.discard(event.key)
-                elif msgspec.json.decode(event.value, type=_TokenRecord).issuer_uuid == self._uuid:
+                elif msgspec.json.decode(event.value, type=JoinTokenRecord).issuer_uuid == self._uuid:
                     token_keys.add(event.key)
                 (has_tokens.set if token_keys else has_tokens.clear)()
 
@@ -173,11 +165,11 @@ class JoinServer:
         await self._read_token(request)
         return "joining-node"
 
-    async def _read_token(self, request: HTTPConnection) -> tuple[_TokenRecord, KeyValue]:
+    async def _read_token(self, request: HTTPConnection) -> tuple[JoinTokenRecord, KeyValue]:
         """Return a request's token and its key in the store. Raises `Unauthorized`."""
         hint = "run `hostd token` on a node to create a new token"
         item = await self._store.get(_token_key(_token_of(request)))
-        record = msgspec.json.decode(item.value, type=_TokenRecord) if item else None
+        record = msgspec.json.decode(item.value, type=JoinTokenRecord) if item else None
         if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
         if record.node and rosters.membership_status(
@@ -246,7 +238,7 @@ class JoinServer:
             return record.node
         roster = await self._cluster.records.roster()
         node = self._build_node(join_request, request.transport.get_extra_info("peername")[0], roster)
-        value = msgspec.json.encode(_TokenRecord(self._uuid, node, _hash_secret(join_request.secret)))
+        value = msgspec.json.encode(JoinTokenRecord(self._uuid, node, _hash_secret(join_request.secret)))
         lease = await self._store.lease_grant(_RETRY_WINDOW_S)
         try:
             await self._store.replace(item.key, value, mod_revision=item.mod_revision, lease=lease)

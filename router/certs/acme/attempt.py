@@ -21,10 +21,10 @@ from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.tls.certificates import create_key_pem
 from router.certs.acme import dns01, precheck, renewal
 from router.certs.acme.ca import CaSession, describe_problem
-from router.certs.acme.work import NameWork, PendingOrder
+from router.certs.acme.work import NameWork
 from router.client import certificate_record, lookup_name
 from router.errors import CaRefused, CaUnavailable, DnsUpdateFailed, InvalidCertificate, NameNotReady
-from router.types import AcmeCa, AcmeErrorKind, AcmeJobRequest, AcmeResult, AcmeTask, CertificateRecord
+from router.types import AcmeCa, AcmeErrorKind, AcmeJobRequest, AcmeResult, AcmeTask, CertificateRecord, PendingOrder
 
 log = logging.getLogger(__name__)
 POLL_TIMEOUT_S = 90.0

@@ -8,19 +8,11 @@ from discovery.client import Store, compare_exists, compare_value
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire.errors import ServiceError
 from router.client import ACME_JOB_KEY, ACME_ORDERS_PREFIX, ACME_RESULTS_PREFIX, ACME_TASKS_PREFIX
-from router.types import AcmeResult
+from router.types import AcmeResult, PendingOrder
 
 
 class WorkLost(Exception):
     """The job was replaced or lost the store. It must exit, and its successor resumes from the stored state."""
-
-
-class PendingOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """An unfinished order. It is stored before the CA is asked, and `url` is added once the CA has answered."""
-
-    directory: str
-    private_key: str
-    url: str = ""
 
 
 class NameWork:

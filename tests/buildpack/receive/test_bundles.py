@@ -18,10 +18,10 @@ from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.push import HookServer
 from buildpack.receive.repositories import Repositories
-from buildpack.types import Bundle, BundleChain
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
+from controller.model.apps import Bundle, BundleChain
 from controller.state.store import ControllerStore
 from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store

@@ -21,8 +21,8 @@ from buildpack.errors import PushRefused
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
-from buildpack.types import BundleChain
 from controller.errors import InvalidName
+from controller.model.apps import BundleChain
 from controller.types import (
     REPOSITORY_KEY_PREFIX,
     REVIEW_BRANCH_META_KEY,

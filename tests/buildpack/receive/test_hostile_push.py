@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from buildpack.receive import lfs_quota, repositories
-from buildpack.types import BundleChain
+from controller.model.apps import BundleChain
 from controller.types import REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestCluster, GitTestServer

@@ -13,8 +13,8 @@ from starlette.responses import Response
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.types import Blob, DiskStatus
 from controller.errors import ResourceNotReady
+from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo, ResourceState
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import BackupReport, NewResource, NewResourceJob, ResourceInfo, ResourceState
 from controller.state.store import encode
 from controller.types import AppJob, BucketAccess
 from discovery.types import Instance

@@ -16,9 +16,9 @@ from controller.admin.backup.restore_resources import AppResourceRestore, Cluste
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.admin.rotate import ROTATION_UNFINISHED_KEY
+from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
 from controller.resources import records, store_keys
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import APPLIANCE_META_KEY, App, DeletedApp, NewApp

@@ -11,7 +11,7 @@ from starlette.responses import Response
 
 from controller.admin.backup.dumps import FAILOVER_TIMEOUT_S, RootResourceClient
 from controller.errors import EngineFailed, ResourceNotReady
-from controller.resources.types import NewResourceJob
+from controller.model.resources import NewResourceJob
 from controller.types import AppJob
 from discovery.wire import clock
 from discovery.wire.attach import frames

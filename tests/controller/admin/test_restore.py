@@ -15,8 +15,8 @@ from controller.admin.backup.records import as_request_body
 from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore, restore
 from controller.admin.backup.save import BackupRecord
 from controller.admin.rootcommand import BLOBSTORE_SERVICE
+from controller.model.resources import Inventory
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import Inventory
 from controller.state import keyspace
 from controller.state.missing_blobs import BLOBSTORE_KEY
 from controller.state.store import ControllerStore, encode

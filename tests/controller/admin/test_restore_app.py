@@ -10,11 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from controller.admin.backup.archive import ArchiveChunk, BackupIndex
-from controller.admin.backup.restore_app import AppRestore, RestoreJournal, SavedApp
+from controller.admin.backup.restore_app import AppRestore, SavedApp
 from controller.admin.backup.save import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
-from controller.scheduler import ports
+from controller.model.apps import PortReservation, RestoreJournal
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import (
@@ -186,10 +186,8 @@ async def test_autoscaling_rules_are_replaced_by_those_of_the_backup(
 async def test_fixed_port_of_another_app_is_refused(
     backup: AppBackup, client: FullControllerClient, raw_store: Store
 ) -> None:
-    reservation = ports.PortReservation(
-        first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id
-    )
-    await raw_store.put(reservation.key, encode(reservation))
+    reservation = PortReservation(first=5432, last=5432, app_id=(await client.create_app(NewApp(name="other"))).id)
+    await raw_store.put(f"/ports/{reservation.first}", encode(reservation))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()
     assert not (await raw_store.range(keyspace.RESTORE_JOURNALS_PREFIX)).items

@@ -21,9 +21,9 @@ from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
 from controller.cli import config
 from controller.client import ControllerClient
+from controller.model.resources import MemberReport, MemberRole
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import MemberReport, MemberRole
 from controller.state import keyspace
 from controller.state.store import encode
 from controller.types import Deployment

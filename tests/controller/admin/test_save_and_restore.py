@@ -14,8 +14,8 @@ from controller.admin.backup.dumps import RootResourceClient, completion_entry, 
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.errors import EngineFailed
+from controller.model.resources import CopySource, Inventory
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import CopySource, Inventory
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import PUSH_KEY_PREFIX, App, Formation, Release

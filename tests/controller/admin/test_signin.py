@@ -11,7 +11,7 @@ import pytest
 
 from controller.admin import signin
 from controller.admin.bootstrap.dashboard import set_route
-from controller.auth.signin.types import OIDC_CALLBACK_PATH, OidcProvider
+from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
 from controller.state.keyspace import OIDC_PROVIDER_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import App

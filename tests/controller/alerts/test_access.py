@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from controller.alerts.types import NewAlertChannel, Problem
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.alerts import NewAlertChannel, Problem
+from controller.model.auth import RoleGrant
 from controller.state.store import encode
 from controller.types import App, NewApp
 from discovery.wire.errors import Forbidden

@@ -21,8 +21,8 @@ from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.dispatcher import BACKLOG_MAX, AlertDispatcher
 from controller.alerts.problems import from_condition
 from controller.alerts.send import build_email, send
-from controller.alerts.types import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
 from controller.apps.provisioning import AppProvisioner
+from controller.model.alerts import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from discovery.client import Store

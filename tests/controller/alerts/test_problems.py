@@ -12,8 +12,8 @@ from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.monitor import ProblemMonitor, current_problems
 from controller.alerts.nodes import NodeChecker, describe_nodes, set_draining
 from controller.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
-from controller.alerts.types import NodeJob, NodeList, NodeUsage, Problem
-from controller.ci.types import Delivery, DeliveryQueue
+from controller.model.alerts import NodeJob, NodeList, NodeUsage, Problem
+from controller.model.ci import Delivery, DeliveryQueue
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import (

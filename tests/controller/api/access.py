@@ -10,7 +10,7 @@ from msgspec import inspect
 
 from controller.api.routing import ApiEndpoint
 from controller.daemon import ControllerDaemon
-from controller.resources.types import NewResource
+from controller.model.resources import NewResource
 from controller.types import NewApp, NewDeployment, ProcessType
 from discovery.wire.http.client import HttpClient
 from hostd.types import SecretFile

@@ -12,8 +12,8 @@ import pytest
 from controller.api import app as api
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.auth.authenticator import Authenticator
-from controller.auth.types import ROLES, RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import ROLES, RoleGrant
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RESPONSE_SENT, listen_tcp, open_websocket

@@ -13,8 +13,8 @@ from controller.api import app as api
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import Permission
-from controller.auth.types import Principal
 from controller.daemon import ControllerDaemon
+from controller.model.auth import Principal
 from controller.types import App
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient

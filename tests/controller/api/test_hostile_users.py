@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from controller.auth.directory import UserDirectory
-from controller.auth.types import RoleGrant
 from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
 from controller.state.validation import parse_ssh_key
 from controller.types import App, Release
 from discovery.store.state import TXN_OPS_MAX

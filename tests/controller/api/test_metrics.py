@@ -13,13 +13,13 @@ import pytest
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from controller.alerts.types import Problem
 from controller.cli.metrics import sparkline
 from controller.daemon import ControllerDaemon
 from controller.metrics.prometheus import ClusterCollector
 from controller.metrics.service import CACHE_TTL_S, MetricsService, UsageSnapshot, merge
 from controller.metrics.summary import summarize
 from controller.metrics.types import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries
+from controller.model.alerts import Problem
 from controller.scheduler.diff import JobGroup, ObservedJob
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
 from controller.metrics.types import ClusterUsage
+from controller.model.auth import RoleGrant
 from controller.types import NewApp
 from discovery.wire.http.client import HttpClient
 from hostd.types import NODE_SERIES, UsageSums

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
 from controller.types import Event, NewJob
 from discovery.wire.attach import frames
 from discovery.wire.errors import ServiceError

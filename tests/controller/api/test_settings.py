@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from controller.auth.permissions import ROOT_GRANT
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
 from controller.errors import AppProtected, ReleaseOutdated, UnknownProcessType
+from controller.model.auth import RoleGrant
 from controller.types import (
     BUILD_COMMAND,
     DEPLOY_TIMEOUT_MAX_S,

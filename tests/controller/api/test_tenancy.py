@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from controller.admin.backup.save import portable_records
-from controller.audit.types import AuditPage
-from controller.auth.types import SESSION_IDLE_TIMEOUT_S, AccessToken, RoleGrant, TokenInfo
 from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
 from controller.errors import AppNotFound, ArtifactNotFound, ReleaseOutdated, ResourceNotFound, TeamNotFound
-from controller.resources.types import NewAttachment, ResourceInfo
+from controller.model.audit import AuditPage
+from controller.model.auth import SESSION_IDLE_TIMEOUT_S, AccessToken, RoleGrant, TokenInfo
+from controller.model.resources import NewAttachment, ResourceInfo
 from controller.state import keyspace
 from controller.types import HIDDEN_VALUE, App, NewApp, Release, SshKey
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized

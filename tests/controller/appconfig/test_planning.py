@@ -13,7 +13,7 @@ from controller.appconfig.document import parse_config
 from controller.appconfig.planning import RESTART_META_KEY, plan
 from controller.appconfig.snapshot import AppSnapshot, exported_config, target_release
 from controller.appconfig.types import PRUNABLE_SECTIONS, AppConfig, ProcessConfig, SourceConfig
-from controller.resources.types import ResourceInfo
+from controller.model.resources import ResourceInfo
 from controller.types import App, AutoscaleRule, ProcessType, Release
 from discovery.wire.errors import Invalid
 from hostd.types import Resources, SecretFile, VolumeMount

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from controller.apps.jobs import AppJobs
 from controller.apps.pulls import check_login
 from controller.errors import AppJobNotFound, AppProtected, UnknownProcessType
+from controller.model.cluster import StoredRegistry
 from controller.scheduler.observed import HostInfo
 from controller.state import keyspace
-from controller.state.registries import StoredRegistry
 from controller.state.store import ControllerStore
 from controller.types import BUILD_COMMAND, BUILD_MEMORY_META_KEY, App, Artifact, NewJob, ProcessType
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable

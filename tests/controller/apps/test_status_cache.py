@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
 from controller.types import AppStatus, NewApp
 from discovery.wire.http.client import HttpClient
 from tests.controller.client import FullControllerClient

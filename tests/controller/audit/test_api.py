@@ -7,8 +7,8 @@ from ipaddress import IPv4Network
 import pytest
 from starlette.requests import HTTPConnection
 
-from controller.audit.types import AuditEntry, AuditPage
 from controller.daemon import ControllerDaemon
+from controller.model.audit import AuditEntry, AuditPage
 from controller.types import NewApp, NewJob
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.http import forwarded

@@ -15,7 +15,7 @@ from controller.audit import recorder as recorder_module
 from controller.audit import storage
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
-from controller.audit.types import AuditEntry
+from controller.model.audit import AuditEntry
 from controller.state import keyspace
 from discovery.client import Store
 from tests.controller.resources.test_primary import in_background

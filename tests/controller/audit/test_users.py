@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncssh
 import pytest
 
-from controller.audit.types import AuditEntry, AuditPage
-from controller.auth.types import RoleGrant, TokenInfo
 from controller.daemon import ControllerDaemon
 from controller.errors import AppNotFound
+from controller.model.audit import AuditEntry, AuditPage
+from controller.model.auth import RoleGrant, TokenInfo
 from controller.state.network_access import team_client
 from controller.types import App, DeletedApp, GitAccess, SshKey
 from discovery.wire.errors import Conflict, Forbidden, NotFound

@@ -8,7 +8,7 @@ import pytest
 
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.auth.directory import UserDirectory
-from controller.auth.types import PrincipalKind
+from controller.model.auth import PrincipalKind
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.wire.errors import Invalid, Unauthorized

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from controller.auth.authenticator import Authenticator
 from controller.auth.directory import UserDirectory
-from controller.auth.types import RoleGrant, User
 from controller.errors import InvalidName, UserNotFound
+from controller.model.auth import RoleGrant, User
 from controller.state.store import ControllerStore
 from discovery.client import compare_exists
 from discovery.wire.errors import AlreadyExists, Conflict

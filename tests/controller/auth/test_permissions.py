@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.auth.permissions import ANONYMOUS, Permission, check_permission
-from controller.auth.types import Principal, PrincipalKind
 from controller.errors import AppProtected
+from controller.model.auth import Principal, PrincipalKind
 from controller.types import App
 from discovery.wire.errors import Forbidden
 

@@ -17,8 +17,8 @@ from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.s3 import Bucket
 from controller.errors import EngineFailed
+from controller.model.resources import RepositoryAccess
 from controller.resources.providers.restic import ResticRepository
-from controller.resources.types import RepositoryAccess
 from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient

@@ -11,7 +11,7 @@ import pytest
 
 from controller.ci import forges, queue
 from controller.ci.builds import check_git_branch
-from controller.ci.types import DeliveryQueue
+from controller.model.ci import DeliveryQueue
 from controller.types import GitBranch
 from discovery.wire.errors import Invalid, Unavailable
 from tests.support.forge import FORGES, ForgeRequest, pull_event, push_event

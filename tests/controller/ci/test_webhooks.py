@@ -11,13 +11,13 @@ from starlette.responses import Response
 
 from controller.admin.domain import set_domain
 from controller.apps.provisioning import AppProvisioner
-from controller.audit.types import AuditPage
 from controller.ci import builds, runner
-from controller.ci.types import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
 from controller.ci.webhooks import WebhookService
 from controller.daemon import ControllerDaemon
 from controller.edge.acme.names import select_names
 from controller.errors import WebhookNotFound
+from controller.model.audit import AuditPage
+from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, BuildEvent, BuildOutcome, GitBranch, NewBuild

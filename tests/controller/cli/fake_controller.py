@@ -23,7 +23,7 @@ from controller.errors import (
     SshKeyNotFound,
     UnknownProcessType,
 )
-from controller.resources.types import NewResourceJob, ResourceInfo
+from controller.model.resources import NewResourceJob, ResourceInfo
 from controller.state import validation
 from discovery.wire import clock
 from discovery.wire.attach import frames

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from controller.auth.types import TOKEN_PREFIX
 from controller.cli import git
 from controller.daemon import ControllerDaemon
+from controller.model.auth import TOKEN_PREFIX
 from controller.types import REVIEW_TEMPLATE_META_KEY, NewApp
 from tests.controller.cli import test_integration
 from tests.controller.cli.scripted import rows

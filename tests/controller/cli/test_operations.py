@@ -14,13 +14,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from controller.alerts.types import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
-from controller.audit.types import AuditEntry, AuditPage
-from controller.auth.types import TOKEN_PREFIX, PrincipalKind
-from controller.ci.types import Delivery, DeliveryLog, WebhookInfo
 from controller.cli import config, cron
-from controller.resources.types import StoredBackup
-from controller.resources.volume_backups.types import VolumeBackupReport
+from controller.model.alerts import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
+from controller.model.audit import AuditEntry, AuditPage
+from controller.model.auth import TOKEN_PREFIX, PrincipalKind
+from controller.model.ci import Delivery, DeliveryLog, WebhookInfo
+from controller.model.resources import StoredBackup
+from controller.model.volume_backups import VolumeBackupReport
 from controller.types import (
     REVIEW_BRANCH_META_KEY,
     AccessLogSetting,

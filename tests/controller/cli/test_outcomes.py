@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from controller.auth.types import CallerInfo, Principal, PrincipalKind, UserInfo
 from controller.cli import ssh
 from controller.cli.compose.deployer import ProjectDeployer
 from controller.cli.config import ClientConfig, ClusterProfile
@@ -26,8 +25,9 @@ from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.compose.types import ComposePort, ComposeProject, ComposeService
 from controller.errors import ReleaseOutdated
 from controller.metrics.types import DeployMark, MetricSeries
-from controller.resources.types import BackupKey, BackupReport, ResourceInfo, StoredBackup
-from controller.resources.volume_backups.types import VolumeBackupReport
+from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
+from controller.model.resources import BackupKey, BackupReport, ResourceInfo, StoredBackup
+from controller.model.volume_backups import VolumeBackupReport
 from controller.types import (
     HIDDEN_VALUE,
     IMAGE_DIGEST_META_KEY,

@@ -10,8 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.resources import store_keys
-from controller.resources.types import (
+from controller.model.resources import (
     ApplianceConfig,
     BackupHistory,
     DatabaseStatus,
@@ -20,6 +19,7 @@ from controller.resources.types import (
     TaskRequest,
     database_digest,
 )
+from controller.resources import store_keys
 from controller.state.store import encode
 from controller.types import NewApp
 from discovery.wire import clock

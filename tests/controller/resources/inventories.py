@@ -7,11 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from controller.model.resources import Appliance, ApplianceStatus, DatabaseStatus, Inventory, Resource, database_digest
 from controller.resources import records
 from controller.resources.configs import appliance_config
 from controller.resources.observed import ObservedMember
 from controller.resources.providers.base import LocalMember
-from controller.resources.types import Appliance, ApplianceStatus, DatabaseStatus, Inventory, Resource, database_digest
 from controller.types import BucketAccess
 from hostd.types import MIB
 

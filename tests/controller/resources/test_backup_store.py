@@ -17,10 +17,10 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, ApplianceSecrets, Database, Login
 from controller.resources.providers import backup_store
 from controller.resources.providers.backup_store import BackupStoreProvider
 from controller.resources.providers.base import LocalMember
-from controller.resources.types import ApplianceConfig, ApplianceSecrets, Database, Login
 from discovery.client import Store
 from hostd.types import MIB
 from tests.support.ports import free_port

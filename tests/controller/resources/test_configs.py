@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from controller.model.resources import Inventory, RepositoryAccess, SftpAccess, Verification, VolumeBackupPolicy
 from controller.resources import configs, records
-from controller.resources.types import Inventory, RepositoryAccess, SftpAccess, Verification, VolumeBackupPolicy
 from controller.types import BucketAccess
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.inventories import add_appliance, add_resource

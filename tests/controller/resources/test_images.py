@@ -8,9 +8,9 @@ from collections.abc import AsyncIterator
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from controller.model.resources import ImageStatus
 from controller.resources.images import ApplianceImages
 from controller.resources.inventory import InventoryStore
-from controller.resources.types import ImageStatus
 from controller.scheduler.hosts import TrackedHost
 from controller.state.store import ControllerStore
 from controller.types import App, Artifact, Release

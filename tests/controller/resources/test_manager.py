@@ -13,9 +13,7 @@ from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.errors import ResourceNotReady
-from controller.resources import background, inventory, manager, planning, records, store_keys
-from controller.resources.inventory import InventoryStore
-from controller.resources.types import (
+from controller.model.resources import (
     JOB_UID,
     Appliance,
     ApplianceConfig,
@@ -33,6 +31,8 @@ from controller.resources.types import (
     TaskRequest,
     VolumeBackupPolicy,
 )
+from controller.resources import background, inventory, manager, planning, records, store_keys
+from controller.resources.inventory import InventoryStore
 from controller.state import keyspace
 from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode

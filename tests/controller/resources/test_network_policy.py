@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
+from controller.model.apps import PortReservation
+from controller.model.resources import BACKUP_PROVIDER, Inventory
 from controller.resources.network_policy import build_policy
-from controller.resources.types import BACKUP_PROVIDER, Inventory
-from controller.scheduler.ports import PortReservation
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from controller.types import App, AppChange, Link, NetworkPeer, NewApp, NewDeployment, ProcessType, Scale

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.model.resources import ApplianceStatus, Inventory, MemberReport
 from controller.resources.observed import ObservedMember, observe_members
-from controller.resources.types import ApplianceStatus, Inventory, MemberReport
 from controller.scheduler.hosts import HostTracker
 from discovery.client import Services, Store
 from hostd.client import NodeRecords

@@ -8,6 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.model.resources import (
+    RETENTION_S,
+    ApplianceStatus,
+    BackupHistory,
+    Inventory,
+    StoredBackup,
+    Verification,
+    VolumeBackupPolicy,
+)
 from controller.resources import records
 from controller.resources.observed import ObservedMember
 from controller.resources.planning import (
@@ -17,15 +26,6 @@ from controller.resources.planning import (
     plan_restarts,
     retire_lost_members,
     should_run,
-)
-from controller.resources.types import (
-    RETENTION_S,
-    ApplianceStatus,
-    BackupHistory,
-    Inventory,
-    StoredBackup,
-    Verification,
-    VolumeBackupPolicy,
 )
 from discovery.wire.errors import Conflict
 from tests.controller.resources.inventories import add_appliance, add_resource, applied_status, member

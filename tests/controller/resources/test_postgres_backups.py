@@ -10,10 +10,10 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.model.resources import RepositoryAccess
 from controller.resources.providers.base import LocalMember
 from controller.resources.providers.postgres.pgbackrest import PgBackRest
 from controller.resources.providers.postgres.provider import PostgresProvider
-from controller.resources.types import RepositoryAccess
 from discovery.wire import clock
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.inventories import BUCKET, local_member

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from controller.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, ApplianceSecrets
 from controller.resources import store_keys
 from controller.resources.providers.base import LocalMember
 from controller.resources.providers.postgres import failover, settings
 from controller.resources.providers.postgres.failover import VOTE_TIMEOUT_S, LeaseRevoker
-from controller.resources.types import ApplianceConfig, ApplianceSecrets
 from discovery.client import Store
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until

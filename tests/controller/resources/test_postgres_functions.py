@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from controller.model.resources import Inventory
 from controller.resources.configs import appliance_config
 from controller.resources.providers.base import LocalMember
 from controller.resources.providers.postgres import settings
@@ -16,7 +17,6 @@ from controller.resources.providers.postgres.client import libpq_env, select_ent
 from controller.resources.providers.postgres.pgbackrest import BackupSet, usable_backups
 from controller.resources.records import APPLIANCE_VOLUME_MIN_BYTES, MEMORY_MIN_BYTES
 from controller.resources.store_keys import patroni_prefix
-from controller.resources.types import Inventory
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from hostd.types import MIB

@@ -17,11 +17,11 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.model.resources import Database
 from controller.resources import records
 from controller.resources.providers.base import COPY_STARTED, LocalMember
 from controller.resources.providers.postgres import client, failover, settings
 from controller.resources.providers.postgres.provider import PostgresProvider
-from controller.resources.types import Database
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.resources.inventories import local_member
 from tests.support.ports import free_port

@@ -17,14 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
-from controller.resources import store_keys
-from controller.resources.configs import appliance_config
-from controller.resources.inventory import InventoryStore
-from controller.resources.job import agent, task
-from controller.resources.job.primary import PrimaryTasks, is_backup_due
-from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember
-from controller.resources.providers.valkey import ValkeyProvider
-from controller.resources.types import (
+from controller.model.resources import (
     ApplianceConfig,
     BackupHistory,
     Database,
@@ -35,6 +28,13 @@ from controller.resources.types import (
     TaskRequest,
     database_digest,
 )
+from controller.resources import store_keys
+from controller.resources.configs import appliance_config
+from controller.resources.inventory import InventoryStore
+from controller.resources.job import agent, task
+from controller.resources.job.primary import PrimaryTasks, is_backup_due
+from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember
+from controller.resources.providers.valkey import ValkeyProvider
 from controller.state.store import encode
 from discovery.client import Store, compare_exists
 from discovery.wire import clock

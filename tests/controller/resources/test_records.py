@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from controller.errors import ResourceNotFound
+from controller.model.resources import RETENTION_S, Inventory
 from controller.resources import records
-from controller.resources.types import RETENTION_S, Inventory
 from discovery.wire.errors import Invalid
 from hostd.types import MIB, VOLUME_MAX_BYTES
 from tests.controller.resources.inventories import add_appliance, add_resource

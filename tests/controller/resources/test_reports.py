@@ -7,9 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.cli.resources.engines import parse_restore_time
-from controller.resources import records, reports
-from controller.resources.observed import ObservedMember, member_name
-from controller.resources.types import (
+from controller.model.resources import (
     BACKUP_PROVIDER,
     ApplianceStatus,
     BackupHistory,
@@ -21,6 +19,8 @@ from controller.resources.types import (
     Verification,
     format_time,
 )
+from controller.resources import records, reports
+from controller.resources.observed import ObservedMember, member_name
 from controller.scheduler.volumes import problem_of
 from controller.types import NodeState
 from hostd.types import VolumeRecord

@@ -15,6 +15,8 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.model.resources import RepositoryAccess, SftpAccess, StoredBackup
+from controller.model.volume_backups import VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from controller.resources.providers import restic
 from controller.resources.providers.restic import (
     ResticRepository,
@@ -22,9 +24,7 @@ from controller.resources.providers.restic import (
     _delete_unused_s3_keys,
     expired_snapshots,
 )
-from controller.resources.types import RepositoryAccess, SftpAccess, StoredBackup
 from controller.resources.volume_backups import job
-from controller.resources.volume_backups.types import VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from tests.controller.resources.inventories import BUCKET
 from tests.controller.resources.programs import ProgramExit, ScriptedPrograms
 from tests.controller.resources.programs import programs as programs

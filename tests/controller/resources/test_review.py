@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
 from controller.daemon import ControllerDaemon
+from controller.model.resources import CopySource, Inventory, NewResource
 from controller.resources.inventory import InventoryStore
 from controller.resources.service import ResourceService
-from controller.resources.types import CopySource, Inventory, NewResource
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp, NewDeployment
 from discovery.wire.errors import Conflict

@@ -10,10 +10,7 @@ from msgspec.structs import replace
 
 from controller.daemon import ControllerDaemon
 from controller.errors import ResourceNotFound, ResourceNotReady
-from controller.resources import records, store_keys
-from controller.resources.inventory import InventoryStore
-from controller.resources.service import ResourceService
-from controller.resources.types import (
+from controller.model.resources import (
     RETENTION_S,
     Appliance,
     ApplianceResize,
@@ -29,6 +26,9 @@ from controller.resources.types import (
     StoredBackup,
     Verification,
 )
+from controller.resources import records, store_keys
+from controller.resources.inventory import InventoryStore
+from controller.resources.service import ResourceService
 from controller.state import keyspace
 from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode

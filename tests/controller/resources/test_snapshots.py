@@ -13,12 +13,12 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import EngineFailed
+from controller.model.resources import Database, Login, TaskRequest
 from controller.resources.job import task
 from controller.resources.providers.base import COPY_STARTED, Provider
 from controller.resources.providers.mariadb import _STRIP_DEFINERS, MariadbCli, MariadbProvider
 from controller.resources.providers.snapshots import ensure_initialized
 from controller.resources.providers.valkey import ValkeyCli, ValkeyProvider
-from controller.resources.types import Database, Login, TaskRequest
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 from tests.controller.resources.inventories import local_member

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from controller.model.resources import TaskRequest
 from controller.resources.job import task
 from controller.resources.providers.base import COPY_FINISHED
-from controller.resources.types import TaskRequest
 from controller.state.store import encode
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.programs import ScriptedPrograms

@@ -10,11 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import VolumeUnavailable
-from controller.resources.providers.restic import ResticSnapshot
-from controller.resources.types import StoredBackup, VolumeBackupPolicy
-from controller.resources.volume_backups import planning
-from controller.resources.volume_backups.job import surplus_snapshots
-from controller.resources.volume_backups.types import (
+from controller.model.resources import StoredBackup, VolumeBackupPolicy
+from controller.model.volume_backups import (
     CompletedRestore,
     PendingRestore,
     VolumeBackupState,
@@ -24,6 +21,9 @@ from controller.resources.volume_backups.types import (
     VolumeRunItem,
     VolumeRunKind,
 )
+from controller.resources.providers.restic import ResticSnapshot
+from controller.resources.volume_backups import planning
+from controller.resources.volume_backups.job import surplus_snapshots
 from controller.types import ProcessType
 from hostd.types import VolumeMount, VolumeMove, VolumeRecord
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from controller.model.volume_backups import VolumeBackupReport
 from controller.resources.volume_backups import reports
-from controller.resources.volume_backups.types import VolumeBackupReport
 from tests.controller.resources.test_volume_backup_planning import (
     BACKUP,
     DATA,

@@ -13,11 +13,8 @@ from msgspec.structs import replace
 
 from controller.cli.main import flynn as flynn_command
 from controller.errors import VolumeNotFound
-from controller.resources import records
-from controller.resources.inventory import InventoryStore
-from controller.resources.types import ImageStatus, StoredBackup, VolumeBackupPolicy
-from controller.resources.volume_backups.service import VolumeBackupService, check_policy, select_backup
-from controller.resources.volume_backups.types import (
+from controller.model.resources import ImageStatus, StoredBackup, VolumeBackupPolicy
+from controller.model.volume_backups import (
     VOLUME_BACKUP_PROBLEMS_KEY,
     VOLUME_BACKUPS_PREFIX,
     NewVolumeBackupPolicy,
@@ -26,6 +23,9 @@ from controller.resources.volume_backups.types import (
     VolumeJobRequest,
     VolumeJobResult,
 )
+from controller.resources import records
+from controller.resources.inventory import InventoryStore
+from controller.resources.volume_backups.service import VolumeBackupService, check_policy, select_backup
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import App, BucketAccess, NewApp

@@ -6,14 +6,8 @@ import asyncio
 
 import pytest
 
-from controller.state.registries import (
-    SETTINGS_MAX_BYTES,
-    StoredRegistry,
-    change_registry,
-    parse_host,
-    read_registries,
-    with_change,
-)
+from controller.model.cluster import StoredRegistry
+from controller.state.registries import SETTINGS_MAX_BYTES, change_registry, parse_host, read_registries, with_change
 from controller.state.store import ControllerStore
 from controller.types import ImageRegistry, RegistryChange
 from discovery.wire.errors import Invalid

@@ -10,12 +10,12 @@ from dataclasses import replace
 import pytest
 from playwright.async_api import Page, expect
 
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
+from controller.model.resources import ImageStatus, MemberReport, NewResource, ResourceInfo
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.store_keys import INVENTORY_PREFIX
-from controller.resources.types import ImageStatus, MemberReport, NewResource, ResourceInfo
 from controller.state.store import ControllerStore, encode
 from controller.types import (
     REVIEW_TEMPLATE_META_KEY,

@@ -13,9 +13,9 @@ import pytest
 from playwright.async_api import Page, expect
 
 from controller.apps import log_drains
-from controller.audit.types import AuditPage
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.audit import AuditPage
+from controller.model.auth import RoleGrant
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from controller.types import LogDrainInfo, NewApp, NewDeployment, NewJob, ProcessType, Release

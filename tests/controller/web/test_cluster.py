@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
-from controller.alerts.types import AlertChannel
 from controller.daemon import ControllerDaemon
+from controller.model.alerts import AlertChannel
 from controller.state.store import ControllerStore
 from discovery.wire.tls.certificates import create_ca
 from hostd.client import NodeRecords

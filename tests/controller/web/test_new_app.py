@@ -13,8 +13,8 @@ import pytest
 from playwright.async_api import expect
 
 from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
 from controller.types import App, BuildEvent, BuildOutcome, GitBranch, NewBuild
 from controller.web import creations
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation

@@ -11,8 +11,8 @@ import pytest
 from playwright.async_api import expect
 
 from controller.auth.permissions import ROOT_GRANT
-from controller.auth.types import RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import RoleGrant
 from controller.types import NewApp
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app

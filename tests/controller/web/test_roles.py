@@ -12,8 +12,8 @@ from starlette.responses import Response
 
 from controller.audit import storage
 from controller.auth.permissions import is_allowed
-from controller.auth.types import ROLES, Principal, PrincipalKind, RoleGrant
 from controller.daemon import ControllerDaemon
+from controller.model.auth import ROLES, Principal, PrincipalKind, RoleGrant
 from controller.types import NewApp
 from controller.web.pages import PageRequest, WebPage
 from tests.controller.client import FullControllerClient

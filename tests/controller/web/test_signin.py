@@ -17,17 +17,17 @@ import msgspec
 import pytest
 from playwright.async_api import Page, Route, expect
 
-from controller.audit.types import AuditPage
 from controller.auth.signin import links
-from controller.auth.signin.types import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
 from controller.auth.signin.worker import SigninWorkers
-from controller.auth.types import User
 from controller.cli import config
 from controller.cli.auth.login import print_setup_link
 from controller.cli.main import main as flynn
 from controller.cli.session import Session
 from controller.daemon import ControllerDaemon
 from controller.errors import SigninExpired, SigninFailed
+from controller.model.audit import AuditPage
+from controller.model.auth import User
+from controller.model.signin import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
 from controller.state.keyspace import OIDC_PROVIDER_KEY
 from controller.state.store import encode
 from discovery.wire.errors import Unauthorized

@@ -12,7 +12,9 @@ from controller.auth.permissions import Permission
 from controller.auth.signin import cli_login, factors, links
 from controller.auth.signin.accounts import RECENT_SIGNINS
 from controller.auth.signin.enrollment import without_factor
-from controller.auth.signin.types import (
+from controller.edge.dashboard import require_dashboard_origins
+from controller.errors import RecentSigninRequired
+from controller.model.signin import (
     CliLoginCode,
     CliLoginSource,
     CredentialSummary,
@@ -23,8 +25,6 @@ from controller.auth.signin.types import (
     SetupLink,
     UserCredentials,
 )
-from controller.edge.dashboard import require_dashboard_origins
-from controller.errors import RecentSigninRequired
 from discovery.wire.errors import Conflict
 
 endpoints = EndpointGroup()

@@ -8,7 +8,9 @@ from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.auth.signin import cli_login, links
 from controller.auth.signin.service import SigninAttempt
-from controller.auth.signin.types import (
+from controller.edge.dashboard import require_dashboard_origins
+from controller.errors import TlsRequired
+from controller.model.signin import (
     AccountSetup,
     CliLogin,
     CliLoginPoll,
@@ -29,8 +31,6 @@ from controller.auth.signin.types import (
     SigninMethods,
     UserCredentials,
 )
-from controller.edge.dashboard import require_dashboard_origins
-from controller.errors import TlsRequired
 
 endpoints = EndpointGroup()
 

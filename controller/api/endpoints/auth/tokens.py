@@ -10,7 +10,7 @@ from controller.api.targets import app_by_id
 from controller.auth.authenticator import SNAPSHOT_AGE_MAX_S
 from controller.auth.directory import ROOT_NAME, DirectorySnapshot, check_name
 from controller.auth.permissions import ROOT_GRANT, Permission, check_permission
-from controller.auth.types import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
+from controller.model.auth import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 _PERMISSION_QUERY = {"name": "the permission", "target_id": "the ID of an app or team, or empty for the cluster"}

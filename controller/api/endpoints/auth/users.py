@@ -9,7 +9,7 @@ from typing import Any
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.directory import DirectorySnapshot
 from controller.auth.permissions import AccessTarget, Permission, check_permission, covers, has_role
-from controller.auth.types import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
+from controller.model.auth import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
 from controller.state import keyspace, validation
 from controller.state.store import new_id
 from controller.types import REVIEW_PARENT_META_KEY, App

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.ci.types import Delivery, DeliveryLog, Webhook, WebhookInfo
 from controller.edge import domains
+from controller.model.ci import Delivery, DeliveryLog, Webhook, WebhookInfo
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, GitBranch
 from discovery.wire.http.server import read_body
 from hostd.client import NodeRecords

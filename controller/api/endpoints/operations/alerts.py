@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from controller.alerts.monitor import current_problems
-from controller.alerts.types import AlertChannelInfo, NewAlertChannel, Problem
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
 
 endpoints = EndpointGroup()
 

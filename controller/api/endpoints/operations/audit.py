@@ -11,10 +11,10 @@ import msgspec
 
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.audit import storage
-from controller.audit.types import ANONYMOUS_ACTOR, PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
 from controller.auth.permissions import Permission, has_role
-from controller.auth.types import RoleChoice
 from controller.errors import AppNotFound, SshKeyNotFound
+from controller.model.audit import ANONYMOUS_ACTOR, PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
+from controller.model.auth import RoleChoice
 from controller.types import App, GitAccess
 from discovery.wire.errors import Invalid
 from discovery.wire.http.forwarded import normalize_address

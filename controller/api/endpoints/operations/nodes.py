@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from controller.alerts.nodes import describe_nodes, reachable_host, set_draining
-from controller.alerts.types import JoinCommand, NodeList
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
+from controller.model.alerts import JoinCommand, NodeList
 from discovery.wire.errors import Conflict
 
 JOIN_TOKEN_TTL_S = 30 * 60

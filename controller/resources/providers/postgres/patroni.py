@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from controller.errors import EngineFailed
+from controller.model.resources import MemberRole
 from controller.resources import store_keys
 from controller.resources.providers.base import LocalMember, wait_for_exit
 from controller.resources.providers.commands import running_process
@@ -22,7 +23,6 @@ from controller.resources.providers.postgres.client import query, socket_env
 from controller.resources.providers.postgres.failover import LeaseRevoker
 from controller.resources.providers.postgres.pgbackrest import PgBackRest
 from controller.resources.providers.postgres.settings import patroni_name
-from controller.resources.types import MemberRole
 from discovery.client import compare_value
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError

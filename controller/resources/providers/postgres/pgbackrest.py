@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 import msgspec
 
 from controller.errors import EngineFailed
+from controller.model.resources import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from controller.resources.providers.commands import COMMAND_TIMEOUT_S, run_program
-from controller.resources.types import RETENTION_S, RepositoryAccess, SftpAccess, StoredBackup
 from controller.types import BucketAccess
 from discovery.wire.files import write_private
 

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from controller.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, BackupHistory, Database, RepositoryAccess, format_time
 from controller.resources.providers.base import LocalMember, Provider, pipe_between
 from controller.resources.providers.commands import (
     TRANSFER_TIMEOUT_S,
@@ -32,7 +33,6 @@ from controller.resources.providers.postgres import client, settings
 from controller.resources.providers.postgres.client import BIN_DIR, query, session_env, socket_env
 from controller.resources.providers.postgres.patroni import PatroniSupervisor, member_pgbackrest
 from controller.resources.providers.postgres.pgbackrest import PgBackRest, usable_backups
-from controller.resources.types import ApplianceConfig, BackupHistory, Database, RepositoryAccess, format_time
 from discovery.wire import clock
 from discovery.wire.files import write_private
 from hostd.types import INTERNAL_ROUTER_HOST, Resources

@@ -9,7 +9,7 @@ from starlette.responses import Response
 
 from controller.auth.permissions import Permission
 from controller.errors import DeploymentInProgress, ReleaseOutdated
-from controller.resources.types import BackupReport, NewResource, ResourceInfo
+from controller.model.resources import BackupReport, NewResource, ResourceInfo
 from controller.types import App, AppJob, Deployment, NewDeployment, NewRelease, Release
 from controller.web.api import SessionApi, fill_path
 from controller.web.pages import PageGroup, PageRequest

@@ -7,8 +7,8 @@ from collections import Counter
 
 from starlette.responses import Response
 
-from controller.alerts.types import Problem
 from controller.auth.permissions import Permission
+from controller.model.alerts import Problem
 from controller.types import (
     PROCESS_COUNT_MAX,
     RELEASE_PROCESS,

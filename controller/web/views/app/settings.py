@@ -7,8 +7,8 @@ import asyncio
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.auth.types import AppMove, Team
-from controller.resources.types import ResourceInfo
+from controller.model.auth import AppMove, Team
+from controller.model.resources import ResourceInfo
 from controller.types import (
     REVIEW_PARENT_META_KEY,
     App,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.resources.volume_backups.types import NewVolumeBackupPolicy, VolumeBackupReport
+from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
 from controller.types import AppVolume, Release
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest

@@ -6,8 +6,8 @@ from typing import get_args
 
 from starlette.responses import Response
 
-from controller.audit.types import AuditOutcome, AuditPage
 from controller.auth.permissions import Permission
+from controller.model.audit import AuditOutcome, AuditPage
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire import clock
 from discovery.wire.errors import Invalid

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.auth.types import ROLES, GrantInfo, RoleChoice, Team
+from controller.model.auth import ROLES, GrantInfo, RoleChoice, Team
 from controller.types import App
 from controller.web.pages import PageRequest
 from discovery.wire.errors import Invalid

@@ -5,7 +5,7 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.auth.types import NewTeam, Team, UserInfo
+from controller.model.auth import NewTeam, Team, UserInfo
 from controller.types import App
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest

@@ -6,7 +6,7 @@ from msgspec.structs import asdict
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.auth.types import TOKEN_TTL_MAX_S, NewToken, TokenInfo, UserInfo
+from controller.model.auth import TOKEN_TTL_MAX_S, NewToken, TokenInfo, UserInfo
 from controller.types import NewSshKey, SshKey
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.people.scopes import chosen_grant, scope_options

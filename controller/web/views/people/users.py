@@ -5,8 +5,8 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.auth.permissions import Permission
-from controller.auth.signin.types import SetupLink
-from controller.auth.types import NewUser, UserInfo
+from controller.model.auth import NewUser, UserInfo
+from controller.model.signin import SetupLink
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.people.scopes import chosen_grant, chosen_role, scope_options

@@ -20,10 +20,10 @@ from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import Repositories
-from buildpack.types import BundleChain
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
+from controller.model.apps import BundleChain
 from controller.types import (
     BUILD_COMMAND,
     PULL_COMMAND,

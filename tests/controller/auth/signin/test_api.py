@@ -18,7 +18,6 @@ import pytest
 
 from controller.admin import signin as root_command
 from controller.auth.signin import accounts, factors, links, service, throttle
-from controller.auth.signin.types import UserCredentials
 from controller.auth.signin.worker import SigninWorkers
 from controller.daemon import ControllerDaemon
 from controller.errors import (
@@ -29,6 +28,7 @@ from controller.errors import (
     TooManyAttempts,
     WeakPassword,
 )
+from controller.model.signin import UserCredentials
 from controller.state import keyspace
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized

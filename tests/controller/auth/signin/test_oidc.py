@@ -11,8 +11,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from controller.auth.signin import oidc
-from controller.auth.signin.types import OidcProvider
 from controller.errors import SigninFailed
+from controller.model.signin import OidcProvider
 from discovery.wire.errors import Invalid
 from discovery.wire.tls import certificates
 from tests.support.web import serving

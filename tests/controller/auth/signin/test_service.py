@@ -17,7 +17,10 @@ from controller.auth.permissions import ROOT_GRANT
 from controller.auth.signin import cli_login, links, strength, throttle
 from controller.auth.signin.enrollment import PASSKEYS_MAX, base64url, without_factor
 from controller.auth.signin.service import SigninAttempt, SigninService
-from controller.auth.signin.types import (
+from controller.auth.signin.worker import SigninWorkers
+from controller.errors import SigninExpired, SigninFailed, WeakPassword
+from controller.model.auth import RoleGrant, User
+from controller.model.signin import (
     CliLoginPoll,
     CliLoginSource,
     NewFactor,
@@ -25,9 +28,6 @@ from controller.auth.signin.types import (
     PasskeySignin,
     UserCredentials,
 )
-from controller.auth.signin.worker import SigninWorkers
-from controller.auth.types import RoleGrant, User
-from controller.errors import SigninExpired, SigninFailed, WeakPassword
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
 from discovery.client import Store

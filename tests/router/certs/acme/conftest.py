@@ -14,9 +14,9 @@ from discovery.client import Store
 from discovery.wire.tls.certificates import create_key_pem
 from router.certs.acme.attempt import CertificateAttempt
 from router.certs.acme.dns01 import ChallengeRecords
-from router.certs.acme.work import NameWork, PendingOrder
+from router.certs.acme.work import NameWork
 from router.client import ACME_JOB_KEY, ACME_RESULTS_PREFIX, ACME_TASKS_PREFIX
-from router.types import AcmeJobRequest, AcmeResult, AcmeSettings, AcmeTask
+from router.types import AcmeJobRequest, AcmeResult, AcmeSettings, AcmeTask, PendingOrder
 from tests.router.certs.acme.stand_in_ca import NOW_S, StandInCa, running_ca
 from tests.support.acme import KnotServer, running_knot
 from tests.support.memory_store import memory_discovery

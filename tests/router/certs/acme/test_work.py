@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from discovery.client import Store
-from router.certs.acme.work import NameWork, PendingOrder, WorkLost
+from router.certs.acme.work import NameWork, WorkLost
 from router.client import ACME_JOB_KEY, ACME_TASKS_PREFIX
-from router.types import AcmeResult
+from router.types import AcmeResult, PendingOrder
 from tests.support.memory_store import memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop
 

@@ -9,6 +9,7 @@ import msgspec
 OIDC_CALLBACK_PATH = "/signin/oidc/callback"
 ShortText = Annotated[str, msgspec.Meta(max_length=256)]
 LongText = Annotated[str, msgspec.Meta(max_length=16384)]
+FIRST_ADMIN_SLOT = "first"
 
 
 class SigninRecord(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,3 +212,40 @@ class CliLoginResult(SigninRecord, frozen=True, kw_only=True):
     """`signed_in` is `None` until the user has approved the login."""
 
     signed_in: SignedIn | None
+
+
+class PendingLogin(SigninRecord, frozen=True, kw_only=True):
+    secret_digest: str
+    source: CliLoginSource
+
+
+class OfferedFactor(SigninRecord, frozen=True, kw_only=True):
+    user_id: str
+    totp_secret: bytes
+    challenge: bytes
+
+
+class StoredLink(SigninRecord, frozen=True, kw_only=True):
+    """`creator_id` is empty for root and the cluster key."""
+
+    slot: str
+    user_id: str
+    creator_id: str
+    secret_digest: str
+    expires_at: float
+
+    @property
+    def is_for_first_admin(self) -> bool:
+        return self.slot == FIRST_ADMIN_SLOT
+
+
+class CheckedPassword(SigninRecord, frozen=True, kw_only=True):
+    user_id: str
+    hash_digest: str
+
+
+class OidcRequest(SigninRecord, frozen=True, kw_only=True):
+    issuer: str
+    redirect_uri: str
+    parameters: dict[str, str]
+    link: StoredLink | None

@@ -39,3 +39,13 @@ class AuditPage(msgspec.Struct, frozen=True, kw_only=True):
 
     entries: list[AuditEntry]
     next_cursor: str = ""
+
+
+class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
+    """A segment's record in the index. `name` is `PARTITION/NUMBER-RANDOM`, which stays unique after a restore."""
+
+    name: str
+    number: int
+    first_at: float
+    last_at: float
+    size_bytes: int

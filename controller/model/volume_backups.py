@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from controller.resources.types import RepositoryAccess, StoredBackup
+from controller.model.resources import RepositoryAccess, StoredBackup
 from hostd.types import PROBLEMS_PREFIX
 
 VOLUME_BACKUPS_PREFIX = "/controller/volume_backups/"

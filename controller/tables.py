@@ -1,0 +1,244 @@
+"""The store tables of the controller, git-receive and the bootstrap.
+
+`CATALOG` includes the tables of the lower packages, so it describes every key that the platform stores. A record's name
+is the ID of its owner or its own ID, unless a docstring says otherwise.
+"""
+
+from __future__ import annotations
+
+import router.tables
+from controller.model.alerts import Alert, AlertChannel, NodeList, Problem
+from controller.model.apps import BundleChain, ParkedRecord, PortReservation, RestoreJournal
+from controller.model.audit import SegmentSummary
+from controller.model.auth import AccessToken, Team, User
+from controller.model.ci import DeliveryQueue, Webhook
+from controller.model.cluster import ClusterCa, StoredRegistry
+from controller.model.resources import (
+    Appliance,
+    ApplianceConfig,
+    BackupHistory,
+    DatabaseStatus,
+    ImageStatus,
+    MemberReport,
+    Resource,
+    VolumeBackupPolicy,
+)
+from controller.model.signin import (
+    CheckedPassword,
+    OfferedFactor,
+    OidcProvider,
+    OidcRequest,
+    PendingLogin,
+    StoredLink,
+    UserCredentials,
+)
+from controller.model.volume_backups import VolumeBackupState
+from controller.types import (
+    App,
+    Artifact,
+    AutoscaleRule,
+    DeletedApp,
+    Deployment,
+    DeploymentEvent,
+    Event,
+    Formation,
+    Release,
+    Schedule,
+    SshKey,
+)
+from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog
+
+CATALOG = TableCatalog(router.tables.CATALOG)
+
+# The desired state. It shares one prefix with the volumes and the sleep states, so that one watch covers it.
+APPS = CATALOG.add(Table("/controller/desired/apps/", App, owner=Owner.APP, backup=INCLUDE))
+FORMATIONS = CATALOG.add(Table("/controller/desired/formations/", Formation, owner=Owner.APP, backup=INCLUDE))
+"""By `APP_ID/RELEASE_ID`."""
+DEPLOYMENTS = CATALOG.add(Table("/controller/desired/deployments/", Deployment, owner=Owner.DEPLOYMENT, backup=INCLUDE))
+TOMBSTONES = CATALOG.add(Table("/controller/desired/deleted/", float, owner=Owner.APP, backup=OMIT))
+"""When an app was purged. The record is kept until the app has been cleaned up."""
+TRASH = CATALOG.add(Table("/controller/desired/trash/", DeletedApp, owner=Owner.APP, backup=OMIT))
+"""Deleted apps that can be restored."""
+ROUTE_MOVES = CATALOG.add(
+    Table("/controller/desired/route_moves/", bytes, owner=Owner.APP, backup=INCLUDE, is_json=False)
+)
+"""A record exists until the routes of a deleted or restored app have been moved."""
+SCHEDULES = CATALOG.add(Table("/controller/desired/schedules/", Schedule, owner=Owner.APP, backup=INCLUDE))
+"""By `APP_ID/NAME`."""
+AUTOSCALE_RULES = CATALOG.add(Table("/controller/desired/autoscaling/", AutoscaleRule, owner=Owner.APP, backup=INCLUDE))
+"""By `APP_ID/PROCESS_TYPE`."""
+RESOURCE_ENV = CATALOG.add(
+    Table("/controller/desired/resource_env/", dict[str, str], owner=Owner.APP, backup=OMIT, is_derived=True)
+)
+"""The variables that an app's resources set. They take precedence over its release's."""
+
+# Apps and releases
+APP_NAMES = CATALOG.add(Table("/controller/app_names/", str, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False))
+"""By name, the ID of the app that has or has reserved it."""
+ARTIFACTS = CATALOG.add(Table("/controller/artifacts/", Artifact, owner=Owner.CLUSTER, backup=INCLUDE))
+RELEASES = CATALOG.add(Table("/controller/releases/", Release, owner=Owner.APP, backup=INCLUDE))
+"""By `APP_ID/RELEASE_ID`."""
+RELEASE_NUMBERS = CATALOG.add(Table("/controller/release_numbers/", int, owner=Owner.APP, backup=INCLUDE))
+RELEASE_OUTCOMES = CATALOG.add(
+    Table("/controller/release_outcomes/", str, owner=Owner.APP, backup=INCLUDE, is_derived=True)
+)
+"""By `APP_ID/RELEASE_ID/served` or `APP_ID/RELEASE_ID/failed`. The latter holds the error."""
+DEPLOYMENT_LOCKS = CATALOG.add(Table("/controller/deploying/", str, owner=Owner.APP, backup=INCLUDE, is_json=False))
+"""The ID of the app's running deployment."""
+DEPLOYMENT_EVENTS = CATALOG.add(
+    Table("/controller/deployment_events/", DeploymentEvent, owner=Owner.DEPLOYMENT, backup=INCLUDE)
+)
+EVENTS = CATALOG.add(Table("/controller/events/", Event, owner=Owner.CLUSTER, backup=OMIT))
+"""By `MICROSECONDS-RANDOM`."""
+PARKED = CATALOG.add(Table("/controller/parked/", ParkedRecord, owner=Owner.APP, backup=INCLUDE))
+"""A deleted app's routes and certificates, by the app's ID followed by their original key."""
+RESTORE_JOURNALS = CATALOG.add(Table("/controller/restoring/", RestoreJournal, owner=Owner.APP, backup=OMIT))
+WAITING_REASONS = CATALOG.add(
+    Table("/controller/waiting", dict[str, dict[str, str]], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""Why jobs cannot be placed, by app ID and process type."""
+PORT_RESERVATIONS = CATALOG.add(Table("/ports/", PortReservation, owner=Owner.CLUSTER, backup=OMIT))
+"""By first port. They describe the routers of this cluster only."""
+REGISTRIES = CATALOG.add(
+    Table("/controller/registries", dict[str, StoredRegistry], owner=Owner.CLUSTER, backup=INCLUDE)
+)
+CLUSTER_CA = CATALOG.add(Table("/controller/cluster_ca", ClusterCa, owner=Owner.CLUSTER, backup=INCLUDE))
+"""The CA for routed names. Deleting the record replaces the CA."""
+
+# Users and sign-in
+AUTH_VERSION = CATALOG.add(Table("/controller/auth/version", str, owner=Owner.CLUSTER, backup=INCLUDE, is_derived=True))
+"""It sorts last under its prefix, so a restore writes it after the records that controllers must reload."""
+USERS = CATALOG.add(Table("/controller/auth/users/", User, owner=Owner.USER, backup=INCLUDE))
+TEAMS = CATALOG.add(Table("/controller/auth/teams/", Team, owner=Owner.TEAM, backup=INCLUDE))
+TOKENS = CATALOG.add(Table("/controller/auth/tokens/", AccessToken, owner=Owner.USER, backup=INCLUDE))
+SSH_KEYS = CATALOG.add(Table("/controller/ssh_keys/", SshKey, owner=Owner.CLUSTER, backup=INCLUDE))
+"""By fingerprint, without colons."""
+CREDENTIALS = CATALOG.add(Table("/controller/signin/credentials/", UserCredentials, owner=Owner.USER, backup=INCLUDE))
+OIDC_PROVIDER = CATALOG.add(Table("/controller/signin/oidc", OidcProvider, owner=Owner.CLUSTER, backup=INCLUDE))
+SETUP_LINKS = CATALOG.add(
+    Table("/controller/signin/links/", StoredLink, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""By slot, under a lease."""
+SIGNIN_ATTEMPTS = CATALOG.add(Table("/controller/signin/attempts/", int, owner=Owner.CLUSTER, backup=OMIT))
+"""By `LIMIT/SUBJECT_DIGEST`, under a lease."""
+
+# Sign-in tickets, by the digest of their secret and under a lease
+RECENT_SIGNINS = CATALOG.add(Table("/controller/signin/tickets/recent/", bool, owner=Owner.CLUSTER, backup=OMIT))
+CLI_LOGINS = CATALOG.add(Table("/controller/signin/tickets/cli/", PendingLogin, owner=Owner.CLUSTER, backup=OMIT))
+CLI_APPROVALS = CATALOG.add(Table("/controller/signin/tickets/cli_approval/", str, owner=Owner.CLUSTER, backup=OMIT))
+FACTOR_OFFERS = CATALOG.add(Table("/controller/signin/tickets/offer/", OfferedFactor, owner=Owner.CLUSTER, backup=OMIT))
+CHECKED_PASSWORDS = CATALOG.add(
+    Table("/controller/signin/tickets/password/", CheckedPassword, owner=Owner.CLUSTER, backup=OMIT)
+)
+PASSKEY_CHALLENGES = CATALOG.add(Table("/controller/signin/tickets/passkey/", bytes, owner=Owner.CLUSTER, backup=OMIT))
+OIDC_REQUESTS = CATALOG.add(Table("/controller/signin/tickets/oidc/", OidcRequest, owner=Owner.CLUSTER, backup=OMIT))
+
+# The audit log, by `PARTITION/NAME`. Batches and segments are compressed lists of `AuditEntry`.
+AUDIT_BATCHES = CATALOG.add(
+    Table("/controller/audit/batches/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False)
+)
+AUDIT_SEGMENTS = CATALOG.add(
+    Table("/controller/audit/segments/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False)
+)
+AUDIT_INDEX = CATALOG.add(Table("/controller/audit/index/", SegmentSummary, owner=Owner.CLUSTER, backup=INCLUDE))
+
+# Webhooks and alerts
+WEBHOOKS = CATALOG.add(Table("/controller/webhooks/", Webhook, owner=Owner.APP, backup=INCLUDE))
+WEBHOOK_QUEUES = CATALOG.add(Table("/controller/webhook_queues/", DeliveryQueue, owner=Owner.APP, backup=INCLUDE))
+WEBHOOK_OUTPUTS = CATALOG.add(
+    Table("/controller/webhook_outputs/", str, owner=Owner.APP, backup=INCLUDE, is_json=False, is_derived=True)
+)
+"""By `APP_ID/DELIVERY_NUMBER`."""
+ALERT_CHANNELS = CATALOG.add(Table("/controller/alert_channels/", AlertChannel, owner=Owner.CLUSTER, backup=INCLUDE))
+"""By name."""
+CURRENT_PROBLEMS = CATALOG.add(
+    Table("/controller/monitor/problems/", Problem, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+ALERTS = CATALOG.add(Table("/controller/monitor/alerts/", Alert, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+"""By `CHANNEL_ID/PROBLEM_ID`."""
+NODE_LIST = CATALOG.add(Table("/controller/monitor/nodes", NodeList, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+
+# Resources and volume backups
+INVENTORY_VERSION = CATALOG.add(
+    Table("/controller/inventory/version", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False)
+)
+"""Its revision changes with every change of the resources, appliances or volume policies."""
+RESOURCES = CATALOG.add(Table("/controller/inventory/resources/", Resource, owner=Owner.CLUSTER, backup=CUSTOM))
+"""By name."""
+APPLIANCES = CATALOG.add(Table("/controller/inventory/appliances/", Appliance, owner=Owner.CLUSTER, backup=CUSTOM))
+"""By name."""
+VOLUME_POLICIES = CATALOG.add(
+    Table("/controller/inventory/volume_policies/", VolumeBackupPolicy, owner=Owner.APP, backup=CUSTOM, separator=".")
+)
+"""By `APP_ID.NAME`."""
+VOLUME_BACKUPS = CATALOG.add(Table("/controller/volume_backups/", VolumeBackupState, owner=Owner.APP, backup=OMIT))
+APPLIANCE_IMAGES = CATALOG.add(
+    Table("/controller/appliance_images/", ImageStatus, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+APPLIANCE_CONFIGS = CATALOG.add(
+    Table(
+        "/appliances/",
+        ApplianceConfig,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/config",
+        is_derived=True,
+    )
+)
+MEMBER_REPORTS = CATALOG.add(
+    Table(
+        "/appliances/",
+        MemberReport,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/members/[0-9]{1,9}",
+        is_derived=True,
+    )
+)
+DATABASE_STATUSES = CATALOG.add(
+    Table(
+        "/appliances/",
+        dict[str, DatabaseStatus],
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/databases",
+        is_derived=True,
+    )
+)
+BACKUP_HISTORIES = CATALOG.add(
+    Table(
+        "/appliances/",
+        BackupHistory,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/backups",
+        is_derived=True,
+    )
+)
+FENCE_VOTES = CATALOG.add(
+    Table("/appliances/", bytes, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/fences/.+", is_json=False)
+)
+PATRONI = CATALOG.add(Table("/patroni/", bytes, owner=Owner.APPLIANCE, backup=OMIT, is_json=False))
+"""Patroni's own keys, in its own formats."""
+
+# git-receive
+REPOSITORIES = CATALOG.add(Table("/buildpack/repositories/", BundleChain, owner=Owner.APP, backup=INCLUDE))
+PUSH_LOCKS = CATALOG.add(Table("/buildpack/pushes/", bytes, owner=Owner.APP, backup=OMIT, is_json=False))
+LFS_UPLOADS = CATALOG.add(Table("/buildpack/lfs/", int, owner=Owner.APP, backup=INCLUDE, is_derived=True))
+"""By `APP_ID/DIGEST`, the size in bytes."""
+
+# Root's commands
+BOOTSTRAP_OUTPUTS = CATALOG.add(
+    Table("/bootstrap/", dict[str, str], owner=Owner.CLUSTER, backup=INCLUDE, name_pattern=r"(?!(bucket|restoring)$).+")
+)
+"""By step ID."""
+BUCKET = CATALOG.add(Table("/bootstrap/bucket", dict[str, str], owner=Owner.CLUSTER, backup=OMIT))
+"""`access` is empty or a `BucketAccess` in JSON. Two clusters that shared it would delete each other's blobs."""
+CLUSTER_RESTORE = CATALOG.add(
+    Table("/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""The ID of the backup that is being restored."""
+ROTATION_LOCK = CATALOG.add(Table("/discoverd/rotation/lock", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))
+PREVIOUS_SECRETS = CATALOG.add(
+    Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
+)

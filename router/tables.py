@@ -1,0 +1,83 @@
+"""The store tables that the router and the ACME job read or write."""
+
+from __future__ import annotations
+
+import msgspec
+
+import hostd.tables
+from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
+from router.types import (
+    AcmeResult,
+    AcmeSettings,
+    AcmeStatus,
+    AcmeTask,
+    AppPolicy,
+    CertificateRecord,
+    EdgeSettings,
+    LoadReport,
+    PendingOrder,
+    Route,
+    SleepState,
+)
+
+CATALOG = TableCatalog(hostd.tables.CATALOG)
+
+
+class _StoredRoute(Route, frozen=True, kw_only=True, omit_defaults=True):
+    """A route without its default values. Routers of older versions reject fields that they do not know."""
+
+
+def _without_defaults(route: Route) -> Route:
+    return _StoredRoute(**msgspec.structs.asdict(route))
+
+
+ROUTES = CATALOG.add(Table("/router/routes/", Route, owner=Owner.CLUSTER, backup=INCLUDE, to_stored=_without_defaults))
+"""By `http/DOMAIN/PATH` or `KIND/PORT[/DOMAIN]`. Only the value names the app."""
+LAST_ADDED = CATALOG.add(Table("/router/last_added", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False))
+"""Its revision changes with every new route, so that two conflicting routes cannot be added concurrently."""
+SETTINGS = CATALOG.add(Table("/router/settings", EdgeSettings, owner=Owner.CLUSTER, backup=INCLUDE))
+POLICIES = CATALOG.add(Table("/router/policies/", AppPolicy, owner=Owner.APP, backup=INCLUDE))
+"""An app with the default policy has no record."""
+SLEEP_STATES = CATALOG.add(Table("/controller/desired/sleep/", SleepState, owner=Owner.APP, backup=INCLUDE))
+CERTIFICATES = CATALOG.add(Table("/router/certificates/", CertificateRecord, owner=Owner.CLUSTER, backup=INCLUDE))
+"""By host name."""
+
+LOAD_REPORTS = CATALOG.add(Table("/router/load/", LoadReport, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+"""One leased record for each router whose report is not empty."""
+ROUTE_PROBLEMS = CATALOG.add(
+    Table("/router/problems/", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""One leased record for each router that cannot serve all routes. It maps route IDs to problems."""
+PORTS_REQUEST = CATALOG.add(
+    Table("/router/ports_request", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""A random ID. When it changes, every router reports the ports of its backends."""
+PORTS_REPLIES = CATALOG.add(
+    Table("/router/ports_replies/", tuple[str, frozenset[int]], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""By host address, the request ID and the ports."""
+INTERNAL_ROUTES = CATALOG.add(
+    Table("/router/internal/routes/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""By port, the service that it forwards to."""
+PRIMARIES = CATALOG.add(
+    Table("/router/internal/primaries/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""By `SERVICE/job`, the job ID of the primary. The job writes it, so the value is untrusted."""
+
+ACME_SETTINGS = CATALOG.add(Table("/router/acme/settings", AcmeSettings, owner=Owner.CLUSTER, backup=INCLUDE))
+ACME_STATUSES = CATALOG.add(
+    Table("/router/acme/status/", AcmeStatus, owner=Owner.CLUSTER, backup=INCLUDE, is_derived=True)
+)
+"""By host name, like the tasks, results and orders."""
+ACME_JOB = CATALOG.add(
+    Table("/router/acme/work/job", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+)
+"""The ID of the current ACME job. Every write of a job is conditional on it."""
+ACME_TASKS = CATALOG.add(Table("/router/acme/work/tasks/", AcmeTask, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+ACME_RESULTS = CATALOG.add(
+    Table("/router/acme/work/results/", AcmeResult, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+ACME_ORDERS = CATALOG.add(
+    Table("/router/acme/work/orders/", PendingOrder, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
