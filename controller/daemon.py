@@ -175,6 +175,7 @@ class ControllerDaemon:
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve the API and take part in leader elections until cancelled."""
         async with supervise(self.health) as supervisor:
+            self.backend.records.start(supervisor, self._settings.controller_id)
             report_task_failures(supervisor, self.store.raw, "controller", self._settings.controller_id)
             supervisor.start("hosts", self.hosts.run)
             supervisor.start("audit log", self.backend.audit.run)

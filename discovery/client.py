@@ -41,6 +41,7 @@ from discovery.wire.http.client import HttpClient
 log = logging.getLogger(__name__)
 
 VALUE_MAX_BYTES = 1024 * 1024
+PAGE_KEYS_MAX = 128
 RETRY_DELAY_MIN_S = 0.05
 RETRY_DELAY_MAX_S = 2.0
 _NEW_LEASE_HINT = "create a new lease and write its keys again"
@@ -110,6 +111,16 @@ class Store(_BaseClient):
         """Return all keys under a prefix, in key order, as of a single revision."""
         reply = await self._read("/v3/kv/range", _prefix_range(prefix), Reply)
         return Range(items=[_key_value(kv) for kv in reply.kvs], revision=reply.header.revision)
+
+    async def pages(self, prefix: str) -> AsyncGenerator[Range, None]:
+        """Yield the keys under a large prefix in small ranges, in key order. Each range has its own revision."""
+        request = _prefix_range(prefix) | {"limit": PAGE_KEYS_MAX}
+        while True:
+            reply = await self._read("/v3/kv/range", request, Reply)
+            yield Range(items=[_key_value(kv) for kv in reply.kvs], revision=reply.header.revision)
+            if not reply.more:
+                return
+            request["key"] = reply.kvs[-1].key + b"\x00"
 
     async def put(self, key: str, value: bytes, *, lease: int = 0) -> int:
         """Write a key and return the store's new revision. The key is attached to `lease` unless that is 0.
@@ -381,9 +392,14 @@ async def _back_off(delay_s: float) -> float:
     return min(delay_s * 2, RETRY_DELAY_MAX_S)
 
 
+def _decode_key(key: bytes) -> str:
+    """Escape invalid UTF-8. A job can write any key under its prefix, which must not break the other readers."""
+    return key.decode(errors="backslashreplace")
+
+
 def _key_value(kv: Kv) -> KeyValue:
     return KeyValue(
-        key=kv.key.decode(),
+        key=_decode_key(kv.key),
         value=kv.value,
         create_revision=kv.create_revision,
         mod_revision=kv.mod_revision,
@@ -433,7 +449,7 @@ def _encode_compare(compare: Compare) -> dict[str, Any]:
 def _watch_event(event: replies.WatchReplyEvent) -> WatchEvent:
     is_deleted = event.type == "DELETE"
     return WatchEvent(
-        key=event.kv.key.decode(), value=None if is_deleted else event.kv.value, revision=event.kv.mod_revision
+        key=_decode_key(event.kv.key), value=None if is_deleted else event.kv.value, revision=event.kv.mod_revision
     )
 
 

@@ -38,7 +38,7 @@ def diagnose(cluster: ClusterReport) -> list[Condition]:
             node_findings.insert(0, skew)
         findings += [msgspec.structs.replace(finding, node=node.id) for finding in node_findings]
     if store:
-        findings += [*_diagnose_platform(store), *store.problems]
+        findings += [*_diagnose_platform(store), *dict.fromkeys(store.problems)]  # Several sources may agree.
     elif cluster.local_report.store_error:
         findings.append(_store_unavailable(cluster))
     return findings

@@ -44,6 +44,7 @@ from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
 from controller.state.deployments import DeploymentStore
+from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
 from discovery.wire.errors import Conflict, NotFound
@@ -86,6 +87,7 @@ class ApiBackend:
         self.provisioner = AppProvisioner(store, routes, domain)
         self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)
+        self.records = RecordCheck(store.raw)
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
