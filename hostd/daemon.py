@@ -23,6 +23,8 @@ from zlib import crc32
 import msgspec
 
 from discovery.client import Services
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
@@ -51,6 +53,7 @@ from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.cluster.probes import PeerProber
 from hostd.node.cluster.roster import read_nodes
+from hostd.node.compatibility import VersionReporter
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
@@ -63,7 +66,7 @@ from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
 from hostd.runtime.spawner.client import ProcessStep, Spawner
 from hostd.runtime.storage.manager import StorageStep
-from hostd.types import HOST_SERVICE
+from hostd.types import HOST_SERVICE, JobSpec
 from netns.links import open_links
 
 log = logging.getLogger(__name__)
@@ -145,8 +148,21 @@ class HostDaemon:
             group.create_task(context.cluster.run())
             group.create_task(context.cluster.follow_route_ports(context.network.set_route_ports))
             group.create_task(context.join_server.run())
-            group.create_task(updates.catch_up(context.config))
+            group.create_task(self._follow_updates())
             group.create_task(self.host.images.copy_from(context.cluster.peer_addresses))
+
+    async def _follow_updates(self) -> None:
+        context = self._context
+        async with updates.open_store(context.config) as store, supervise() as supervisor:
+            informers = Informers(store, supervisor)
+            updates.catch_up(context.config, store, supervisor, informers)
+            VersionReporter(context.config, store, context.storage.layers, self._active_specs).start(
+                supervisor, informers
+            )
+            await asyncio.Event().wait()
+
+    def _active_specs(self) -> list[JobSpec]:
+        return [record.job.spec for record in self._context.records.active()]
 
     def _jobs_with_grants(self) -> set[str]:
         return {record.job.spec.id for record in self._context.records.active() if record.job.spec.store_prefixes}
@@ -440,6 +456,5 @@ def main(config: HostdConfig) -> int:
     state_format.initialize(config.state_dir)
     dirs.create_dirs(config)
     with dirs.lock_state_dir(config):
-        state_format.migrate(config.state_dir)
         asyncio.run(run(config))
     return 0

@@ -4,7 +4,17 @@ from __future__ import annotations
 
 import discovery.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
-from hostd.types import ClusterRecord, Condition, JoinTokenRecord, LogDrain, NetworkPolicy, Node, VolumeRecord
+from hostd.types import (
+    ClusterRecord,
+    ClusterVersion,
+    Condition,
+    JoinTokenRecord,
+    LogDrain,
+    NetworkPolicy,
+    Node,
+    NodeVersion,
+    VolumeRecord,
+)
 
 CATALOG = TableCatalog(discovery.tables.CATALOG)
 
@@ -38,6 +48,9 @@ PENDING_UPDATES = CATALOG.add(
     Table("/update/pending/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
 )
 """By node UUID, the version that the node must switch to when it returns."""
+CLUSTER_VERSION = CATALOG.add(Table("/update/cluster_version", ClusterVersion, owner=Owner.CLUSTER, backup=OMIT))
+NODE_VERSIONS = CATALOG.add(Table("/update/nodes/", NodeVersion, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
+"""By node UUID, while the node waits for the cluster version to rise."""
 
 # The controller writes these.
 CONTROLLER_LEADER = CATALOG.add(

@@ -927,6 +927,19 @@ class ClusterRecord(msgspec.Struct, frozen=True, kw_only=True):
     removed_nodes: tuple[Node, ...] = ()
 
 
+class ClusterVersion(msgspec.Struct, frozen=True, kw_only=True):
+    """The level of data that every node can read. See `hostd.cluster_version`."""
+
+    number: int
+
+
+class NodeVersion(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster version that a node will always be able to read, and why that is not yet a higher one."""
+
+    number: int
+    waiting_for: str = ""
+
+
 class Roster(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster and its nodes by name, as of a revision of the store."""
 

@@ -22,6 +22,7 @@ from discovery.wire.cli import CliCommand, parse_url
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import read_ca_file
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json
 from hostd.cli.target import DaemonTarget
@@ -139,7 +140,10 @@ def join(target: DaemonTarget, url: str, ca_file: Path) -> None:
     # The new identity is staged in its own directory, so that a refused join keeps the current one.
     staging_config = msgspec.structs.replace(config, state_dir=config.state_dir / "joining" / token_hash)
     client = SyncHttpClient(f"https://{join_url.netloc}", key=token, tls=tls)
-    response = client.request("POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config))
+    query = {"cluster_version": str(MAX_CLUSTER_VERSION)}  # 0.3.0 would refuse it in the body
+    response = client.request(
+        "POST", join_url.path, into=JoinResponse, body=_join_request(config, staging_config), query=query
+    )
     if is_retired:
         _discard_previous_cluster(config)
     _install_identity(config, staging_config, response)

@@ -29,7 +29,7 @@ from hostd.cli import background
 from hostd.cli.cluster import databases_without_handover
 from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
-from hostd.node import discovery_process, self_update, updates
+from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.types import UPDATE_LOCK_KEY, HostStatus
 
@@ -176,6 +176,7 @@ class VersionSwitch:
         await _run_command(
             f"cannot import version {self._target_version}", python, "-I", "-c", _IMPORT_CHECK, timeout_s=60
         )
+        await compatibility.check_switch(self._config, self._store, self._target_version)
 
     async def _download(self, path: Path) -> None:
         reasons = []

@@ -18,20 +18,24 @@ from discovery.wire import clock
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
+from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd import cluster_version
 from hostd.cli import background, switch
 from hostd.cli.target import DaemonTarget
 from hostd.client import NodeRecords
 from hostd.config import HostdConfig
-from hostd.node import discovery_process, self_update, state_format, updates
+from hostd.node import compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid, retirement
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus
+from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 
 STORE_TIMEOUT_S = 30.0
 _UNREACHABLE_TIMEOUT_S = 75.0
 """The time for which a node may be unreachable during its update. It covers a start that times out and the rollback."""
 _LEASE_GRACE_S = 10.0
 """The time for which an unreachable node's lease is renewed. The node may have lost power, so its jobs must move."""
+_CLUSTER_VERSION_TIMEOUT_S = 5.0
 _POLL_INTERVAL_S = 0.3
 
 
@@ -50,6 +54,7 @@ class ClusterUpdate:
         }
         self._peer_ids = sorted(self._uuids.keys() - {self._local_id})
         self._is_platform_changed = False
+        self._is_committed = False
 
     async def update_cluster(self, node_ids: Sequence[str]) -> None:
         """Update the named nodes (default: all) to this node's version. Raises `ServiceError`."""
@@ -58,7 +63,7 @@ class ClusterUpdate:
         await self._wait_for_store()
         target_version, old_version = (
             (await self._get_status(self._local_id)).running_version,
-            await self._cluster_version(),
+            await self._rolled_out_version(),
         )
         try:
             for node_id in (self._local_id, *(peer for peer in self._peer_ids if peer in (node_ids or self._peer_ids))):
@@ -82,11 +87,25 @@ class ClusterUpdate:
             )
         await self._wait_for_store()
         await self._set_pending(self._local_id, target_version if attempt and attempt.outcome == "postponed" else "")
-        old_version = await self._cluster_version()
+        old_version = await self._rolled_out_version()
         try:
             await self._finish_rollout(target_version, is_rerun=target_version == old_version)
         except ServiceError as error:
             raise await self._roll_back(error, target_version, old_version) from error
+
+    async def print_cluster_version(self) -> None:
+        """Give the cluster version a moment to rise, and print it or what it waits for."""
+        with contextlib.suppress(ServiceError):  # the update has succeeded
+            deadline_s = clock.monotonic_s() + _CLUSTER_VERSION_TIMEOUT_S
+            while (number := await cluster_version.current(self._store)) < MAX_CLUSTER_VERSION:
+                if clock.monotonic_s() > deadline_s:
+                    _print_progress(f"The cluster version is still {number}. New features wait for these nodes:")
+                    for node_id, report in (await compatibility.member_versions(self._store)).items():
+                        if report.waiting_for:
+                            _print_progress(f"  {node_id}: {report.waiting_for}")
+                    return
+                await asyncio.sleep(_POLL_INTERVAL_S)
+            _print_progress(f"The cluster version is {number}.")
 
     async def _wait_for_store(self) -> None:
         if condition := retirement(self._config):
@@ -97,9 +116,8 @@ class ClusterUpdate:
             hint = f"run `hostd doctor`, and see {discovery_process.log_path(self._config)}"
             raise Unavailable(error.message, hint=hint) from error
 
-    async def _cluster_version(self) -> str:
-        item = await self._store.get(updates.CLUSTER_VERSION_KEY)
-        return item.value.decode() if item else self_update.boot_version()
+    async def _rolled_out_version(self) -> str:
+        return await UPDATE_VERSION.get(self._store) or self_update.boot_version()
 
     async def _get_status(self, node_id: str) -> UpdateStatus:
         async with HttpClient(self._api_address(node_id), timeout_s=10) as client:
@@ -117,10 +135,14 @@ class ClusterUpdate:
 
     async def _set_pending(self, node_id: str, target_version: str) -> None:
         """Record the version that a node must switch to later. An empty version clears the record."""
-        key = updates.PENDING_UPDATES_PREFIX + self._uuids[node_id]  # node names can be reused
+        uuid = self._uuids[node_id]  # node names can be reused
         await switch.retry_check(
             "cannot write to the store",
-            lambda: self._store.put(key, target_version.encode()) if target_version else self._store.delete(key),
+            lambda: (
+                PENDING_UPDATES.put(self._store, uuid, target_version)
+                if target_version
+                else PENDING_UPDATES.delete(self._store, uuid)
+            ),
             STORE_TIMEOUT_S,
         )
 
@@ -213,10 +235,9 @@ class ClusterUpdate:
             if status is None:
                 await self._set_pending(node_id, target_version)
         await self._deploy_platform(target_version)
+        self._is_committed = True
         await switch.retry_check(
-            "cannot write to the store",
-            lambda: self._store.put(updates.CLUSTER_VERSION_KEY, target_version.encode()),
-            STORE_TIMEOUT_S,
+            "cannot write to the store", lambda: UPDATE_VERSION.put(self._store, "", target_version), STORE_TIMEOUT_S
         )
         _print_progress(f"The cluster runs version {target_version}.")
         with contextlib.suppress(ServiceError):  # the update is complete, and must not be rolled back for this
@@ -241,6 +262,9 @@ class ClusterUpdate:
         if target_version == old_version:
             # A node that was catching up failed. The rest of the cluster already runs this version.
             return error
+        if self._is_committed:
+            # The write that completes the rollout may have been applied, so the cluster version may be rising.
+            return Internal(error.message, hint="run `hostd doctor`, and then `hostd update` again")
         _print_progress(f"{error.message.splitlines()[0]}\nRolling the cluster back to version {old_version}.")
         problems = []
         for node_id in (*reversed(self._peer_ids), self._local_id):
@@ -289,5 +313,6 @@ def update(target: DaemonTarget, node_ids: Sequence[str], version_id: str | None
                 await rollout.update_local_node(version_id)
             else:
                 await rollout.update_cluster(node_ids)
+                await rollout.print_cluster_version()
 
     asyncio.run(run())

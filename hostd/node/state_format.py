@@ -1,10 +1,10 @@
-"""The format number of a node's state directory, and the migrations between formats.
+"""The format number of a node's state directory, which keeps older code from running on the node.
 
 The number is stored in `STATE_DIR/format` before any other state is written. State without it was written by a
 development version from before the first release, and cannot be upgraded.
 
-To change the format, increment `CURRENT_FORMAT` and add an entry to `MIGRATIONS`. hostd refuses a format that is newer
-than its own, so a node that has migrated cannot roll back. Prefer changes that the previous version can still read.
+The format is the cluster version that code must support to run here. It rises only after an update is complete
+(`hostd.node.compatibility`), so a failed update can always roll back.
 
 `python -m hostd.node.state_format` checks the configured state directory without changing it.
 """
@@ -13,18 +13,17 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.config import load
 from rootfs.files import write_durably
 
 log = logging.getLogger(__name__)
 
-CURRENT_FORMAT = 1
-MIGRATIONS: dict[int, Callable[[Path], None]] = {}
-"""For each format, the function that converts a state directory to the next one. It runs again after a crash."""
+_INITIAL_FORMAT = 1
+"""A node that joins during an update must be able to roll back with the others."""
 _FORMAT_FILE = "format"
 _STATE_ENTRIES = ("host_id", "hostd.db", "discovery", "volumes")
 """A directory holds state if it has any of these. Images, logs and a CA may exist before the daemon's first start."""
@@ -34,7 +33,7 @@ def check(state_dir: Path) -> int | None:
     """Return the format of a state directory, or `None` if it holds no state yet.
 
     Raises:
-        Conflict: the format number is missing, corrupt or newer than `CURRENT_FORMAT`.
+        Conflict: the format number is missing, corrupt or newer than `MAX_CLUSTER_VERSION`.
     """
     # Test for state first. In the other order, a concurrent first start would be mistaken for unversioned state.
     has_state = any((state_dir / name).exists() for name in _STATE_ENTRIES)
@@ -52,30 +51,29 @@ def check(state_dir: Path) -> int | None:
     if not text.isdigit() or int(text) < 1:
         raise Conflict(
             f"{path} is corrupt: it does not contain a format number",
-            hint=f"if this version of hostd was the last to run on this node, run `echo {CURRENT_FORMAT} > {path}`",
+            hint=f"if this version of hostd last ran on this node, run `echo {MAX_CLUSTER_VERSION} > {path}`",
         )
-    if (format_number := int(text)) > CURRENT_FORMAT:
+    if (format_number := int(text)) > MAX_CLUSTER_VERSION:
         raise Conflict(
             f"{state_dir} has state format {format_number}, but this version of hostd supports only formats "
-            f"up to {CURRENT_FORMAT}",
+            f"up to {MAX_CLUSTER_VERSION}, so it would misread the cluster's data",
             hint="install the version that last ran on this node, or a newer one",
         )
     return format_number
 
 
 def initialize(state_dir: Path) -> None:
-    """Check a state directory, and create it with the current format number if it is new. Raises `Conflict`."""
+    """Check a state directory, and create it if it is new. Raises `Conflict`."""
     if check(state_dir) is None:
         state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _write_format(state_dir, CURRENT_FORMAT)
+        _write_format(state_dir, _INITIAL_FORMAT)
 
 
-def migrate(state_dir: Path) -> None:
-    """Convert a state directory to the current format. The caller must hold the node's lock. Raises `Conflict`."""
-    for format_number in range(check(state_dir) or CURRENT_FORMAT, CURRENT_FORMAT):
-        log.info("migrating %s from format %d to %d", state_dir, format_number, format_number + 1)
-        MIGRATIONS[format_number](state_dir)
-        _write_format(state_dir, format_number + 1)
+def advance(state_dir: Path, format_number: int) -> None:
+    """Durably raise the format to at least `format_number`. Raises `Conflict`."""
+    if format_number > (check(state_dir) or 0):
+        _write_format(state_dir, format_number)
+        log.info("this node now refuses code that does not support cluster version %d", format_number)
 
 
 def _write_format(state_dir: Path, format_number: int) -> None:

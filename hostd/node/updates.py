@@ -16,22 +16,19 @@ from typing import Literal
 import msgspec
 
 from discovery.client import Store
-from discovery.errors import TransactionFailed
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.config import HostdConfig
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
-from hostd.types import UPDATES_PREFIX
+from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 from rootfs.files import try_lock, write_durably
 
 log = logging.getLogger(__name__)
 
-CLUSTER_VERSION_KEY = UPDATES_PREFIX + "version"
-"""The ID of the last version whose rollout completed. A failed rollout returns to it."""
-PENDING_UPDATES_PREFIX = UPDATES_PREFIX + "pending/"
-"""Key prefix. For each node UUID, it holds the ID of the version that the node must switch to as soon as it can."""
 _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
 PROBE_TIMEOUT_S = 3.0
 _POLL_INTERVAL_S, _RETRY_DELAY_S = 3.0, 60.0
@@ -143,7 +140,7 @@ async def check_store(config: HostdConfig) -> None:
     Raises `ServiceError`.
     """
     async with open_store(config) as store:
-        await store.get(CLUSTER_VERSION_KEY)
+        await store.get(UPDATE_VERSION.key())
 
 
 async def host_lease(store: Store, node_id: str) -> int:
@@ -190,23 +187,20 @@ async def quorum_blockers(config: HostdConfig) -> list[str]:
     return sorted(voters - healthy_ids) if is_needed_for_quorum(config.host_id, voters, healthy_ids) else []
 
 
-async def catch_up(config: HostdConfig) -> None:
-    """Apply each update that is recorded for this node under `PENDING_UPDATES_PREFIX`, until cancelled."""
+def catch_up(config: HostdConfig, store: Store, supervisor: Supervisor, informers: Informers) -> None:
+    """Start applying each update that is recorded for this node in `PENDING_UPDATES`."""
     if not self_update.current_version():
         return
-    key = PENDING_UPDATES_PREFIX + node_uuid(config)
-    async with open_store(config) as store:
-        async for event in store.watch(key):
-            while event.is_current or (event.key == key and event.value):
-                try:
-                    if event.is_current and await store.get(CLUSTER_VERSION_KEY) is None:  # the cluster's first start
-                        with contextlib.suppress(TransactionFailed):
-                            await store.create(CLUSTER_VERSION_KEY, self_update.boot_version().encode())
-                    if not await _advance_pending_update(config, store, key):
-                        break
-                except (ServiceError, OSError) as error:
-                    log.warning("pending update: %s", error)
-                await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def reconcile() -> float | None:
+        # The record is absent at the cluster's first start.
+        await UPDATE_VERSION.update(store, "", lambda version_id: version_id or self_update.boot_version())
+        is_pending = await _advance_pending_update(config, store, PENDING_UPDATES.key(node_uuid(config)))
+        return _POLL_INTERVAL_S if is_pending else None
+
+    loop = supervisor.loop("pending update", reconcile)
+    for table in (PENDING_UPDATES, UPDATE_VERSION):
+        informers.of(table).subscribe(loop.wake)
 
 
 async def _advance_pending_update(config: HostdConfig, store: Store, key: str) -> bool:

@@ -14,6 +14,7 @@ import pytest
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types import HostStatus, JoinRequest, NodeStatus, Roster
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
@@ -119,7 +120,7 @@ def test_token_admits_one_machine_and_is_revoked_on_its_removal(lab: Lab) -> Non
         join_token["url"].removesuffix("/join"), key=join_token["secret"], tls=unverified_tls_context()
     )
     with pytest.raises(Conflict, match="was used by c"):
-        client.request("POST", "/join", body=cloned_request)
+        client.request("POST", "/join", body=cloned_request, query={"cluster_version": str(MAX_CLUSTER_VERSION)})
     cut_power([c])
     lab["b"].run("hostd", "remove", "c")
     with pytest.raises(ServiceError, match="has been removed"):

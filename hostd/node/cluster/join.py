@@ -29,7 +29,7 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of
 from discovery.wire.version import VERSION
 from hostd.config import HostdConfig, stored_mesh_address
-from hostd.node import self_update
+from hostd.node import compatibility, self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
@@ -156,7 +156,15 @@ class JoinServer:
                 kind="bytes",
                 query={"for": "the Python version, architecture and installation prefix"},
             ),
-            Endpoint("POST", base_path, self._admit, "Join the cluster", JoinResponse, request=JoinRequest),
+            Endpoint(
+                "POST",
+                base_path,
+                self._admit,
+                "Join the cluster",
+                JoinResponse,
+                request=JoinRequest,
+                query={"cluster_version": "the highest cluster version that the caller supports"},
+            ),
         ]
         return application("hostd join", VERSION, endpoints, self._authorize)
 
@@ -202,8 +210,9 @@ class JoinServer:
 
         Raises:
             Unauthorized: the token has expired.
-            Conflict: another machine has used the token, or has the same address.
+            Conflict: the caller is too old, or another machine has used the token or has the same address.
         """
+        compatibility.check_joining_node(request.query.get("cluster_version", ""))
         node = await self._use_token(request)
 
         def add_node(roster: Roster) -> Roster:

@@ -14,12 +14,15 @@ from starlette.responses import Response
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import application, listen_tcp
 from discovery.wire.tls.contexts import server_context
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli import background, switch
-from hostd.node import ca, discovery_process, self_update, updates
+from hostd.node import ca, compatibility, discovery_process, self_update, state_format, updates
 from hostd.node.cluster import roster as rosters
 from hostd.node.updates import UpdateAttempt
+from hostd.tables import UPDATE_VERSION
 from hostd.types import UPDATE_LOCK_KEY, HostStatus, Node, Roster
 from tests.hostd.stand_in import HOST_STATUS, NEW, OLD, StandInNode, write_script
+from vagrant.lab.releases import export_release
 
 SUCCESSFUL_EVENTS = ["import new", "run old", "up new", "store new", "run new", "activate new"]
 
@@ -55,6 +58,7 @@ class SwitchRig:
         root, log = self_update.version_dir(version), self.node.config.daemon_log
         record = f'cd {self._directory}; echo "$1 {name}" >>events'
         fail = f'[ ! -e "faults/$1 {name}" ] || {{ echo "$1 is broken"; echo "$1 was logged" >>{log}; exit 1; }}'
+        write_script(root / "source" / compatibility.VERSION_FILE, f"MAX_CLUSTER_VERSION = {MAX_CLUSTER_VERSION}")
         write_script(root / "bin/python3", f"set import; {record}; {fail}")
         write_script(root / "bin/hostd", f'{record}; {fail}; [ $1 != up ] || echo "{version} $$" >hostd-process')
         write_script(root / "source/vagrant/provision.sh", f"{record}; ln -sfn programs/{version} venv; {fail}")
@@ -311,3 +315,21 @@ async def test_program_gives_its_commands_a_clean_environment(
         os.umask(umask)
     _, *output = updates.last_attempt(stand_in.config).error.split("\n    ")
     assert output == [*map(str, range(14, 21)), f"0022 /root {stand_in.directory}"]
+
+
+@pytest.mark.parametrize(
+    ("release", "format_number", "rolled_out_version", "is_safe"),
+    [("0.3.0", 2, OLD, False), ("0.3.0", 2, NEW, False), ("0.3.0", 1, OLD, True),
+     ("0.2.0", 1, OLD, False), ("0.2.0", 1, NEW, True)],
+)  # fmt: skip
+async def test_downgrade_starts_only_if_it_is_safe(
+    rig: SwitchRig, release: str, format_number: int, rolled_out_version: str, is_safe: bool
+) -> None:
+    export_release(release, self_update.version_dir(NEW) / "source", compatibility.VERSION_FILE)
+    state_format.advance(rig.node.config.state_dir, format_number)
+    await UPDATE_VERSION.put(rig.node.store, "", rolled_out_version)
+    attempt = await rig.run()
+    assert rig.versions() == (NEW if is_safe else OLD,) * 3
+    if not is_safe:
+        assert (attempt.outcome, attempt.steps) == ("failed", ())
+        assert "the downgrade is not safe" in attempt.error

@@ -21,6 +21,7 @@ from hostd.node import self_update, state_format, updates
 from hostd.node.cluster import roster as rosters
 from hostd.node.identity import node_uuid
 from hostd.node.updates import UpdateAttempt, UpdateOutcome, UpdateRequest, UpdateStatus
+from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 from hostd.types import Node, Roster
 from tests.hostd.node.test_updates import process_of
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
@@ -93,7 +94,7 @@ class UpdateRig:
                 if node.is_up:
                     path = self._config.api_socket if id == "a" else api_dir / f"nodes/{id}.sock"
                     await stack.enter_async_context(listen_unix(application("fake", "0", node.endpoints()), path))
-            await store.put(updates.CLUSTER_VERSION_KEY, OLD.encode())
+            await store.put(UPDATE_VERSION.key(), OLD.encode())
             # The store's task group would wrap an error in an exception group.
             (error,) = await asyncio.gather(
                 ClusterUpdate(self._config, store).update_cluster(node_ids), return_exceptions=True
@@ -106,11 +107,11 @@ class UpdateRig:
         """Return the versions of the nodes and of the platform's apps, and the one recorded for the cluster."""
         return {id: node.version for id, node in self.nodes.items()} | {
             "platform": self._platform_file.read_text(),
-            "cluster": self._stored_values[updates.CLUSTER_VERSION_KEY],
+            "cluster": self._stored_values[UPDATE_VERSION.key()],
         }
 
     def pending_versions(self) -> dict[str, str]:
-        keys = {id: updates.PENDING_UPDATES_PREFIX + uuid for id, uuid in self._uuids.items()}
+        keys = {id: PENDING_UPDATES.key(uuid) for id, uuid in self._uuids.items()}
         return {id: self._stored_values[key] for id, key in keys.items() if key in self._stored_values}
 
 
@@ -194,7 +195,7 @@ async def test_local_update_of_the_only_node_deploys_the_platform(
     await ClusterUpdate(stand_in.config, store).update_local_node(NEW)
     assert capsys.readouterr().out.splitlines() == [result, f"The cluster runs version {NEW}."]
     assert (stand_in.directory / "platform").exists()
-    assert len((await store.range(updates.PENDING_UPDATES_PREFIX)).items) == pending_count
+    assert len((await store.range(PENDING_UPDATES.prefix)).items) == pending_count
 
 
 @pytest.mark.parametrize(
@@ -218,7 +219,7 @@ async def test_node_that_loses_power_fails_its_update(
     peer = await stand_in.add_peer("b", {"GET /update": lambda: next(statuses, Unavailable("down"))})
     stand_in.api.responses["GET /update"] = status(NEW, UpdateAttempt())
     rosters.write(stand_in.config, Roster(nodes={"b": Node(id="b", address="192.0.2.2")}))
-    await stand_in.store.put(updates.CLUSTER_VERSION_KEY, NEW.encode())
+    await stand_in.store.put(UPDATE_VERSION.key(), NEW.encode())
     await stand_in.register("b", ttl_s=10)
     with pytest.raises(Internal, match=f"^the update of b to version {NEW} failed: {error}$"):
         await ClusterUpdate(stand_in.config, stand_in.store).update_cluster([])
@@ -250,7 +251,7 @@ async def test_update_to_the_clusters_version_only_withdraws_pending_updates(sta
     stand_in.api.responses["GET /update"] = UpdateStatus(
         running_version=NEW, boot_version=NEW, last_attempt=UpdateAttempt()
     )
-    key = updates.PENDING_UPDATES_PREFIX + node_uuid(stand_in.config)
+    key = PENDING_UPDATES.key(node_uuid(stand_in.config))
     await stand_in.store.put(key, OLD.encode())
     await ClusterUpdate(stand_in.config, stand_in.store).update_cluster(["a"])
     assert (await stand_in.store.get(key), stand_in.api.changes()) == (None, [])
@@ -269,7 +270,7 @@ async def test_local_rerun_switches_only_if_needed_and_deploys_despite_an_outdat
     rosters.write(stand_in.config, Roster(nodes={"b": Node(id="b", address="192.0.2.2")}))
     outdated = UpdateStatus(running_version=OLD, boot_version=OLD, last_attempt=UpdateAttempt())
     await stand_in.add_peer("b", {"GET /update": outdated})
-    await stand_in.store.put(updates.CLUSTER_VERSION_KEY, NEW.encode())
+    await stand_in.store.put(UPDATE_VERSION.key(), NEW.encode())
     with process_of(running) as pid:
         monkeypatch.setattr(background, "daemon_pid", lambda _: pid)
         await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)

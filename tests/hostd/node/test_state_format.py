@@ -42,7 +42,7 @@ def unversioned_state(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("existing_dirs", [(), ("images", "layers", "tls")])
-def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[str, ...]) -> None:
+def test_new_state_gets_the_lowest_format(tmp_path: Path, existing_dirs: tuple[str, ...]) -> None:
     state_dir = tmp_path / "state"
     for name in existing_dirs:
         (state_dir / name).mkdir(parents=True)
@@ -50,7 +50,7 @@ def test_new_state_gets_the_current_format(tmp_path: Path, existing_dirs: tuple[
     state_format.initialize(state_dir)
     (state_dir / "hostd.db").touch()
     state_format.initialize(state_dir)
-    assert state_format.check(state_dir) == state_format.CURRENT_FORMAT
+    assert state_format.check(state_dir) == 1
 
 
 @pytest.mark.parametrize(
@@ -72,18 +72,11 @@ def test_unsupported_state_is_refused(unversioned_state: Path, number: bytes | N
     assert read_tree(unversioned_state) == initial_contents
 
 
-def test_failed_migration_resumes_at_the_same_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_format_never_falls(tmp_path: Path) -> None:
+    state_format.advance(tmp_path, 2)
+    state_format.advance(tmp_path, 1)
     state_format.initialize(tmp_path)
-    first_format = state_format.CURRENT_FORMAT
-    migrations = {first_format: lambda path: (path / "a").mkdir(), first_format + 1: lambda path: (path / "b").unlink()}
-    monkeypatch.setattr(state_format, "CURRENT_FORMAT", first_format + 2)
-    monkeypatch.setattr(state_format, "MIGRATIONS", migrations)
-    with pytest.raises(FileNotFoundError):
-        state_format.migrate(tmp_path)
-    assert state_format.check(tmp_path) == first_format + 1
-    (tmp_path / "b").touch()
-    state_format.migrate(tmp_path)
-    assert state_format.check(tmp_path) == first_format + 2
+    assert state_format.check(tmp_path) == 2
 
 
 @pytest.mark.needs_root

@@ -14,17 +14,26 @@ from typing import Any, cast
 import pytest
 
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.cli.update import ClusterUpdate
 from hostd.config import load
 from hostd.node import discovery_process, identity, self_update, updates
 from hostd.node.updates import UpdateAttempt, UpdateRequest, UpdateStatus, is_needed_for_quorum
+from hostd.tables import PENDING_UPDATES, UPDATE_VERSION
 from rootfs.files import try_lock
 from tests.hostd.stand_in import NEW, OLD, StandInNode, write_script
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 
 REPO_ROOT = Path(__file__).parents[3]
+
+
+async def catch_up(node: StandInNode) -> None:
+    async with updates.open_store(node.config) as store, supervise() as supervisor:
+        updates.catch_up(node.config, store, supervisor, Informers(store, supervisor))
+        await asyncio.Event().wait()
 
 
 @pytest.mark.parametrize(
@@ -103,9 +112,9 @@ async def test_node_catches_up_with_a_pending_update(
     stand_in.set_store_status(voters)
     starts_file = stand_in.end_updates_with(outcome)
     updates.save_attempt(config, UpdateAttempt(id="earlier", version_id=NEW, outcome="rolled-back"))
-    stand_in.start(updates.catch_up(config))
-    cluster_version = await async_wait_until("it is recorded", lambda: store.get(updates.CLUSTER_VERSION_KEY))
-    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config)
+    stand_in.start(catch_up(stand_in))
+    cluster_version = await async_wait_until("it is recorded", lambda: store.get(UPDATE_VERSION.key()))
+    key = PENDING_UPDATES.key(identity.node_uuid(config))
     await store.put(key, NEW.encode())
     await asyncio.sleep(70)
     assert (len(starts_file.read_text()), bool(await store.get(key))) == (start_count, is_pending)
@@ -115,9 +124,9 @@ async def test_node_catches_up_with_a_pending_update(
 async def test_pending_update_that_is_withdrawn_is_not_retried(stand_in: StandInNode) -> None:
     stand_in.install(running=OLD, boot=OLD)
     starts_file = stand_in.end_updates_with("failed")
-    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(stand_in.config)
+    key = PENDING_UPDATES.key(identity.node_uuid(stand_in.config))
     await stand_in.store.put(key, NEW.encode())
-    stand_in.start(updates.catch_up(stand_in.config))
+    stand_in.start(catch_up(stand_in))
     await asyncio.sleep(30)
     await stand_in.store.delete(key)
     await asyncio.sleep(60)
@@ -161,7 +170,9 @@ async def test_spawner_is_outdated_only_if_its_source_differs(stand_in: StandInN
 
 async def test_update_of_a_checkout_or_to_a_malformed_version_does_not_start(stand_in: StandInNode) -> None:
     config, starts_file = stand_in.config, stand_in.end_updates_with("updated")
-    await asyncio.wait_for(updates.catch_up(config), 1)
+    stand_in.start(catch_up(stand_in))
+    await asyncio.sleep(1)
+    assert await UPDATE_VERSION.get(stand_in.store) is None
     with pytest.raises(Unavailable, match="not installed"):
         await updates.start(config, UpdateRequest(id="first", version_id=NEW))
     stand_in.install(running=OLD, boot=OLD)
@@ -173,12 +184,12 @@ async def test_update_of_a_checkout_or_to_a_malformed_version_does_not_start(sta
 async def test_update_stays_pending_while_another_runs_or_the_store_is_down(stand_in: StandInNode) -> None:
     config, store = stand_in.config, stand_in.store
     stand_in.install(running=NEW, boot=NEW)
-    key = updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config)
+    key = PENDING_UPDATES.key(identity.node_uuid(config))
     await store.put(key, NEW.encode())
     updates.save_attempt(config, UpdateAttempt(id="other", version_id=OLD, outcome="running"))
     with (config.run_dir / "update.lock").open("a") as lock:
         assert try_lock(lock)
-        stand_in.start(updates.catch_up(config))
+        stand_in.start(catch_up(stand_in))
         await asyncio.sleep(5)
         assert await store.get(key)
         stand_in.set_quorum(False)
@@ -193,8 +204,8 @@ async def test_earlier_failure_does_not_delay_a_pending_update(stand_in: StandIn
     stand_in.install(running=OLD, boot=NEW)
     stand_in.end_updates_with("rolled-back")
     updates.save_attempt(config, UpdateAttempt(id="earlier", outcome="failed"))
-    await stand_in.store.put(updates.PENDING_UPDATES_PREFIX + identity.node_uuid(config), NEW.encode())
-    stand_in.start(updates.catch_up(config))
+    await stand_in.store.put(PENDING_UPDATES.key(identity.node_uuid(config)), NEW.encode())
+    stand_in.start(catch_up(stand_in))
     await asyncio.sleep(1)
     assert updates.last_attempt(config).version_id == NEW
 

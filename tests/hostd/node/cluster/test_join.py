@@ -18,6 +18,7 @@ from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.certificates import create_ca
+from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.cli import background
 from hostd.config import load, stored_host_id, stored_mesh_address
 from hostd.node import ca, identity, self_update, state_format
@@ -44,11 +45,13 @@ class JoinRig:
     server: JoinServer
     token: JoinToken
 
-    async def join(self, token: str = "", **changes: Any) -> JoinResponse:
+    async def join(self, token: str = "", supported: str = str(MAX_CLUSTER_VERSION), **changes: Any) -> JoinResponse:
         tls = ssl.create_default_context(cafile=self.node.config.tls_dir / "ca.pem")
         client = SyncHttpClient(self.token.url.removesuffix("/join"), key=token or self.token.secret, tls=tls)
-        body = replace(REQUEST, **changes)
-        return await asyncio.to_thread(lambda: client.request("POST", "/join", into=JoinResponse, body=body))
+        body, query = replace(REQUEST, **changes), {"cluster_version": supported}
+        return await asyncio.to_thread(
+            lambda: client.request("POST", "/join", into=JoinResponse, body=body, query=query)
+        )
 
 
 async def start_server(node: StandInNode, **settings: object) -> JoinRig:
@@ -206,3 +209,11 @@ async def test_used_token_expires_after_the_retry_window(rig: JoinRig) -> None:
 async def test_node_without_member_ports_issues_no_token(stand_in: StandInNode) -> None:
     with pytest.raises(Unavailable, match="cannot reach this host's API"):
         await start_server(stand_in, api_listen="", raft_address="127.0.0.1:4001")
+
+
+async def test_older_machine_is_refused_without_using_the_token(rig: JoinRig) -> None:
+    for supported in ("", str(MAX_CLUSTER_VERSION - 1)):
+        with pytest.raises(Conflict, match="runs an older hostd"):
+            await rig.join(supported=supported, secret="1" * 32)
+    assert "b" not in (await rig.node.records.roster()).nodes
+    assert (await rig.join()).host_id == "b"

@@ -1,0 +1,133 @@
+"""Raise the cluster version after an update, and keep code that cannot read the cluster's data from running.
+
+The invariant is that every member can read the cluster version, now and after any restart or rollback.
+
+1. A node waits until the rollout of its version is complete, so that no automatic rollback can follow. It also waits
+   until none of its system jobs runs older code. Databases restart after the rollout, so they are usually the last.
+2. It raises the format of its state directory. Every release refuses to install or start on a newer format than its
+   own, including the releases that know nothing of the cluster version.
+3. It reports that format. A report is thus a durable promise, which also holds while the node is down.
+4. The cluster version rises to the lowest report of all members. A member without a report counts as `BASELINE`.
+
+A node admits no machine that supports less than it does, so joining preserves the invariant.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+
+from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import Conflict
+from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd import cluster_version
+from hostd.client import NodeRecords
+from hostd.config import HostdConfig
+from hostd.node import self_update, state_format, updates
+from hostd.node.identity import node_uuid
+from hostd.tables import CLUSTER_VERSION, NODE_VERSIONS, UPDATE_VERSION
+from hostd.types import JobSpec, NodeVersion
+from rootfs.layers import lookup
+from rootfs.layers.cache import LayerCache
+
+VERSION_FILE = "discovery/wire/version.py"
+IMAGE_VERSION_FILE = f"/opt/hostd/code/{VERSION_FILE}"
+_POLL_INTERVAL_S = 2.0
+"""It applies only while the cluster version is lower than this node supports."""
+
+
+def max_cluster_version(version_source: bytes) -> int:
+    """Return the highest cluster version that other code can read, given its `VERSION_FILE`. It is 0 before 0.3.0."""
+    if match := re.search(rb"^MAX_CLUSTER_VERSION = (\d+)$", version_source, re.MULTILINE):
+        return int(match[1])
+    return cluster_version.BASELINE if b'VERSION = "0.3.' in version_source else 0
+
+
+async def check_switch(config: HostdConfig, store: Store, version_id: str) -> None:
+    """Raise `Conflict` unless this node can safely switch to an installed version."""
+    supported = max_cluster_version((self_update.version_dir(version_id) / "source" / VERSION_FILE).read_bytes())
+    required = state_format.check(config.state_dir) or cluster_version.BASELINE
+    if supported >= required:
+        return
+    if required == cluster_version.BASELINE and await UPDATE_VERSION.get(store) == version_id:
+        return  # This rolls back an update from 0.2.0.
+    raise Conflict(
+        f"the downgrade is not safe: version {version_id} cannot read the data of cluster version {required}, "
+        "and could stop or expose apps. Keep the current version, or install the older one on a new cluster and "
+        "restore a backup that it made"
+    )
+
+
+def check_joining_node(supported: str) -> None:
+    """Raise `Conflict` unless a machine that claims to support this cluster version may join. 0.3.0 claims none."""
+    if not re.fullmatch(r"[0-9]{1,6}", supported) or int(supported) < MAX_CLUSTER_VERSION:
+        raise Conflict(
+            f"this machine runs an older hostd, which does not support cluster version {MAX_CLUSTER_VERSION}",
+            hint="run `hostd down` on it, then run the join command again, which installs the cluster's version",
+        )
+
+
+async def member_versions(store: Store) -> dict[str, NodeVersion]:
+    """Return the report of each member by name. Raises `ServiceError`."""
+    # Read the reports first. The roster then has every old machine that a node admitted before its own update.
+    reports = (await NODE_VERSIONS.list(store)).readable
+    members = (await NodeRecords(store).roster()).members
+    missing = NodeVersion(number=cluster_version.BASELINE, waiting_for="it is down or has not been updated")
+    return {name: reports.get(node.uuid, missing) for name, node in members.items()}
+
+
+class VersionReporter:
+    """Reports what this node can read, and raises the cluster version once all members have reported."""
+
+    def __init__(
+        self, config: HostdConfig, store: Store, layers: LayerCache, active_specs: Callable[[], Iterable[JobSpec]]
+    ) -> None:
+        self._config = config
+        self._store = store
+        self._layers = layers
+        self._active_specs = active_specs
+
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Follow the cluster version."""
+        informers.of(CLUSTER_VERSION).subscribe(supervisor.loop("cluster version", self.reconcile).wake)
+
+    async def reconcile(self) -> float | None:
+        """Take the next steps. Raises `Conflict` if this node is too old, as after its disk was restored."""
+        state_dir, uuid = self._config.state_dir, node_uuid(self._config)
+        number = await cluster_version.current(self._store)
+        if number > MAX_CLUSTER_VERSION:
+            raise Conflict(f"this hostd cannot read cluster version {number}; run `hostd update` on an updated node")
+        if number == MAX_CLUSTER_VERSION:
+            state_format.advance(state_dir, number)
+            await NODE_VERSIONS.delete(self._store, uuid)
+            return None
+        obstacle = await self._obstacle()
+        report = NodeVersion(number=number if obstacle else MAX_CLUSTER_VERSION, waiting_for=obstacle)
+        state_format.advance(state_dir, report.number)
+        await NODE_VERSIONS.put(self._store, uuid, report)
+        lowest = min((member.number for member in (await member_versions(self._store)).values()), default=number)
+        if lowest > number:
+            await cluster_version.advance(self._store, lowest)
+        return _POLL_INTERVAL_S
+
+    async def _obstacle(self) -> str:
+        """Return why older code may still run on this node, or an empty string."""
+        rolled_out_version = await UPDATE_VERSION.get(self._store) or ""  # A checkout has no version ID either.
+        status = await updates.status(self._config)
+        if status.running_version != rolled_out_version:
+            return "the rollout of its version is not complete"
+        if status.boot_version != status.running_version or status.last_attempt.outcome == "running":
+            return "its update has not finished"
+        outdated_ids = [spec.id for spec in self._active_specs() if self._is_outdated(spec)]
+        return f"job {min(outdated_ids)} has not restarted with the new version" if outdated_ids else ""
+
+    def _is_outdated(self, spec: JobSpec) -> bool:
+        if not spec.store_prefixes and not spec.mounts:
+            return False  # It reaches neither the store nor a daemon's socket, and its image may be a tenant's.
+        directories = [self._layers.path_of(layer.digest) for layer in spec.layers]
+        if not all(directory.exists() for directory in directories):
+            return True  # Its code is unknown until the image is unpacked.
+        source = lookup.read(directories, IMAGE_VERSION_FILE)
+        return bool(source) and max_cluster_version(source) < MAX_CLUSTER_VERSION

@@ -1,0 +1,130 @@
+"""The cluster version rises only when no older code can run, and older releases then refuse to start."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
+from discovery.wire.errors import Conflict
+from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd import cluster_version
+from hostd.cli.update import ClusterUpdate
+from hostd.node import compatibility, state_format
+from hostd.node.identity import node_uuid
+from hostd.tables import NODE_VERSIONS, NODES, UPDATE_VERSION
+from hostd.types import JobSpec, LayerRef, Node, NodeVersion
+from rootfs.layers.cache import LayerCache
+from tests.hostd.stand_in import NEW, OLD, StandInNode
+from tests.support.checkout import PACKAGES
+from vagrant.lab.releases import export_release
+from vagrant.lab.sandbox import ROOT
+
+UNCHANGED, RAISED = (1, 1), (MAX_CLUSTER_VERSION, MAX_CLUSTER_VERSION)
+
+
+class ReporterRig:
+    """The only node of a cluster, whose update to `NEW` has just completed."""
+
+    def __init__(self, node: StandInNode) -> None:
+        self.node, self.store = node, node.store
+        self.specs: list[JobSpec] = []
+        self.layers = LayerCache(node.directory / "layers")
+        self.reporter = compatibility.VersionReporter(node.config, node.store, self.layers, lambda: self.specs)
+
+    async def settle(self) -> tuple[int | None, int]:
+        """Run the reporter for a while, and return the node's state format and the cluster version."""
+        async with supervise() as supervisor:
+            self.reporter.start(supervisor, Informers(self.store, supervisor))
+            await asyncio.sleep(5)
+        assert not supervisor.health.failure_counts
+        return state_format.check(self.node.config.state_dir), await cluster_version.current(self.store)
+
+
+@pytest.fixture
+async def rig(stand_in: StandInNode) -> ReporterRig:
+    state_format.initialize(stand_in.config.state_dir)
+    stand_in.install(running=NEW, boot=NEW)
+    await stand_in.records.add(Node(id="a", uuid=node_uuid(stand_in.config), address="192.0.2.1"))
+    await UPDATE_VERSION.put(stand_in.store, "", NEW)
+    return ReporterRig(stand_in)
+
+
+async def test_new_data_is_refused_while_the_update_can_roll_back(rig: ReporterRig) -> None:
+    await UPDATE_VERSION.put(rig.store, "", OLD)
+    assert await rig.settle() == UNCHANGED
+    with pytest.raises(Conflict, match="cannot use quotas until every node is updated"):
+        await cluster_version.require(rig.store, MAX_CLUSTER_VERSION, "quotas")
+    await UPDATE_VERSION.put(rig.store, "", NEW)
+    assert await rig.settle() == RAISED
+    await cluster_version.require(rig.store, MAX_CLUSTER_VERSION, "quotas")
+    assert await rig.reporter.reconcile() is None
+
+
+async def test_node_that_would_boot_the_old_version_promises_nothing(rig: ReporterRig) -> None:
+    rig.node.install(running=NEW, boot=OLD)
+    assert await rig.settle() == UNCHANGED
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+async def test_version_waits_for_a_node_until_it_reports_or_is_removed(
+    rig: ReporterRig, capsys: pytest.CaptureFixture[str], is_removed: bool
+) -> None:
+    await rig.node.records.add(Node(id="b", uuid="uuid-b", address="192.0.2.2"))
+    assert await rig.settle() == (MAX_CLUSTER_VERSION, 1)
+    await ClusterUpdate(rig.node.config, rig.store).print_cluster_version()
+    assert capsys.readouterr().out.endswith("these nodes:\n  b: it is down or has not been updated\n")
+    if is_removed:
+        await NODES.delete(rig.store, "b")
+    else:
+        await NODE_VERSIONS.put(rig.store, "uuid-b", NodeVersion(number=MAX_CLUSTER_VERSION + 1))
+    assert await rig.settle() == RAISED
+
+
+async def test_version_waits_for_old_system_jobs_but_not_for_a_tenants_copy_of_their_image(rig: ReporterRig) -> None:
+    old_layer, new_layer = (LayerRef(digest=f"sha256:{digit * 64}", size_bytes=1) for digit in "01")
+    agent = JobSpec(id="agent", layers=(old_layer,), args=("agent",), store_prefixes=("/appliances/",))
+    rig.specs = [agent]
+    assert await rig.settle() == UNCHANGED
+    export_release("0.3.0", rig.layers.path_of(old_layer.digest) / "opt/hostd/code", compatibility.VERSION_FILE)
+    assert await rig.settle() == UNCHANGED
+    assert "job agent" in (await compatibility.member_versions(rig.store))["a"].waiting_for
+    new_file = rig.layers.path_of(new_layer.digest) / "opt/hostd/code" / compatibility.VERSION_FILE
+    new_file.parent.mkdir(parents=True)
+    new_file.write_bytes((ROOT / compatibility.VERSION_FILE).read_bytes())
+    rig.specs = [replace(agent, layers=(new_layer,)), replace(agent, id="tenant", store_prefixes=())]
+    assert await rig.settle() == RAISED
+
+
+async def test_new_node_adopts_the_cluster_version_which_never_falls(rig: ReporterRig) -> None:
+    await UPDATE_VERSION.put(rig.store, "", OLD)
+    for number in (MAX_CLUSTER_VERSION, 1):
+        await cluster_version.advance(rig.store, number)
+    assert await rig.settle() == RAISED
+    await cluster_version.advance(rig.store, MAX_CLUSTER_VERSION + 1)
+    with pytest.raises(Conflict, match="cannot read cluster version"):
+        await rig.reporter.reconcile()
+
+
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+def test_preflight_check_of_an_old_release_refuses_a_node_after_its_promise(tmp_path: Path, release: str) -> None:
+    source_dir, state_dir = export_release(release, tmp_path / "source", *PACKAGES), tmp_path / "state"
+
+    def preflight() -> subprocess.CompletedProcess[str]:
+        command = [sys.executable, "-m", "hostd.node.state_format"]
+        env = os.environ | {"HOSTD_STATE_DIR": str(state_dir), "HOSTD_RUN_DIR": "/run/unused"}
+        return subprocess.run(command, cwd=source_dir, env=env, capture_output=True, text=True, check=False)
+
+    state_format.initialize(state_dir)
+    assert preflight().returncode == 0
+    state_format.advance(state_dir, MAX_CLUSTER_VERSION)
+    refusal = preflight()
+    assert refusal.returncode == Conflict.exit_code
+    assert "install the version that last ran on this node" in refusal.stderr

@@ -1,0 +1,23 @@
+"""The source of earlier releases, from this clone's history."""
+
+from __future__ import annotations
+
+import subprocess
+import tomllib
+from pathlib import Path
+
+from vagrant.lab.sandbox import ROOT
+
+RELEASE_COMMITS: dict[str, str] = tomllib.loads((ROOT / "releases.toml").read_text())
+
+
+def export_release(release: str, directory: Path, *paths: str) -> Path:
+    """Write the files of a release such as `0.3.0`, or only those under `paths`, into `directory` and return it."""
+    command = ["git", "-C", str(ROOT), "-c", "tar.umask=022", "archive", RELEASE_COMMITS[release], *paths]
+    archive = subprocess.run(command, capture_output=True, check=False)
+    assert archive.returncode == 0, (
+        f"cannot export release {release}: {archive.stderr.decode()}In a shallow clone, run `git fetch --unshallow`."
+    )
+    directory.mkdir(parents=True, exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    return directory
