@@ -25,7 +25,7 @@ from pathlib import Path
 from rootfs.build.recipes import Wheel
 from rootfs.errors import ImageBuildFailed
 
-_PUBLIC_MODULES = ("__init__", "client", "errors", "types")
+_PUBLIC_MODULES = ("__init__", "client", "errors", "tables", "types")
 JOB_CODE_PATHS = (
     "buildpack",
     "controller",
@@ -33,8 +33,11 @@ JOB_CODE_PATHS = (
     *(f"{package}/{name}.py" for package in ("discovery", "hostd") for name in _PUBLIC_MODULES),
     *(f"rootfs/{name}.py" for name in ("__init__", "errors", "layers/__init__", "layers/lookup", "mounts", "passwd")),
     *(f"rootfs/oci/{name}.py" for name in ("__init__", "reference", "skopeo")),
+    "hostd/cluster_version.py",
     "hostd/conditions.py",
     "hostd/diagnosis.py",
+    "hostd/problems.py",
+    "discovery/kit",
     "discovery/wire",
     "discovery/etcd/__init__.py",
     "discovery/etcd/replies.py",
