@@ -64,7 +64,6 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import TlsFiles
-from hostd.client import NodeRecords
 from hostd.problems import report_task_failures
 from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN_BYTES
 from router.client import Routes
@@ -128,8 +127,9 @@ class ControllerDaemon:
         self.store = ControllerStore(store, volume_bytes=settings.volume_bytes)
         self.health = TaskHealth()
         self.routes = Routes(store)
-        self.hosts = HostTracker(services, NodeRecords(store), socket_dir=settings.host_sockets_dir)
-        self.desired = DesiredState(store)
+        self.hosts = HostTracker(services, store, socket_dir=settings.host_sockets_dir)
+        self.desired: DesiredState
+        """The desired state of the latest term. It does not exist before the first one."""
         self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(
             self.store,
@@ -177,7 +177,7 @@ class ControllerDaemon:
         async with supervise(self.health) as supervisor:
             self.backend.records.start(supervisor, self._settings.controller_id)
             report_task_failures(supervisor, self.store.raw, "controller", self._settings.controller_id)
-            supervisor.start("hosts", self.hosts.run)
+            self.hosts.watch(supervisor)
             supervisor.start("audit log", self.backend.audit.run)
             supervisor.start("change feed", self.backend.changes.run)
             context = self._settings.tls.server_context if self._settings.tls else None
@@ -197,6 +197,7 @@ class ControllerDaemon:
             await self.hosts.fence()
             # Reload for each term, because a watch from before the election may lag behind the previous leader.
             informers = Informers(self.store.raw, supervisor)
+            self.desired = DesiredState(informers)
             scheduler = self._start_scheduling(supervisor, informers)
             self._start_edge(supervisor, informers, scheduler)
             self._start_resources(supervisor, informers)
@@ -205,7 +206,6 @@ class ControllerDaemon:
 
     def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:
         scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
-        supervisor.start("desired state", self.desired.run)
         supervisor.start("scheduler", scheduler.run)
         supervisor.start("deployer", Deployer(self.store, self.desired, self.hosts, scheduler).run)
         supervisor.start("deleted apps", lambda: self.backend.trash.run(self.desired, self.backend.audit))

@@ -13,6 +13,7 @@ from hostd.types import (
     NetworkPolicy,
     Node,
     NodeVersion,
+    Suspension,
     VolumeRecord,
 )
 
@@ -51,6 +52,9 @@ PENDING_UPDATES = CATALOG.add(
 CLUSTER_VERSION = CATALOG.add(Table("/update/cluster_version", ClusterVersion, owner=Owner.CLUSTER, backup=OMIT))
 NODE_VERSIONS = CATALOG.add(Table("/update/nodes/", NodeVersion, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))
 """By node UUID, while the node waits for the cluster version to rise."""
+
+SUSPENSIONS = CATALOG.add(Table("/controller/desired/suspended/", Suspension, owner=Owner.APP, backup=INCLUDE))
+"""An app is suspended while it has a record, readable or not."""
 
 # The controller writes these.
 CONTROLLER_LEADER = CATALOG.add(

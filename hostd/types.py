@@ -1149,6 +1149,13 @@ def parse_volume_name(text: str) -> VolumeName | None:
     return VolumeName(*match.groups("")) if match else None
 
 
+class Suspension(msgspec.Struct, frozen=True, kw_only=True):
+    """Root's order that the controller does no work for an app. With `stops_jobs`, none of its jobs may run."""
+
+    app_name: str
+    stops_jobs: bool = False
+
+
 class VolumeMove(msgspec.Struct, frozen=True, kw_only=True):
     """A move in progress: the target host, and the ID that the volume will have there."""
 

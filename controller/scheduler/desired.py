@@ -1,153 +1,182 @@
-"""Mirror the desired state (apps, formations, deployments, schedules, volumes) through one watch of the store.
+"""The leader's view of the desired state: apps, formations, deployments, schedules and volumes, through one watch.
 
-A record that cannot be decoded is logged and skipped, so that one bad value does not block the others.
+An app is *frozen* while a record that determines its jobs is unreadable, and *suspended* after `hostd suspend`. In both
+cases it is *held*: the leader leaves it exactly as it runs.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
-from msgspec.json import Decoder
 
+from controller import tables
 from controller.scheduler.diff import JobGroup
-from controller.state import keyspace, ownership
-from controller.types import App, AutoscaleRule, DeletedApp, Deployment, Formation, Schedule, is_web
-from discovery.client import Store
-from discovery.kit.notifier import ChangeNotifier
-from discovery.types import WatchEvent
-from discovery.wire.errors import ServiceError
+from controller.state import ownership
+from controller.types import App, Deployment, Formation, is_web
+from discovery.kit.informer import Informers
+from discovery.kit.notifier import ChangeNotifier, Subscribers
+from discovery.kit.table import Owner, Table
+from hostd.tables import SUSPENSIONS, VOLUMES
 from hostd.types import VolumeRecord
-from router.types import SleepState
+from router.tables import SLEEP_STATES
 
-log = logging.getLogger(__name__)
-_RETRY_DELAY_S = 0.5
+DESIRED_PREFIX = "/controller/desired/"
+_FREEZING_TABLES: Sequence[Table[Any]] = (
+    tables.APPS,
+    tables.DEPLOYMENT_LOCKS,
+    tables.FORMATIONS,
+    tables.RESOURCE_ENV,
+    tables.TOMBSTONES,
+    tables.TRASH,
+    SLEEP_STATES,
+    VOLUMES,
+)
+"""An unreadable schedule or autoscaling rule disables only itself."""
 
 
 class DesiredState:
-    """An in-memory copy of the desired state, current as of the last watch event."""
+    """Indexes over the informers of one term. Create it before any other use of the tables under `DESIRED_PREFIX`.
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.apps: dict[str, App] = {}
-        self.formations: dict[str, Formation] = {}
-        self.deployments: dict[str, Deployment] = {}
-        self.schedules: dict[str, Schedule] = {}
-        self.autoscale_rules: dict[str, AutoscaleRule] = {}
-        self.deleted_apps: dict[str, float] = {}
+    The dictionaries hold the readable records by name, so they cannot prove that a record is absent.
+    """
+
+    def __init__(self, informers: Informers) -> None:
+        desired_tables = [table for table in tables.CATALOG if table.prefix.startswith(DESIRED_PREFIX)]
+        informers.watch_together(*desired_tables)
+        self._informers = informers
+        self._locks = informers.of(tables.DEPLOYMENT_LOCKS)
+        self.apps = informers.of(tables.APPS).readable
+        self.formations = informers.of(tables.FORMATIONS).readable
+        self.deployments = informers.of(tables.DEPLOYMENTS).readable
+        self.schedules = informers.of(tables.SCHEDULES).readable
+        self.autoscale_rules = informers.of(tables.AUTOSCALE_RULES).readable
+        self.deleted_apps = informers.of(tables.TOMBSTONES).readable
         """The tombstones of purged apps."""
-        self.trashed_apps: dict[str, DeletedApp] = {}
-        self.route_moves: dict[str, bytes] = {}
-        self.volumes: dict[str, VolumeRecord] = {}
-        self.resource_env: dict[str, dict[str, str]] = {}
-        self.sleep_states: dict[str, SleepState] = {}
+        self.trashed_apps = informers.of(tables.TRASH).readable
+        self.route_moves = informers.of(tables.ROUTE_MOVES).readable
+        self.volumes = informers.of(VOLUMES).readable
+        self.resource_env = informers.of(tables.RESOURCE_ENV).readable
+        self.sleep_states = informers.of(SLEEP_STATES).readable
+        self.suspensions = informers.of(SUSPENSIONS).readable
         self.asleep_app_ids: set[str] = set()
         self.running_app_ids: set[str] = set()
         """IDs of the apps that should have jobs. Periodic work visits only these, so a sleeping app costs none."""
-        self._active_deployments: dict[str, Deployment] = {}
-        self.changed_app_ids: set[str] = set()
-        """IDs of apps whose desired state has changed. The scheduler clears the set."""
-        self.is_current = False
-        self._formations_of: defaultdict[str, set[str]] = defaultdict(set)
         self.notifier = ChangeNotifier()
-        self._tables: Mapping[str, tuple[dict[str, Any], Callable[[bytes], Any]]] = {
-            keyspace.APPS_PREFIX: (self.apps, Decoder(App).decode),
-            keyspace.FORMATIONS_PREFIX: (self.formations, Decoder(Formation).decode),
-            keyspace.DEPLOYMENTS_PREFIX: (self.deployments, Decoder(Deployment).decode),
-            keyspace.SCHEDULES_PREFIX: (self.schedules, Decoder(Schedule).decode),
-            keyspace.AUTOSCALE_RULES_PREFIX: (self.autoscale_rules, Decoder(AutoscaleRule).decode),
-            keyspace.TOMBSTONES_PREFIX: (self.deleted_apps, Decoder(float).decode),
-            keyspace.TRASH_PREFIX: (self.trashed_apps, Decoder(DeletedApp).decode),
-            keyspace.ROUTE_MOVES_PREFIX: (self.route_moves, bytes),
-            keyspace.VOLUMES_PREFIX: (self.volumes, Decoder(VolumeRecord).decode),
-            keyspace.RESOURCE_ENV_PREFIX: (self.resource_env, Decoder(dict[str, str]).decode),
-            keyspace.SLEEP_STATES_PREFIX: (self.sleep_states, Decoder(SleepState).decode),
-        }
+        self._subscribers: Subscribers[[str]] = Subscribers()
+        self._active_deployments: dict[str, Deployment] = {}
+        """By app ID."""
+        self._app_informers = [informers.of(table) for table in desired_tables if table.owner is Owner.APP]
+        for informer in self._app_informers:
+            informer.subscribe_owners(self._app_changed)
+        informers.of(tables.DEPLOYMENTS).subscribe(self._deployment_changed)
+        self._locks.subscribe(self._app_changed)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the state is complete and follows the store."""
+        deployments = self._informers.of(tables.DEPLOYMENTS)
+        # Only its lock tells which app an unreadable deployment belongs to.
+        return deployments.synced.is_set() and (not deployments.unreadable or self._locks.synced.is_set())
+
+    async def wait_synced(self) -> None:
+        """Wait until `is_current`."""
+        while not self.is_current:
+            await self._informers.wait_synced(tables.DEPLOYMENTS)
+            if not self.is_current:
+                await self._locks.synced.wait()
+
+    def subscribe(self, handler: Callable[[str], object]) -> None:
+        """Call `handler` with the ID of each app that has records, and again after each change to one of them."""
+        self._subscribers.add(handler)
+        app_ids = {informer.table.owner_id(name) for informer in self._app_informers for name in informer.revisions}
+        for app_id in sorted(app_ids):
+            handler(app_id)
+
+    def exists(self, app_id: str) -> bool:
+        """Return whether an app has a record or is in the trash, readable or not."""
+        apps, trash = self._informers.of(tables.APPS), self._informers.of(tables.TRASH)
+        return app_id in apps.revisions or app_id in trash.revisions
+
+    def is_frozen(self, app_id: str) -> bool:
+        """Return whether a record that determines the app's jobs is unreadable.
+
+        Releases and artifacts are not watched. Reading an unreadable one raises `RecordUnreadable` instead.
+        """
+        for table in _FREEZING_TABLES:
+            informer = self._informers.of(table)
+            if informer.unreadable and any(name in informer.unreadable for name in informer.names_of(app_id)):
+                return True
+        deployment = self._active_deployments.get(app_id)
+        deployment_id = deployment.id if deployment else self._locks.readable.get(app_id)
+        return deployment_id in self._informers.of(tables.DEPLOYMENTS).unreadable
+
+    def is_suspended(self, app_id: str) -> bool:
+        return app_id in self._informers.of(SUSPENSIONS).revisions
+
+    def is_held(self, app_id: str) -> bool:
+        """Return whether an app is frozen or suspended. Subscribers are called when that ends."""
+        return self.is_suspended(app_id) or self.is_frozen(app_id)
 
     def formations_of(self, app_id: str) -> list[Formation]:
-        names = self._formations_of.get(app_id, ())
-        return [self.formations[name] for name in names if name in self.formations]  # skip undecodable records
+        """Return an app's readable formations."""
+        names = self._informers.of(tables.FORMATIONS).names_of(app_id)
+        return [self.formations[name] for name in names if name in self.formations]
+
+    def volumes_of(self, app_id: str) -> dict[str, VolumeRecord]:
+        """Return an app's readable volume records by `APP_ID.NAME`."""
+        names = self._informers.of(VOLUMES).names_of(app_id)
+        return {name: self.volumes[name] for name in names if name in self.volumes}
 
     def counts(self, app_id: str) -> dict[JobGroup, int]:
-        """Return the desired number of jobs for each of an app's groups.
+        """Return the desired number of jobs for each of an app's groups. For a frozen app, some may be missing.
 
         A sleeping app has no web jobs, except those of a release that is being deployed and must prove to be healthy.
         """
-        deploying_ids = {deployment.new_release_id for deployment in self._active_deployments.values()}
+        deployment = self._active_deployments.get(app_id)
+        deploying_id = deployment.new_release_id if deployment else None
         return {
             JobGroup(app_id, formation.release_id, type): count
             for formation in (self.formations_of(app_id) if app_id in self.apps else ())
             for type, count in formation.processes.items()
             if count > 0
-            and not (app_id in self.asleep_app_ids and is_web(type) and formation.release_id not in deploying_ids)
+            and not (app_id in self.asleep_app_ids and is_web(type) and formation.release_id != deploying_id)
         }
 
     def app_of(self, group: JobGroup) -> App:
         """Return a group's app. The new jobs of a rename already get the new name. Raises `KeyError`."""
-        app = self.apps[group.app_id]
-        for deployment in self._active_deployments.values():
-            if deployment.rename and (deployment.app_id, deployment.new_release_id) == (app.id, group.release_id):
-                app = ownership.with_renamed_links(app, deployment.rename)
-                return msgspec.structs.replace(app, name=deployment.rename.new_name)
+        app, deployment = self.apps[group.app_id], self._active_deployments.get(group.app_id)
+        if deployment and deployment.rename and deployment.new_release_id == group.release_id:
+            app = ownership.with_renamed_links(app, deployment.rename)
+            return msgspec.structs.replace(app, name=deployment.rename.new_name)
         return app
+
+    def active_deployment(self, app_id: str) -> Deployment | None:
+        return self._active_deployments.get(app_id)
 
     def active_deployments(self) -> list[Deployment]:
         return list(self._active_deployments.values())
 
-    async def run(self) -> None:
-        """Load the state and watch it until cancelled. May be called again after cancellation."""
-        while True:
-            # Each watch starts with a snapshot, which does not report keys that were deleted in the meantime.
-            for table, _ in self._tables.values():
-                table.clear()
-            for index in (self._formations_of, self._active_deployments, self.asleep_app_ids, self.running_app_ids):
-                index.clear()
-            try:
-                async for event in self._store.watch(keyspace.DESIRED_PREFIX):
-                    self._apply(event)
-            except ServiceError as error:
-                log.warning("failed to watch the desired state: %s", error.message)
-            finally:
-                self.is_current = False
-            await asyncio.sleep(_RETRY_DELAY_S)
+    def _deployment_changed(self, deployment_id: str) -> None:
+        app_ids = {app_id for app_id, active in self._active_deployments.items() if active.id == deployment_id}
+        for app_id in app_ids:
+            del self._active_deployments[app_id]
+        deployment = self._informers.of(tables.DEPLOYMENTS).last_known.get(deployment_id)
+        if deployment and deployment.status in ("pending", "running"):
+            self._active_deployments[deployment.app_id] = deployment
+            app_ids.add(deployment.app_id)
+        app_ids |= {app_id for app_id, holder in self._locks.readable.items() if holder == deployment_id}
+        for app_id in sorted(app_ids):
+            self._app_changed(app_id)
+        self.notifier.notify()
 
-    def _apply(self, event: WatchEvent) -> None:
-        if event.is_current:
-            self.is_current = True
-            self.notifier.notify()
-            return
-        for prefix, (table, decode) in self._tables.items():
-            if event.key.startswith(prefix):
-                name = event.key.removeprefix(prefix)
-                app_id = name.partition("." if prefix == keyspace.VOLUMES_PREFIX else "/")[0]
-                if prefix == keyspace.FORMATIONS_PREFIX:
-                    names = self._formations_of[app_id]
-                    (names.discard if event.value is None else names.add)(name)
-                try:
-                    if event.value is None:
-                        table.pop(name, None)
-                    else:
-                        table[name] = decode(event.value)
-                except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                    log.error("failed to decode %s: %s", event.key, error)
-                self._update_indexes(self._track_deployment(name) if table is self.deployments else app_id)
-        if self.is_current:
-            self.notifier.notify()
-
-    def _track_deployment(self, id: str) -> str:
-        """Update the active deployments after one has changed. Return its app's ID if it is or was active."""
-        before, after = self._active_deployments.pop(id, None), self.deployments.get(id)
-        if after and after.status in ("pending", "running"):
-            self._active_deployments[id] = after
-            return after.app_id
-        return before.app_id if before else ""
-
-    def _update_indexes(self, app_id: str) -> None:
-        self.changed_app_ids |= {app_id} - {""}
-        is_asleep = app_id in self.sleep_states and self.sleep_states[app_id].phase == "asleep"
-        (self.asleep_app_ids.add if is_asleep else self.asleep_app_ids.discard)(app_id)
-        (self.running_app_ids.add if self.counts(app_id) else self.running_app_ids.discard)(app_id)
+    def _app_changed(self, app_id: str) -> None:
+        self.asleep_app_ids.discard(app_id)
+        if app_id in self.sleep_states and self.sleep_states[app_id].phase == "asleep":
+            self.asleep_app_ids.add(app_id)
+        self.running_app_ids.discard(app_id)
+        if self.counts(app_id):
+            self.running_app_ids.add(app_id)
+        self._subscribers.notify(app_id)
+        self.notifier.notify()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from controller.errors import AppJobNotFound
@@ -19,16 +19,22 @@ from controller.scheduler.observed import Fleet, HostInfo, Workload, claim_of, w
 from controller.scheduler.translate import ORIGIN_BOOTSTRAP, TargetHost, state_of, target_host_of
 from controller.state.leader import fencing_token
 from controller.types import NodeState
-from discovery.client import Services
-from discovery.kit.notifier import ChangeNotifier
-from discovery.types import Instance
+from discovery.client import Services, Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers, InstanceInformer
+from discovery.kit.notifier import ChangeNotifier, Subscribers
+from discovery.kit.supervisor import Supervisor
+from discovery.types import Instance, InstanceEvent
 from discovery.wire import clock
-from discovery.wire.errors import NotFound, ServiceError
-from hostd.client import HostClient, NodeRecords
+from discovery.wire.errors import NotFound, ServiceError, Unavailable
+from hostd.client import HostClient
+from hostd.tables import NODES
 from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, Condition, Job, JobSpec, Node, serious_conditions
 
 log = logging.getLogger(__name__)
-_RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0)
+_RECONNECT_BACKOFF = Backoff(min_s=0.1, max_s=2.0)
+UNKNOWN_HOST_TIMEOUT_S = 30.0
+"""How long the leader waits for a registered host that does not report its jobs."""
 _REJECTED_JOBS_MAX = 100
 CONCURRENT_STARTS_MAX = 8
 FENCE_TIMEOUT_S = 2.0
@@ -75,6 +81,7 @@ class TrackedHost:
         self.target: TargetHost = target_host_of(instance)
         self.client = client
         self.jobs: dict[str, Job] = {}
+        self.jobs_by_app: dict[str, dict[str, Job]] = {}
         self.times: dict[str, JobTimes] = {}
         self.is_current = False
         self.has_reported_jobs = False
@@ -90,7 +97,7 @@ class TrackedHost:
         """The conditions that block placement or report a wrong clock."""
         return serious_conditions(self.instance.meta)
 
-    def info(self, node: Node | None) -> HostInfo:
+    def info(self, node: Node | None, *, is_member: bool) -> HostInfo:
         """Return the host's scheduling attributes. A host without a node record has no tags."""
         meta = self.instance.meta
         return HostInfo(
@@ -100,6 +107,7 @@ class TrackedHost:
             is_draining=node is not None and node.is_draining,
             is_reachable=self.is_current,
             is_unhealthy=any(condition.blocks_placement for condition in self.conditions),
+            has_unknown_tags=is_member and node is None,
         )
 
 
@@ -127,15 +135,18 @@ def observed_job(job: Job, host_id: str, created_s: float) -> ObservedJob:
 class HostTracker:
     """All hosts of the cluster and their jobs."""
 
-    def __init__(self, services: Services, nodes: NodeRecords, *, socket_dir: str = "") -> None:
-        """Create a tracker, which is idle until `run` is called.
+    def __init__(self, services: Services, store: Store, *, socket_dir: str = "") -> None:
+        """Create a tracker, which is idle until `watch` is called.
 
         `socket_dir` holds a socket `HOST_ID.sock` for each host. If it is empty, each host's registered URL is used.
         """
         self.fleet = Fleet()
         self._services = services
-        self._nodes = nodes
-        self._node_records: dict[str, Node] = {}
+        self._store = store
+        self._node_records: Mapping[str, Node] = {}
+        self._member_ids: Collection[str] = ()
+        """The nodes that have a record, readable or not."""
+        self._event_streams: dict[str, asyncio.Task[None]] = {}
         self._last_loss_s = clock.monotonic_s()
         self._socket_dir = socket_dir
         self.by_id: dict[str, TrackedHost] = {}
@@ -146,10 +157,32 @@ class HostTracker:
         self._failures: deque[tuple[float, Workload, str]] = deque(maxlen=_FAILURES_MAX)
         self._stop_requested_ids: set[str] = set()
         self.notifier = ChangeNotifier()
-        self.listener: Callable[[Job | None, Job, bool], None] | None = None
-        """Called on each job change with the old job (or `None`), the new job, and `JobTimes.is_change_observed`."""
+        self._host_changes: Subscribers[[str]] = Subscribers()
+        self._job_changes: Subscribers[[Job | None, Job]] = Subscribers()
+
+    # Subscriptions. Each reports later changes only, and ends with its supervisor.
+
+    def subscribe_apps(self, supervisor: Supervisor, handler: Callable[[str], object]) -> None:
+        """Call `handler` with an app's ID after a change to one of its jobs, or to the host of one.
+
+        The ID is empty for jobs that were started directly through hostd.
+        """
+        supervisor.on_cancel(self.fleet.app_changes.add(handler))
+
+    def subscribe_hosts(self, supervisor: Supervisor, handler: Callable[[str], object]) -> None:
+        """Call `handler` with a host's ID after a change to its registration, reachability or node record."""
+        supervisor.on_cancel(self._host_changes.add(handler))
+
+    def subscribe_jobs(self, supervisor: Supervisor, handler: Callable[[Job | None, Job], object]) -> None:
+        """Call `handler` with the previous and the current state of each job that a host reports or rejects."""
+        supervisor.on_cancel(self._job_changes.add(handler))
 
     # Queries
+
+    async def wait_reported(self) -> None:
+        """Wait until `have_all_hosts_reported`, so that an unseen job is not mistaken for one that has ended."""
+        while not self.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S):
+            await self.notifier.wait(self.notifier.version, 1.0)
 
     def have_all_hosts_reported(self, timeout_s: float) -> bool:
         """Return whether every host has reported its jobs, so that no job would be started twice.
@@ -168,7 +201,8 @@ class HostTracker:
         if host_id in self.by_id and self.by_id[host_id].is_current:
             return "up"
         node = self._node_records.get(host_id)
-        return "removed" if self._node_records and (node is None or node.is_superseded) else "down"
+        is_member = host_id in self._member_ids and not (node and node.is_superseded)
+        return "removed" if self._member_ids and not is_member else "down"
 
     def node_address(self, host_id: str) -> str:
         """Return the address at which jobs reach a node, even if it is down. It is empty for an unknown node."""
@@ -185,6 +219,11 @@ class HostTracker:
         for host in self.by_id.values():
             yield from host.jobs.values()
         yield from self._rejected_jobs
+
+    def jobs_of(self, app_id: str) -> list[Job]:
+        """Return one app's part of `jobs`."""
+        jobs = [job for host in self.by_id.values() for job in host.jobs_by_app.get(app_id, {}).values()]
+        return jobs + [job for job in self._rejected_jobs if job.spec.labels.get("app", "") == app_id]
 
     def job(self, job_id: str) -> Job | None:
         for host in self.by_id.values():
@@ -220,7 +259,7 @@ class HostTracker:
 
     def down_nodes(self) -> list[str]:
         """Return the nodes that belong to the cluster but are not registered."""
-        return sorted(self._node_records.keys() - self.by_id.keys())
+        return sorted(set(self._member_ids) - self.by_id.keys())
 
     def jobs_on_down_nodes(self) -> list[Job]:
         """Return the last known jobs of the nodes that are down."""
@@ -286,106 +325,102 @@ class HostTracker:
             self._rejected_times.pop(self._rejected_jobs[0].spec.id, None)
         self._rejected_jobs.append(job)
         self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
-        self._publish_change(None, job, is_change_observed=True)
+        self._publish_change(None, job)
 
     # Watches
 
-    async def run(self) -> None:
-        """Watch the hosts and their jobs until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_nodes(), name="nodes")
-            tasks: dict[str, asyncio.Task[None]] = {}
-            delays_s = iter(_RETRY_DELAYS_S)
-            while True:
-                try:
-                    async for event in self._services.watch(HOST_SERVICE):
-                        delays_s = iter(_RETRY_DELAYS_S)
-                        if event.kind == "current":
-                            self._has_host_list, self._last_loss_s = True, clock.monotonic_s()
-                            self.notifier.notify()
-                        elif event.instance is not None:
-                            await self._host_changed(event.kind, event.instance, tasks, group)
-                except ServiceError as error:
-                    log.warning("failed to watch the hosts: %s", error.message)
-                await asyncio.sleep(next(delays_s, _RETRY_DELAYS_S[-1]))
+    def watch(self, supervisor: Supervisor) -> None:
+        """Start following the nodes, the hosts and their jobs."""
+        nodes = Informers(self._store, supervisor).of(NODES)
+        self._node_records, self._member_ids = nodes.last_known, nodes.revisions
+        nodes.subscribe(self._host_changed)
+        instances = InstanceInformer(
+            self._services, HOST_SERVICE, lambda event: self._registration_changed(supervisor, event)
+        )
 
-    async def _watch_nodes(self) -> None:
-        async for nodes in self._nodes.watch():
-            self._node_records = nodes
-            for host in self.by_id.values():
-                self._update_host_info(host)
+        async def follow_instances() -> None:
+            await nodes.synced.wait()  # Without its tags, a host's global jobs would be surplus.
+            await instances.run()
+
+        supervisor.start("hosts", follow_instances, backoff=_RECONNECT_BACKOFF)
+
+    def _host_changed(self, host_id: str) -> None:
+        if host_id in self.by_id:
+            self._update_host_info(self.by_id[host_id])
+        self._host_changes.notify(host_id)
+        self.notifier.notify()
 
     def _update_host_info(self, host: TrackedHost) -> None:
-        before, info = self.fleet.hosts.get(host.id), host.info(self._node_records.get(host.id))
+        before = self.fleet.hosts.get(host.id)
+        info = host.info(self._node_records.get(host.id), is_member=host.id in self._member_ids)
         # Clear the failures of a host that has recovered, because their cause has been fixed.
         if before is not None and before.info.is_unhealthy and not info.is_unhealthy:
             self._failures = deque(
                 (failure for failure in self._failures if failure[2] != host.id), maxlen=_FAILURES_MAX
             )
         self.fleet.set_host(host.id, info)
-        self.notifier.notify()
 
-    async def _host_changed(
-        self, kind: str, instance: Instance, tasks: dict[str, asyncio.Task[None]], group: asyncio.TaskGroup
-    ) -> None:
+    def _registration_changed(self, supervisor: Supervisor, event: InstanceEvent) -> None:
+        instance = event.instance
+        if instance is None:
+            self._has_host_list, self._last_loss_s = True, clock.monotonic_s()
+            self.notifier.notify()
+            return
         existing_host = self.by_id.get(instance.id)
         url = f"unix://{self._socket_dir}/{instance.id}.sock" if self._socket_dir else instance.meta.get("url", "")
-        if kind != "down" and existing_host is not None and existing_host.client.address == url:
+        if event.kind != "down" and existing_host is not None and existing_host.client.address == url:
             existing_host.instance, existing_host.target = instance, target_host_of(instance)
-            self._update_host_info(existing_host)
+            self._host_changed(instance.id)
             return
         if existing_host is not None:
             log.info("host %s left", instance.id)
             self._last_loss_s = clock.monotonic_s()
-            tasks[instance.id].cancel()
-            await asyncio.gather(tasks.pop(instance.id), return_exceptions=True)
+            self._event_streams.pop(instance.id).cancel()
             del self.by_id[instance.id]
             self._last_jobs[instance.id] = list(existing_host.jobs.values())
             self.fleet.remove_host(instance.id)
-            await existing_host.client.close()
-        if kind != "down" and url:
+            supervisor.start("host events", existing_host.client.close, key=instance.id)
+        if event.kind != "down" and url:
             log.info("host %s registered at %s", instance.id, url)
-            host = TrackedHost(
+            host = self.by_id[instance.id] = TrackedHost(
                 instance,
                 HostClient(url, fencing_token=fencing_token),
                 is_preexisting=not self._has_host_list or existing_host is not None,
             )
-            self.by_id[instance.id] = host
-            self._update_host_info(host)
-            tasks[instance.id] = group.create_task(self._watch_host(host), name=f"host {instance.id}")
-        self.notifier.notify()
+            self._event_streams[host.id] = supervisor.start(
+                "host events", lambda: self._follow_events(host), key=host.id, backoff=_RECONNECT_BACKOFF
+            )
+        self._host_changed(instance.id)
 
-    async def _watch_host(self, host: TrackedHost) -> None:
-        attempt = 0
-        while True:
-            unreported_job_ids = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
-            try:
-                async for event in host.client.events():
-                    attempt = 0
-                    if event.kind == "current":
-                        while unreported_job_ids:
-                            self._remove_job(host, unreported_job_ids.pop())
-                        host.is_current = host.has_reported_jobs = True
-                        self._update_host_info(host)
-                    elif event.job is not None and event.kind == "removed":
-                        self._remove_job(host, event.job.spec.id)
-                    elif event.job is not None:
-                        unreported_job_ids.discard(event.job.spec.id)
-                        self._record_job(
-                            host, event.job, is_change_observed=host.has_reported_jobs, host_now_s=event.timestamp
-                        )
-                reason = "closed by the host"
-            except ServiceError as error:
-                reason = error.message
-            if host.is_current or attempt == 0:
-                log.warning("event stream of host %s failed: %s", host.id, reason)
-            host.is_current = False
-            self._update_host_info(host)
-            await asyncio.sleep(_RETRY_DELAYS_S[min(attempt, len(_RETRY_DELAYS_S) - 1)])
-            attempt += 1
+    async def _follow_events(self, host: TrackedHost) -> None:
+        unreported_job_ids = set(host.jobs)  # jobs absent from the snapshot were removed while disconnected
+        try:
+            async for event in host.client.events():
+                if event.kind == "current":
+                    for job_id in sorted(unreported_job_ids):
+                        self._remove_job(host, job_id)
+                    unreported_job_ids.clear()
+                    host.is_current = host.has_reported_jobs = True
+                    self._host_changed(host.id)
+                elif event.job is not None and event.kind == "removed":
+                    self._remove_job(host, event.job.spec.id)
+                elif event.job is not None:
+                    unreported_job_ids.discard(event.job.spec.id)
+                    self._record_job(
+                        host, event.job, is_change_observed=host.has_reported_jobs, host_now_s=event.timestamp
+                    )
+        finally:
+            if host.is_current:
+                host.is_current = False
+                self._host_changed(host.id)
+        raise Unavailable(f"host {host.id} closed its event stream")
 
     def _remove_job(self, host: TrackedHost, job_id: str) -> None:
-        host.jobs.pop(job_id, None)
+        if job := host.jobs.pop(job_id, None):
+            app_id = group_of(job).app_id
+            del host.jobs_by_app[app_id][job_id]
+            if not host.jobs_by_app[app_id]:
+                del host.jobs_by_app[app_id]
         host.times.pop(job_id, None)
         self.fleet.remove(job_id)
         self._stop_requested_ids.discard(job_id)
@@ -402,6 +437,7 @@ class HostTracker:
         ):
             return  # unchanged, or a response that is older than the event stream
         host.jobs[job.spec.id] = job
+        host.jobs_by_app.setdefault(group_of(job).app_id, {})[job.spec.id] = job
         now_s = clock.monotonic_s()
         created_s = host.times[job.spec.id].created_s if before else now_s - max(0.0, host_now_s - job.created_at)
         age_s = 0.0 if is_change_observed else max(0.0, host_now_s - (job.ended_at or job.started_at or job.created_at))
@@ -412,11 +448,11 @@ class HostTracker:
             self.fleet.put(observed_job(job, host.id, created_s))
         if job.status == "stopping":
             self._stop_requested_ids.add(job.spec.id)
-        self._publish_change(before, job, is_change_observed=is_change_observed)
+        self._publish_change(before, job)
 
-    def _publish_change(self, before: Job | None, job: Job, *, is_change_observed: bool) -> None:
+    def _publish_change(self, before: Job | None, job: Job) -> None:
         if may_be_node_fault(job) and (before is None or before.status not in TERMINAL_JOB_STATUSES):
             self._failures.append((self.times(job).changed_s, workload_of(group_of(job)), job.host_id))
-        if self.listener:
-            self.listener(before, job, is_change_observed)
+        self._job_changes.notify(before, job)
+        self.fleet.app_changes.notify(group_of(job).app_id)  # The fleet has no ended jobs.
         self.notifier.notify()

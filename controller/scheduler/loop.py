@@ -37,6 +37,7 @@ from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put, outcome_put
 from controller.types import APPLIANCE_META_KEY, App, Artifact, ProcessType, Release, is_web
+from discovery.kit.supervisor import supervise
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import NotFound, ServiceError
@@ -117,9 +118,10 @@ class Scheduler:
         """Schedule until cancelled."""
         for job in self._hosts.jobs():
             self._record_exit(None, job)
-        self._hosts.listener = self._job_changed
+        self._desired.subscribe(self._fleet.changed_app_ids.add)
         try:
-            async with self._tasks as group:
+            async with supervise() as supervisor, self._tasks as group:
+                self._hosts.subscribe_jobs(supervisor, self._job_changed)
                 group.create_task(self._relay_desired_changes(), name="scheduler relay")
                 group.create_task(self._reconcile_loop(), name="scheduler reconcile")
                 group.create_task(self._write_events(), name="scheduler events")
@@ -127,7 +129,6 @@ class Scheduler:
                 group.create_task(self._gc.run(), name="garbage collection")
                 group.create_task(VolumeManager(self._store, self._desired, self._hosts).run(), name="volumes")
         finally:
-            self._hosts.listener = None
             self._hosts.drop_unconfirmed_jobs()  # a later term must not wait for this term's requests
 
     def crash_history(self, group: JobGroup) -> CrashHistory:
@@ -207,11 +208,7 @@ class Scheduler:
     def _due_apps(self, now_s: float) -> list[str]:
         """Return the apps to reconcile: changed apps, waiting apps if there is new capacity, and periodically all."""
         fleet, desired = self._fleet, self._desired
-        due_app_ids = (
-            fleet.changed_app_ids
-            | desired.changed_app_ids
-            | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
-        )
+        due_app_ids = fleet.changed_app_ids | {id for id, due_s in self._next_reconcile_s.items() if due_s <= now_s}
         if fleet.has_new_capacity:
             due_app_ids |= self.waiting_reasons.keys() | self._global_apps
         if now_s >= self._next_resync_s:
@@ -220,13 +217,14 @@ class Scheduler:
             due_app_ids |= desired.running_app_ids | desired.deleted_apps.keys() | fleet.app_ids()
             due_app_ids |= self.waiting_reasons.keys()
         fleet.changed_app_ids.clear()
-        desired.changed_app_ids.clear()
         fleet.has_new_capacity = False
         return sorted(due_app_ids)
 
     async def _reconcile_app(self, app_id: str, now_s: float) -> None:
         """Start and stop the jobs of one app to match its desired state."""
         self._next_reconcile_s.pop(app_id, None)
+        if self._desired.is_held(app_id):
+            return
         counts = self._desired.counts(app_id)
         backing_off = await self._groups_backing_off(app_id, counts, now_s)
         global_hosts = await self._global_hosts(counts)
@@ -515,7 +513,8 @@ class Scheduler:
 
     # Job events
 
-    def _job_changed(self, before: Job | None, job: Job, is_change_observed: bool) -> None:
+    def _job_changed(self, before: Job | None, job: Job) -> None:
+        is_change_observed = self._hosts.times(job).is_change_observed
         self._record_exit(before, job)
         if is_change_observed and (before is None or translate.state_of(before) != translate.state_of(job)):
             app_job = translate.app_job_of(job)

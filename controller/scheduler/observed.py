@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from controller.scheduler.diff import JobGroup, ObservedJob, ResourceClaim
+from discovery.kit.notifier import Subscribers
 from hostd.types import Port, Resources, VolumeMount
 
 T = TypeVar("T")
@@ -54,6 +55,8 @@ class HostInfo:
     is_reachable: bool = True
     is_unhealthy: bool = False
     """Set if the host reports a condition that blocks placement."""
+    has_unknown_tags: bool = False
+    """Set if the node's record is unreadable, and no earlier version of it is known."""
 
 
 @dataclass
@@ -101,6 +104,7 @@ class Fleet:
         self.jobs: dict[str, ObservedJob] = {}
         self.changed_app_ids: set[str] = set()
         self.has_new_capacity = True
+        self.app_changes: Subscribers[[str]] = Subscribers()
         self._job_ids_by_app: defaultdict[str, set[str]] = defaultdict(set)
         self._sorted_ranks = sorted(host.rank for host in self.hosts.values())
 
@@ -142,6 +146,8 @@ class Fleet:
             before, host.info = host.rank, info
             self._reorder(before, host)
             self.changed_app_ids |= {self.jobs[id].group.app_id for id in host.job_ids}
+            for app_id in sorted({self.jobs[id].group.app_id for id in host.job_ids}):
+                self.app_changes.notify(app_id)
         else:
             return
         self.has_new_capacity = True
@@ -160,6 +166,7 @@ class Fleet:
             self._account(job, 1)
         self.jobs[job.id] = job
         self.changed_app_ids.add(job.group.app_id)
+        self.app_changes.notify(job.group.app_id)
 
     def remove(self, job_id: str) -> None:
         """Remove a job that has ended. An unknown ID is ignored."""
@@ -172,6 +179,7 @@ class Fleet:
         if not ids:
             del self._job_ids_by_app[job.group.app_id]
         self.changed_app_ids.add(job.group.app_id)
+        self.app_changes.notify(job.group.app_id)
         self.has_new_capacity = True
 
     def _account(self, job: ObservedJob, sign: int) -> None:

@@ -51,9 +51,13 @@ class Informer(Generic[T]):
         self._check(name)
         return self.readable.get(name)
 
+    def names_of(self, owner_id: str) -> list[str]:
+        """Return the sorted names of an owner's records, readable or not."""
+        return sorted(self._names_by_owner.get(owner_id, ()))
+
     def owned_by(self, owner_id: str) -> dict[str, T]:
         """Return all records of an owner, sorted by name. Raises `RecordUnreadable` or `NotSynced`."""
-        names = sorted(self._names_by_owner.get(owner_id, ()))
+        names = self.names_of(owner_id)
         self._check(*names)
         return {name: self.readable[name] for name in names}
 

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
+from typing import Generic, ParamSpec
+
+log = logging.getLogger(__name__)
+
+P = ParamSpec("P")
 
 
 class ChangeNotifier:
@@ -34,3 +40,23 @@ class ChangeNotifier:
                     await event.wait()
         except TimeoutError:
             return predicate()
+
+
+class Subscribers(Generic[P]):
+    """The handlers of one kind of change. A handler should only queue a key or update an index."""
+
+    def __init__(self) -> None:
+        self._handlers: list[Callable[P, object]] = []
+
+    def add(self, handler: Callable[P, object]) -> Callable[[], None]:
+        """Add a handler, and return a function that removes it."""
+        self._handlers.append(handler)
+        return lambda: self._handlers.remove(handler)
+
+    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call every handler. An exception is logged, and reaches neither the caller nor the other handlers."""
+        for handler in self._handlers:
+            try:
+                handler(*args, **kwargs)
+            except Exception:
+                log.exception("a change handler failed")

@@ -27,6 +27,7 @@ class Supervisor:
         self.health = health
         self._group = group
         self._is_cancelled = False
+        self._cleanups: list[Callable[[], object]] = []
         self._context = contextvars.copy_context()
         self._tasks: dict[asyncio.Task[None], None] = {}  # ordered, so that a simulation is reproducible
 
@@ -64,11 +65,17 @@ class Supervisor:
 
         return self.loop(name, reconcile)
 
+    def on_cancel(self, cleanup: Callable[[], object]) -> None:
+        """Call `cleanup` when the tasks are cancelled, for example to unsubscribe from something that outlives them."""
+        self._cleanups.append(cleanup)
+
     def cancel(self) -> None:
         """Cancel all tasks, including those that start later."""
         self._is_cancelled = True
         for task in self._tasks:
             task.cancel()
+        while self._cleanups:
+            self._cleanups.pop()()
 
     def _spawn(self, name: str, coroutine: Coroutine[None, None, None]) -> asyncio.Task[None]:
         self.health.register(name)

@@ -152,7 +152,9 @@ async def test_rollback_skips_failed_releases_and_keeps_volumes_and_limits(
         await client.create_deployment(app.id, NewDeployment(release_id=first_release.id))
         failed_release = await new_release(client, app)
         # Only the leader records the outcome of a release.
-        await async_wait_until("the controller is the leader", lambda: real_controller.hosts.listener is not None)
+        await async_wait_until(
+            "the controller is the leader", lambda: "scheduler" in real_controller.health.pass_counts
+        )
         command = NewJob(args=("crash", "1"), release_id=failed_release.id, labels={"purpose": "release"})
         await client.run_job(app.id, command)
         limits = Resources(pids_max=77)

@@ -24,6 +24,8 @@ from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import App, NewApp, NewCertificate, NewRoute, RouteChange
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.tls import certificates
 from hostd.types import Condition
@@ -32,7 +34,6 @@ from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
-from tests.controller.scheduler.test_hosts import running_loop
 from tests.controller.state.test_store import APP
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
@@ -340,8 +341,10 @@ async def test_manager_recovers_from_a_broken_ca_and_keeps_an_unrouted_certifica
     for item in (*kept.values(), record("unrouted.test", "custom", APP.id)):
         await Certificates(store.raw).put(item)
     await store.raw.put(CLUSTER_CA_KEY, b"malformed")
-    desired = DesiredState(store.raw)
-    async with running_loop(desired.run()), running_loop(CertificateManager(store.raw, desired).run()):
+    async with supervise() as supervisor:
+        desired = DesiredState(Informers(store.raw, supervisor))
+        supervisor.start("certificates", CertificateManager(store.raw, desired).run)
+        await asyncio.sleep(1)
         (problems,) = await store.list_of(CERTIFICATE_PROBLEMS_KEY, list[Condition])
         assert [(item.app, item.subject) for item in problems] == [("", "*.c.test"), ("shop", "own.test")]
         await store.raw.delete(CLUSTER_CA_KEY)

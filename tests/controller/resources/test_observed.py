@@ -13,12 +13,12 @@ from controller.model.resources import ApplianceStatus, Inventory, MemberReport
 from controller.resources.observed import ObservedMember, observe_members
 from controller.scheduler.hosts import HostTracker
 from discovery.client import Services, Store
+from discovery.kit.supervisor import supervise
 from hostd.client import NodeRecords
 from hostd.errors import LaunchFailed, VolumeCorrupt
 from hostd.types import Job, JobSpec, Node, VolumeRecord
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.resources.inventories import add_appliance
-from tests.controller.resources.test_primary import in_background
 
 APPLIANCE = replace(add_appliance(Inventory()), id="db", members={1: "one"})
 REPORT = MemberReport(job_id="job", role="standby", is_promotable=True, requires_standby=True, volume_used_percent=7)
@@ -30,8 +30,10 @@ async def hosts(host: FakeHost, raw_store: Store) -> AsyncIterator[HostTracker]:
     await nodes.add(Node(id="one", address="192.0.2.1", is_draining=True))
     await nodes.add(Node(id="two", address="192.0.2.2"))
     async with Services(host.discoverd) as services:
-        tracker = HostTracker(services, nodes)
-        async with in_background(tracker.run()):
+        tracker = HostTracker(services, raw_store)
+        async with supervise() as supervisor:
+            tracker.watch(supervisor)
+            await tracker.wait_reported()
             yield tracker
         await tracker.by_id["one"].client.close()
 

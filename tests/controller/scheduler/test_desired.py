@@ -12,7 +12,8 @@ from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import RenamePlan
-from tests.controller.scheduler.test_hosts import running_loop
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from tests.controller.state.test_store import APP, DEPLOYMENT, VOLUME
 
 
@@ -22,16 +23,22 @@ async def test_new_term_forgets_what_was_deleted_in_between(store: ControllerSto
     await store.raw.put(keyspace.formation(APP.id, "malformed"), b"{")
     await store.raw.put(keyspace.sleep_state(APP.id), b'{"phase": "asleep"}')
     await DeploymentStore(store).begin(APP, replace(DEPLOYMENT, rename=RenamePlan(old_name="shop", new_name="new")), [])
-    desired = DesiredState(store.raw)
-    async with running_loop(desired.run()):
+    async with supervise() as supervisor:
+        desired = DesiredState(Informers(store.raw, supervisor))
+        await desired.wait_synced()
         assert desired.counts(APP.id) == {JobGroup(APP.id, "r1", "worker"): 2}
         assert [desired.app_of(JobGroup(APP.id, id, "web")).name for id in ("r1", "r2")] == ["shop", "new"]
-        desired.changed_app_ids.clear()
+        assert desired.is_frozen(APP.id)
+        changed_ids: set[str] = set()
+        desired.subscribe(changed_ids.add)
+        changed_ids.remove(APP.id)
         await store.swap_volumes((None, VOLUME))
         await asyncio.sleep(0.1)
-        assert desired.changed_app_ids == desired.running_app_ids == {APP.id}
+        assert changed_ids == desired.running_app_ids == {APP.id}
     assert not desired.is_current
     await store.delete_app(APP)
     await store.purge_deleted_app(APP.id)
-    async with running_loop(desired.run()):
+    async with supervise() as supervisor:
+        desired = DesiredState(Informers(store.raw, supervisor))
+        await desired.wait_synced()
         assert not any((desired.apps, desired.active_deployments(), desired.running_app_ids, desired.asleep_app_ids))

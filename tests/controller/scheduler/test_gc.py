@@ -12,7 +12,6 @@ from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
-from controller.scheduler.desired import DesiredState
 from controller.state import keyspace
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.types import (
@@ -32,7 +31,7 @@ from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, unsynced_state, web_job
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -190,7 +189,7 @@ async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
     manual_job = replace(jobs[0], spec=replace(jobs[0].spec, id="manual", labels={"app": "purged"}))
     await report_jobs(host, web_job("running", {"app": "purged"}), manual_job, *jobs)
     async with tracking(store, host) as (_, hosts):
-        await gc.GarbageCollector(store, DesiredState(store.raw), hosts).collect_deleted_apps()
+        await gc.GarbageCollector(store, await unsynced_state(store), hosts).collect_deleted_apps()
     assert host.jobs.keys() == {APP.id, OTHER_APP.id, "running", "manual"}
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 from msgspec.structs import replace
@@ -16,6 +16,8 @@ from controller.scheduler.hosts import FAILURE_PENALTY_S, SINGLETON_GRACE_S, Hos
 from controller.scheduler.observed import HostInfo
 from controller.state.store import ControllerStore
 from discovery.client import Services
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import NotFound
@@ -35,16 +37,37 @@ async def running_loop(work: Coroutine[None, None, None]) -> AsyncIterator[None]
         yield
 
 
+class LeaderTerm(NamedTuple):
+    supervisor: Supervisor
+    informers: Informers
+    desired: DesiredState
+    hosts: HostTracker
+
+
 @asynccontextmanager
 async def tracking(store: ControllerStore, host: FakeHost) -> AsyncIterator[tuple[DesiredState, HostTracker]]:
+    async with leader_term(store, host) as term:
+        yield term.desired, term.hosts
+
+
+async def unsynced_state(store: ControllerStore) -> DesiredState:
+    """Return a desired state whose watch never loads anything."""
+    async with supervise() as supervisor:
+        return DesiredState(Informers(store.raw, supervisor))
+
+
+@asynccontextmanager
+async def leader_term(store: ControllerStore, host: FakeHost) -> AsyncIterator[LeaderTerm]:
     """Follow the desired state and the hosts. Node `one` is up, and node `two` is a member that is down."""
     nodes = NodeRecords(store.raw)
     for id in ("one", "two"):
         await nodes.add(Node(id=id, address="192.0.2.1"))
-    async with Services(host.discoverd) as services:
-        desired, hosts = DesiredState(store.raw), HostTracker(services, nodes)
-        async with running_loop(desired.run()), running_loop(hosts.run()):
-            yield desired, hosts
+    async with Services(host.discoverd) as services, supervise() as supervisor:
+        informers = Informers(store.raw, supervisor)
+        desired, hosts = DesiredState(informers), HostTracker(services, store.raw)
+        hosts.watch(supervisor)
+        await asyncio.sleep(1)
+        yield LeaderTerm(supervisor, informers, desired, hosts)
 
 
 def web_job(id: str, labels: dict[str, str] | None = None, **fields: Any) -> Job:

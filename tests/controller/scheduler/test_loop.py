@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.scheduler import loop
-from controller.scheduler.desired import DesiredState
 from controller.scheduler.diff import JobGroup
 from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
@@ -32,7 +31,7 @@ from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, unsynced_state, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -361,7 +360,7 @@ async def test_nothing_is_stopped_before_the_desired_state_is_loaded(store: Cont
     await report_jobs(host, web_job("a"))
     async with (
         tracking(store, host) as (_, hosts),
-        running_loop(loop.Scheduler(store, DesiredState(store.raw), hosts, routes).run()),
+        running_loop(loop.Scheduler(store, await unsynced_state(store), hosts, routes).run()),
     ):
         await asyncio.sleep(3 * loop.SWEEP_INTERVAL_S)
     assert (host.stops, len(await routes.list())) == ([], 1)
