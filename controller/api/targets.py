@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from controller import tables
 from controller.api.routing import ApiEndpoint, ApiRequest
 from controller.apps.trash import deleted_app_not_found
 from controller.auth.directory import team_not_found
@@ -11,10 +12,9 @@ from controller.auth.permissions import AccessTarget, Permission
 from controller.model.auth import Team
 from controller.model.resources import Resource
 from controller.resources.records import find_resource, resource_not_found
-from controller.state import keyspace
 from controller.state.deployments import deployment_not_found
 from controller.state.store import ControllerStore, app_not_found
-from controller.types import App, DeletedApp
+from controller.types import App
 from discovery.wire.errors import NotFound
 
 
@@ -37,10 +37,10 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
     if name := path.get("deleted_app"):
         return (await backend.trash.get(name))[0].app, deleted_app_not_found(name)
     if name := path.get("deployment"):
-        stored = await backend.store.get(keyspace.app((await backend.deployments.get(name)).app_id), App)
+        stored = await tables.APPS.get(backend.store.raw, (await backend.deployments.get(name)).app_id)
         if stored is None:
             raise deployment_not_found(name)
-        return stored[0], deployment_not_found(name)
+        return stored, deployment_not_found(name)
     if name := path.get("team"):
         return (await backend.directory.read()).team(name), team_not_found(name)
     if name := path.get("resource"):
@@ -59,7 +59,7 @@ async def resource_owners(store: ControllerStore, resource: Resource) -> list[Ap
 
 async def app_by_id(store: ControllerStore, app_id: str) -> App | None:
     """Return an app that exists or can be restored."""
-    if stored := await store.get(keyspace.app(app_id), App):
-        return stored[0]
-    deleted = await store.get(keyspace.trashed_app(app_id), DeletedApp)
-    return deleted[0].app if deleted else None
+    if app := await tables.APPS.get(store.raw, app_id):
+        return app
+    deleted = await tables.TRASH.get(store.raw, app_id)
+    return deleted.app if deleted else None

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from controller import tables
 from controller.api.routing import ApiRequest
 from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission, check_permission
 from controller.errors import ArtifactNotFound
 from controller.model.resources import NewAttachment, NewResource
 from controller.resources.records import find_resource, resource_not_found
-from controller.state import keyspace
 from controller.state.store import app_not_found
 from controller.types import (
     APPLIANCE_META_KEY,
@@ -30,7 +30,6 @@ from controller.types import (
     NewApp,
     NewJob,
     NewRelease,
-    Release,
 )
 from discovery.wire.errors import Forbidden
 
@@ -111,7 +110,7 @@ async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
     # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
     for artifact_id in set(new.artifact_ids).difference(*(release.artifact_ids for release in releases)):
         app_ids = {app.id for app in await store.apps() if request.can(Permission.RELEASE_CREATE, app)}
-        all_releases = await store.list_of(keyspace.RELEASES_PREFIX, Release)
+        all_releases = (await tables.RELEASES.list(store.raw)).readable.values()
         if not any(release.app_id in app_ids and artifact_id in release.artifact_ids for release in all_releases):
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
 

@@ -11,22 +11,23 @@ from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 
+from controller import tables
 from controller.errors import DeploymentNotFound
-from controller.state import keyspace
 from controller.state.store import (
-    CAS_ATTEMPTS_MAX,
     ControllerStore,
     deployment_deletes,
-    encode,
     event_put,
     outcome_put,
+    require_app,
+    require_lock,
     reserved_names,
 )
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
-from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Compare, Delete, Put, WriteOperation
+from discovery.client import compare_exists, compare_missing, compare_revision
+from discovery.kit.table import Transaction, transact
+from discovery.types import Compare, Put
 from discovery.wire import clock
-from discovery.wire.errors import Conflict
+from router.tables import SLEEP_STATES
 
 RETAINED_PER_APP_MAX = 20
 
@@ -44,28 +45,26 @@ class DeploymentStore:
 
     async def list_deployments(self, app_id: str) -> list[Deployment]:
         """List an app's deployments, newest first."""
-        deployments = [
-            deployment
-            for deployment in await self._store.list_of(keyspace.DEPLOYMENTS_PREFIX, Deployment)
-            if deployment.app_id == app_id
-        ]
-        return sorted(deployments, key=lambda deployment: -deployment.created_at)
+        return sorted(await self._store.deployments(app_id), key=lambda deployment: -deployment.created_at)
 
     async def get(self, deployment_id: str) -> Deployment:
         """Return a deployment. Raises `DeploymentNotFound`."""
-        record = await self._store.get(keyspace.deployment(deployment_id), Deployment)
+        record = await tables.DEPLOYMENTS.get(self._store.raw, deployment_id)
         if record is None:
             raise deployment_not_found(deployment_id)
-        return record[0]
+        return record
 
     async def read_for_planning(self, app_id: str, new_release_id: str) -> tuple[App, list[Formation], list[Compare]]:
         """Return the app and formations to plan a deployment from, and guards that hold while they are unchanged."""
         app, revision = await self._store.app_with_revision(app_id)
         formations: list[Formation] = []
-        guards = [compare_missing(keyspace.deployment_lock(app_id)), compare_revision(keyspace.app(app_id), revision)]
+        guards = [
+            compare_missing(tables.DEPLOYMENT_LOCKS.key(app_id)),
+            compare_revision(tables.APPS.key(app_id), revision),
+        ]
         for release_id in sorted({app.release_id, new_release_id} - {""}):
             formation, revision = await self._store.formation_with_revision(app_id, release_id)
-            guards.append(compare_revision(keyspace.formation(app_id, release_id), revision))
+            guards.append(compare_revision(tables.FORMATIONS.key(f"{app_id}/{release_id}"), revision))
             formations.append(formation)
         return app, formations, guards
 
@@ -75,82 +74,80 @@ class DeploymentStore:
         An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
         app to the new release immediately.
         """
-        writes: list[WriteOperation] = [Put(keyspace.deployment_lock(app.id), deployment.id.encode())]
-        if deployment.rename:
-            writes.append(Put(keyspace.app_name(deployment.rename.new_name), app.id.encode()))
+        transaction = Transaction(self._store.raw)
+        transaction.require(*guards)
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
-            writes = [Put(keyspace.app(app.id), encode(after)), outcome_put(app.id, deployment.new_release_id)]
+            await transaction.put(tables.APPS, app.id, after)
+            transaction.add(outcome_put(app.id, deployment.new_release_id))
             if deployment.old_release_id:
-                writes.append(Delete(keyspace.formation(app.id, deployment.old_release_id)))
-        writes += [
-            Put(keyspace.deployment(deployment.id), encode(deployment)),
+                transaction.delete(tables.FORMATIONS, f"{app.id}/{deployment.old_release_id}")
+        else:
+            await transaction.put(tables.DEPLOYMENT_LOCKS, app.id, deployment.id)
+            if deployment.rename:
+                await transaction.put(tables.APP_NAMES, deployment.rename.new_name, app.id)
+        await transaction.put(tables.DEPLOYMENTS, deployment.id, deployment)
+        finished = [old for old in await self.list_deployments(app.id) if old.finished_at]
+        transaction.add(
             self.event(deployment, status=deployment.status),
             event_put("deployment", app.id, deployment.id, deployment),
-            *deployment_deletes(
-                [old for old in await self.list_deployments(app.id) if old.finished_at][RETAINED_PER_APP_MAX:]
-            ),
-        ]
-        result = await self._store.raw.txn(guards, writes)
-        if not result.succeeded:
-            await self._store.raise_guard_failure(app.id, "")
-        return result.succeeded
+            *deployment_deletes(finished[RETAINED_PER_APP_MAX:]),
+        )
+        if await transaction.commit():
+            return True
+        await self._store.raise_guard_failure(app.id, "")
+        return False
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""
         now_s = clock.now_s()
         event = DeploymentEvent(deployment_id=deployment.id, status=status, timestamp=now_s, **details)
-        name = f"{int(now_s * 1e6):017d}-{secrets.token_hex(2)}"
-        return Put(keyspace.deployment_events(deployment.id) + name, encode(event))
+        name = f"{deployment.id}/{int(now_s * 1e6):017d}-{secrets.token_hex(2)}"
+        return Put(tables.DEPLOYMENT_EVENTS.key(name), tables.DEPLOYMENT_EVENTS.encode(event))
 
     async def add_events(self, deployment: Deployment, events: Sequence[Put]) -> None:
         """Record events, unless the app has been deleted."""
-        await self._store.raw.txn([compare_exists(keyspace.deployment(deployment.id))], list(events))
+        await self._store.raw.txn([compare_exists(tables.DEPLOYMENTS.key(deployment.id))], list(events))
 
     async def finish(self, deployment: Deployment, *, release_id: str = "", error: str = "") -> None:
         """Record the result, unlock the app and remove empty formations. Make `release_id` current if it is set."""
         status: DeploymentStatus = "failed" if error else "complete"
         finished = msgspec.structs.replace(deployment, status=status, error=error, finished_at=clock.now_s())
-        lock = keyspace.deployment_lock(deployment.app_id)
-        has_new_release = deployment.new_release_id != deployment.old_release_id
-        for _ in range(CAS_ATTEMPTS_MAX):
-            app, revision = await self._store.app_with_revision(deployment.app_id)
+
+        async def record(transaction: Transaction) -> None:
+            app = await require_app(transaction, deployment.app_id)
+            await require_lock(transaction, app.id, deployment.id)
+            if release_id:  # A sleeping app keeps its new jobs, until it has been idle again.
+                transaction.delete(SLEEP_STATES, app.id)
             after = msgspec.structs.replace(app, release_id=release_id or app.release_id, updated_at=clock.now_s())
-            current_release_id = release_id or deployment.old_release_id
-            empty_formations = [
-                formation
-                for formation in await self._store.formations(app.id)
-                if not formation.processes and formation.release_id != current_release_id
-            ]
-            result = await self._store.raw.txn(
-                [compare_revision(keyspace.app(app.id), revision), compare_value(lock, deployment.id.encode())],
-                [
-                    # A sleeping app keeps its new jobs, until it has been idle again.
-                    *([Delete(keyspace.sleep_state(app.id))] if release_id else []),
-                    Put(keyspace.app(app.id), encode(after)),
-                    Put(keyspace.deployment(finished.id), encode(finished)),
-                    Delete(lock),
-                    *([outcome_put(app.id, deployment.new_release_id, error)] if has_new_release else []),
-                    *(Delete(keyspace.app_name(name)) for name in reserved_names(deployment) - {app.name}),
-                    *(Delete(keyspace.formation(app.id, formation.release_id)) for formation in empty_formations),
-                    self.event(finished, status=status, error=error),
-                    event_put("deployment", app.id, finished.id, finished),
-                ],
+            await transaction.put(tables.APPS, app.id, after)
+            await transaction.put(tables.DEPLOYMENTS, finished.id, finished)
+            transaction.delete(tables.DEPLOYMENT_LOCKS, app.id)
+            if deployment.new_release_id != deployment.old_release_id:
+                transaction.add(outcome_put(app.id, deployment.new_release_id, error))
+            for name in reserved_names(deployment) - {app.name}:
+                transaction.delete(tables.APP_NAMES, name)
+            for formation in await self._store.formations(app.id):
+                if not formation.processes and formation.release_id != (release_id or deployment.old_release_id):
+                    transaction.delete(tables.FORMATIONS, f"{app.id}/{formation.release_id}")
+            transaction.add(
+                self.event(finished, status=status, error=error), event_put("deployment", app.id, finished.id, finished)
             )
-            if result.succeeded:
-                return
-            await self._store.raise_guard_failure(app.id, deployment.id)
-        raise Conflict("the app is being modified concurrently", retry=True)
+
+        await transact(self._store.raw, record)
 
     async def watch_events(self, deployment_id: str) -> AsyncIterator[DeploymentEvent]:
         """Yield a deployment's events from the beginning until it completes or fails."""
         await self.get(deployment_id)
-        async for change in self._store.raw.watch(keyspace.deployment_events(deployment_id)):
+        async for change in self._store.raw.watch(tables.DEPLOYMENT_EVENTS.key(f"{deployment_id}/")):
             if change.value is None:
                 if not change.is_current:
                     return  # pruned, or its app was deleted
                 continue
-            event = msgspec.json.decode(change.value, type=DeploymentEvent)
+            # An unreadable event raises, because the stream would never end if it was the last one.
+            event = tables.DEPLOYMENT_EVENTS.decode(
+                change.key.removeprefix(tables.DEPLOYMENT_EVENTS.prefix), change.value
+            )
             yield event
             if event.status in ("complete", "failed"):
                 return

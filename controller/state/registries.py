@@ -7,12 +7,10 @@ import ssl
 
 from msgspec.structs import asdict, replace
 
+from controller import tables
 from controller.model.cluster import StoredRegistry
-from controller.state.keyspace import REGISTRIES_KEY
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import DEFAULT_REGISTRY, RegistryChange
-from discovery.client import compare_revision
-from discovery.types import Put
 from discovery.wire.errors import Invalid
 
 SETTINGS_MAX_BYTES = 64 * 1024
@@ -50,19 +48,21 @@ def with_change(registry: StoredRegistry, change: RegistryChange) -> StoredRegis
 
 async def read_registries(store: ControllerStore) -> dict[str, StoredRegistry]:
     """Return the settings by host."""
-    stored = await store.get(REGISTRIES_KEY, dict[str, StoredRegistry])
-    return stored[0] if stored else {}
+    return await tables.REGISTRIES.get(store.raw) or {}
 
 
 async def change_registry(store: ControllerStore, host: str, change: RegistryChange) -> StoredRegistry:
     """Apply a change. A registry that is left with only default settings is removed. Raises `Invalid`."""
     default = StoredRegistry(host=host)
-    while True:
-        registries, revision = await store.get(REGISTRIES_KEY, dict[str, StoredRegistry]) or ({}, 0)
+
+    def apply(stored: dict[str, StoredRegistry] | None) -> dict[str, StoredRegistry]:
+        registries = dict(stored or {})
         registry = with_change(registries.pop(host, default), change)
-        value = encode(registries if registry == default else {**registries, host: registry})
-        if len(value) > SETTINGS_MAX_BYTES:
+        if registry != default:
+            registries[host] = registry
+        if len(tables.REGISTRIES.encode(registries)) > SETTINGS_MAX_BYTES:
             hint = "pass only the registry's own CA certificate, or run `flynn registry remove HOST`"
             raise Invalid(f"the registry settings would exceed {SETTINGS_MAX_BYTES} bytes", hint=hint)
-        if (await store.raw.txn([compare_revision(REGISTRIES_KEY, revision)], [Put(REGISTRIES_KEY, value)])).succeeded:
-            return registry
+        return registries
+
+    return (await tables.REGISTRIES.update(store.raw, "", apply) or {}).get(host, default)

@@ -1,17 +1,22 @@
-"""Read and write the controller's records in the store, with typed reads and compare-and-swap writes.
+"""Read and write the controller's records in the store, through tables and transactions.
 
 A change and its `Event` are written in one transaction. Constraints that span records, such as unique names, are
 enforced here. Individual records are checked beforehand by `validation`.
+
+A list that spans apps omits unreadable records, so it cannot prove absence. A read of one app's records raises
+`RecordUnreadable`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from typing import Any, TypeVar
 
 import msgspec
 
+from controller import tables
 from controller.errors import (
     AppExists,
     AppNotFound,
@@ -21,10 +26,10 @@ from controller.errors import (
     SshKeyExists,
     SshKeyNotFound,
 )
+from controller.model.apps import BundleChain
 from controller.state import keyspace, ownership
+from controller.state.owned_records import owned_deletes
 from controller.types import (
-    PUSH_KEY_PREFIX,
-    REPOSITORY_KEY_PREFIX,
     App,
     Artifact,
     DeletedApp,
@@ -34,18 +39,33 @@ from controller.types import (
     Release,
     SshKey,
 )
-from discovery.client import Store, compare_exists, compare_missing, compare_revision, compare_value
+from discovery.client import Store, compare_exists, compare_missing
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Owner, Table, Transaction, transact
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
+from hostd.tables import VOLUMES
 from hostd.types import MIB, VolumeMount, VolumeRecord
-from router.client import POLICIES_PREFIX
+from router.tables import SLEEP_STATES
 
 T = TypeVar("T")
 EVENTS_MAX = 1000
 CACHE_ENTRIES_MAX = 512
 DEFAULT_VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
+_OUTLIVE_THE_APP = (
+    tables.TOMBSTONES,
+    VOLUMES,
+    tables.VOLUME_POLICIES,
+    tables.VOLUME_BACKUPS,
+    tables.RESOURCE_ENV,
+    tables.RESTORE_JOURNALS,
+    tables.REPOSITORIES,
+    tables.PUSH_LOCKS,
+    tables.LFS_UPLOADS,
+)
+"""These records describe data outside the store. The component that removes the data also deletes them."""
 CAS_ATTEMPTS_MAX = 20
 
 
@@ -68,18 +88,25 @@ def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None
         object_id=object_id,
         data=msgspec.to_builtins(data) if data else {},
     )
-    return Put(f"{keyspace.EVENTS_PREFIX}{int(now_s * 1e6):017d}-{secrets.token_hex(4)}", encode(event))
+    return Put(tables.EVENTS.key(f"{int(now_s * 1e6):017d}-{secrets.token_hex(4)}"), tables.EVENTS.encode(event))
 
 
 def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
     """Build the write that records a release's outcome: failed if `error` is set, otherwise served."""
-    key = keyspace.outcomes(app_id, release_id) + ("failed" if error else "served")
-    return Put(key, encode(error.partition("\n")[0].removesuffix("; its last lines:")[:300]))
+    name = f"{app_id}/{release_id}/{'failed' if error else 'served'}"
+    reason = error.partition("\n")[0].removesuffix("; its last lines:")[:300]
+    return Put(tables.RELEASE_OUTCOMES.key(name), tables.RELEASE_OUTCOMES.encode(reason))
 
 
 def event_from(value: bytes, revision: int) -> Event:
     """Decode a stored event, using its store revision as its ID."""
     return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
+
+
+def _readable_event(key: str, value: bytes, revision: int) -> Event | None:
+    with contextlib.suppress(RecordUnreadable):
+        return msgspec.structs.replace(tables.EVENTS.decode(key.removeprefix(tables.EVENTS.prefix), value), id=revision)
+    return None
 
 
 def deployment_deletes(deployments: Iterable[Deployment]) -> list[WriteOperation]:
@@ -88,8 +115,8 @@ def deployment_deletes(deployments: Iterable[Deployment]) -> list[WriteOperation
         operation
         for deployment in deployments
         for operation in (
-            Delete(keyspace.deployment(deployment.id)),
-            Delete(keyspace.deployment_events(deployment.id), is_prefix=True),
+            Delete(tables.DEPLOYMENTS.key(deployment.id)),
+            Delete(tables.DEPLOYMENT_EVENTS.key(f"{deployment.id}/"), is_prefix=True),
         )
     ]
 
@@ -111,6 +138,29 @@ def ssh_key_not_found(fingerprint: str) -> SshKeyNotFound:
     return SshKeyNotFound(f"SSH key {fingerprint[:80]} not found", hint=hint)
 
 
+def _ssh_key_name(fingerprint: str) -> str:
+    return fingerprint.replace(":", "")
+
+
+async def require_app(transaction: Transaction, app_id: str) -> App:
+    """Return an app, and commit only if it is unchanged. Raises `AppNotFound` if it has been deleted."""
+    app = await transaction.get(tables.APPS, app_id)
+    if app is None:
+        raise AppNotFound("the app has been deleted")
+    return app
+
+
+async def require_lock(transaction: Transaction, app_id: str, deployment_id: str) -> None:
+    """Raise `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked."""
+    holder = await transaction.get(tables.DEPLOYMENT_LOCKS, app_id) or ""
+    if holder != deployment_id:
+        raise DeploymentInProgress(
+            "a deployment of this app is in progress" if holder else "this deployment has already finished",
+            hint="check it with `flynn deployment`, and try again when it has finished",
+            deployment_id=holder,
+        )
+
+
 class ControllerStore:
     """Typed access to the controller's records of one cluster."""
 
@@ -130,53 +180,55 @@ class ControllerStore:
         stored = await self.raw.range(prefix)
         return [msgspec.json.decode(item.value, type=into) for item in stored.items]
 
-    async def _get_immutable(self, key: str, into: type[T]) -> T | None:
+    async def _get_immutable(self, table: Table[T], name: str) -> T | None:
+        key = table.key(name)
         if key not in self._cache:
-            stored = await self.get(key, into)
-            if stored is None:
+            record = await table.get(self.raw, name)
+            if record is None:
                 return None
             if len(self._cache) >= CACHE_ENTRIES_MAX:
                 self._cache.pop(next(iter(self._cache)))
-            self._cache[key] = stored[0]
+            self._cache[key] = record
         cached: T = self._cache[key]
         return cached
 
-    async def _add(self, key: str, record: Any, event: Put) -> bool:
+    async def _add(self, table: Table[T], name: str, record: T, event: Put) -> bool:
         """Write a new record and its event. Return `False` if the key already exists."""
-        return (await self.raw.txn([compare_missing(key)], [Put(key, encode(record)), event])).succeeded
+        key = table.key(name)
+        return (await self.raw.txn([compare_missing(key)], [Put(key, table.encode(record)), event])).succeeded
 
     # Apps
 
     async def apps(self) -> list[App]:
-        return sorted(await self.list_of(keyspace.APPS_PREFIX, App), key=lambda app: app.name)
+        return sorted((await tables.APPS.list(self.raw)).readable.values(), key=lambda app: app.name)
 
     async def app(self, app: str) -> App:
         """Return an app by name or ID. Raises `AppNotFound`."""
-        name_entry = await self.raw.get(keyspace.app_name(app))
-        stored = await self.get(keyspace.app(name_entry.value.decode() if name_entry else app), App)
-        if stored is None:
-            if name_entry is None and not await self.is_purged(app):
+        app_id = await tables.APP_NAMES.get(self.raw, app)
+        found = await tables.APPS.get(self.raw, app_id or app)
+        if found is None:
+            if app_id is None and not await self.is_purged(app):
                 # git-receive keeps the repository if it sees this detail.
                 raise AppNotFound("the app has been deleted", hint="run `flynn trash` to list it", is_restorable=True)
             raise app_not_found(app)
-        return stored[0]
+        return found
 
     async def app_with_revision(self, app_id: str) -> tuple[App, int]:
         """Return an app by ID, with the revision of its record. Raises `AppNotFound` if it has been deleted."""
-        stored = await self.get(keyspace.app(app_id), App)
+        stored = await self.raw.get(tables.APPS.key(app_id))
         if stored is None:
             raise AppNotFound("the app has been deleted")
-        return stored
+        return tables.APPS.decode(app_id, stored.value), stored.mod_revision
 
     async def trashed_apps(self) -> list[DeletedApp]:
         """List the deleted apps that can be restored, newest first."""
-        return sorted(await self.list_of(keyspace.TRASH_PREFIX, DeletedApp), key=lambda deleted: -deleted.deleted_at)
+        return sorted((await tables.TRASH.list(self.raw)).readable.values(), key=lambda deleted: -deleted.deleted_at)
 
     async def is_purged(self, app_id: str) -> bool:
         """Return whether an app neither exists nor can be restored, so that its data may be removed."""
         # A concurrent deletion or restore moves the record from one key to the other, so one key is read twice.
-        for key in (keyspace.trashed_app, keyspace.app, keyspace.trashed_app):
-            if await self.raw.get(key(app_id)):
+        for table in (tables.TRASH, tables.APPS, tables.TRASH):
+            if await self.raw.get(table.key(app_id)):
                 return False
         return True
 
@@ -185,20 +237,20 @@ class ControllerStore:
 
         Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
         """
-        keys = keyspace.app, keyspace.app_name, keyspace.trashed_app
+        keys = tables.APPS.key, tables.APP_NAMES.key, tables.TRASH.key
         result = await self.raw.txn(
             [compare_missing(key(text)) for key in keys for text in (app.id, app.name)],
             [
-                Put(keyspace.app(app.id), encode(app)),
-                Put(keyspace.app_name(app.name), app.id.encode()),
+                Put(tables.APPS.key(app.id), tables.APPS.encode(app)),
+                Put(tables.APP_NAMES.key(app.name), app.id.encode()),
                 event_put("app", app.id, app.id, app),
             ],
         )
         if result.succeeded:
             return app
-        existing = await self.get(keyspace.app(app.id), App)
-        if existing is not None and existing[0].name == app.name:
-            return existing[0]
+        existing = await tables.APPS.get(self.raw, app.id)
+        if existing is not None and existing.name == app.name:
+            return existing
         raise AppExists(f"an app named {app.name} already exists", hint="choose another name, or use that app with -a")
 
     async def change_app(
@@ -208,91 +260,76 @@ class ControllerStore:
 
         With `is_between_deployments`, raises `DeploymentInProgress` if the app is being deployed.
         """
-        key = keyspace.app(app_id)
-        guards = [compare_missing(keyspace.deployment_lock(app_id))] if is_between_deployments else []
-        for _ in range(CAS_ATTEMPTS_MAX):
-            before, revision = await self.app_with_revision(app_id)
-            after = msgspec.structs.replace(change(before), updated_at=clock.now_s())
-            writes = [Put(key, encode(after)), event_put("app", app_id, app_id, after)]
-            if (await self.raw.txn([compare_revision(key, revision), *guards], writes)).succeeded:
-                return after
-            if guards:
-                await self.raise_guard_failure(app_id, "")
-        raise Conflict(f"app {app_id} is being modified concurrently", retry=True)
+
+        async def update(transaction: Transaction) -> App:
+            after = msgspec.structs.replace(change(await require_app(transaction, app_id)), updated_at=clock.now_s())
+            if is_between_deployments:
+                await require_lock(transaction, app_id, "")
+            await transaction.put(tables.APPS, app_id, after)
+            transaction.add(event_put("app", app_id, app_id, after))
+            return after
+
+        return await transact(self.raw, update)
 
     async def delete_app(self, app: App, *, is_trashed: bool = False) -> None:
         """Permanently delete an app's records, except its routes. Its jobs stop later. Raises `AppNotFound`."""
-        key = (keyspace.trashed_app if is_trashed else keyspace.app)(app.id)
-        if (record := await self.raw.get(key)) is None:
-            raise AppNotFound(f"{app.name} has just been {'restored or purged' if is_trashed else 'deleted'}")
-        names = set() if is_trashed else {msgspec.json.decode(record.value, type=App).name}
-        lock = await self.raw.get(keyspace.deployment_lock(app.id))
-        deployments = [
-            deployment
-            for deployment in await self.list_of(keyspace.DEPLOYMENTS_PREFIX, Deployment)
-            if deployment.app_id == app.id
-        ]
-        result = await self.raw.txn(
-            [
-                compare_revision(key, record.mod_revision),
-                compare_revision(keyspace.deployment_lock(app.id), lock.mod_revision if lock else 0),
-            ],
-            [
-                Delete(key),
-                Delete(keyspace.route_move(app.id)),
-                Delete(keyspace.parked(app.id, "/"), is_prefix=True),
-                *(Delete(keyspace.app_name(name)) for name in names.union(*map(reserved_names, deployments))),
-                Delete(keyspace.releases(app.id), is_prefix=True),
-                Delete(keyspace.outcomes(app.id), is_prefix=True),
-                Delete(keyspace.release_number(app.id)),
-                Delete(keyspace.formations(app.id), is_prefix=True),
-                Delete(keyspace.schedules(app.id), is_prefix=True),
-                Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
-                Delete(keyspace.deployment_lock(app.id)),
-                Delete(POLICIES_PREFIX + app.id),
-                Delete(keyspace.log_drains(app.id)),
-                Delete(keyspace.webhook(app.id)),
-                Delete(keyspace.webhook_queue(app.id)),
-                Delete(keyspace.webhook_outputs(app.id), is_prefix=True),
-                Delete(keyspace.sleep_state(app.id)),
-                Put(keyspace.tombstone(app.id), encode(clock.now_s())),
-                event_put("app_deleted", app.id, app.id, {"name": app.name}),
+
+        async def delete(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.TRASH if is_trashed else tables.APPS, app.id):
+                raise AppNotFound(f"{app.name} has just been {'restored or purged' if is_trashed else 'deleted'}")
+            names = set() if is_trashed else {(await require_app(transaction, app.id)).name}
+            await transaction.exists(tables.DEPLOYMENT_LOCKS, app.id)  # A rename that begins now reserves another name.
+            deployments = await self.deployments(app.id)
+            for name in sorted(names.union(*map(reserved_names, deployments))):
+                transaction.delete(tables.APP_NAMES, name)
+            await transaction.put(tables.TOMBSTONES, app.id, clock.now_s())
+            transaction.add(
+                *owned_deletes(Owner.APP, app.id, keep=_OUTLIVE_THE_APP),
                 *deployment_deletes(deployments),
-            ],
-        )
-        if not result.succeeded:  # A concurrent rename may have changed the names to delete.
-            await self.delete_app(app, is_trashed=is_trashed)
+                event_put("app_deleted", app.id, app.id, {"name": app.name}),
+            )
+
+        await transact(self.raw, delete)
+
+    async def deployments(self, app_id: str) -> list[Deployment]:
+        """List an app's readable deployments. An unreadable one cannot be attributed to an app."""
+        deployments = (await tables.DEPLOYMENTS.list(self.raw)).readable.values()
+        return [deployment for deployment in deployments if deployment.app_id == app_id]
 
     async def reset_repository(self, app: App) -> None:
         """Record the app's git repository as empty. Raises `Conflict` during a push."""
         # Write an empty record. If it were deleted, git-receive would record a node's remaining copy again.
-        empty_record = Put(REPOSITORY_KEY_PREFIX + app.id, encode({"bundles": [], "head": "refs/heads/main"}))
-        writes = [empty_record, event_put("repository_deleted", app.id, app.id)]
-        if not (await self.raw.txn([compare_missing(PUSH_KEY_PREFIX + app.id)], writes)).succeeded:
+        empty_chain = tables.REPOSITORIES.encode(BundleChain(bundles=(), head="refs/heads/main"))
+        writes = [Put(tables.REPOSITORIES.key(app.id), empty_chain), event_put("repository_deleted", app.id, app.id)]
+        if not (await self.raw.txn([compare_missing(tables.PUSH_LOCKS.key(app.id))], writes)).succeeded:
             raise Conflict(f"a push to {app.name} is in progress", hint="try again when it has finished")
 
     async def purge_deleted_app(self, app_id: str) -> None:
         """Remove a deleted app's tombstone and volume records, after its jobs and volumes have been removed."""
-        late_policy = Delete(POLICIES_PREFIX + app_id)  # A request that raced with the deletion may have written it.
-        volumes = Delete(keyspace.volumes(app_id), is_prefix=True)
-        await self.raw.txn([], [Delete(keyspace.tombstone(app_id)), volumes, late_policy])
+        # A request that raced with the deletion may have written more records. They stay if the ID is in use again.
+        is_unused = [
+            compare_missing(table.key(app_id)) for table in (tables.APPS, tables.TRASH, tables.RESTORE_JOURNALS)
+        ]
+        await self.raw.txn(is_unused, owned_deletes(Owner.APP, app_id, keep=_OUTLIVE_THE_APP))
+        volumes = Delete(VOLUMES.key(f"{app_id}."), is_prefix=True)
+        await self.raw.txn([], [Delete(tables.TOMBSTONES.key(app_id)), volumes])
 
     # Artifacts and releases
 
     async def create_artifact(self, artifact: Artifact) -> Artifact:
         event = event_put("artifact", "", artifact.id, {"kind": artifact.kind})
-        is_new = await self._add(keyspace.artifact(artifact.id), artifact, event)
+        is_new = await self._add(tables.ARTIFACTS, artifact.id, artifact, event)
         return artifact if is_new else await self.artifact(artifact.id)
 
     async def artifact(self, artifact_id: str) -> Artifact:
         """Return an artifact. Raises `ArtifactNotFound`."""
-        stored = await self._get_immutable(keyspace.artifact(artifact_id), Artifact)
+        stored = await self._get_immutable(tables.ARTIFACTS, artifact_id)
         if stored is None:
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
         return stored
 
     async def all_artifacts(self) -> list[Artifact]:
-        return await self.list_of(keyspace.ARTIFACTS_PREFIX, Artifact)
+        return list((await tables.ARTIFACTS.list(self.raw)).readable.values())
 
     async def delete_unused_slugs(self, candidates: Collection[str]) -> int:
         """Delete the `candidates` that are slugs and that no release uses. Return their number."""
@@ -321,21 +358,23 @@ class ControllerStore:
 
     async def releases(self, app_id: str) -> list[Release]:
         """List an app's releases, newest first."""
-        return sorted(await self.list_of(keyspace.releases(app_id), Release), key=lambda release: -release.number)
+        releases = (await tables.RELEASES.list(self.raw, f"{app_id}/")).complete()
+        return sorted(releases.values(), key=lambda release: -release.number)
 
-    async def history(self, app_id: str) -> list[Release]:
+    async def history(self, app_id: str, *, skips_unreadable: bool = False) -> list[Release]:
         """List an app's releases with their outcomes, newest first. One that has ever served counts as served."""
-        outcomes = {item.key: item.value for item in (await self.raw.range(keyspace.outcomes(app_id))).items}
+        stored_outcomes = await tables.RELEASE_OUTCOMES.list(self.raw, f"{app_id}/")
+        outcomes = stored_outcomes.readable | dict.fromkeys(stored_outcomes.unreadable, "the reason is unreadable")
 
         def with_outcome(release: Release) -> Release:
-            prefix = keyspace.outcomes(app_id, release.id)
-            if prefix + "served" in outcomes:
+            if f"{app_id}/{release.id}/served" in outcomes:
                 return msgspec.structs.replace(release, outcome="served")
-            if error := outcomes.get(prefix + "failed"):
-                return msgspec.structs.replace(release, outcome="failed", error=msgspec.json.decode(error, type=str))
-            return release
+            error = outcomes.get(f"{app_id}/{release.id}/failed")
+            return release if error is None else msgspec.structs.replace(release, outcome="failed", error=error)
 
-        return [with_outcome(release) for release in await self.releases(app_id)]
+        listing = await tables.RELEASES.list(self.raw, f"{app_id}/")
+        releases = listing.readable if skips_unreadable else listing.complete()
+        return sorted(map(with_outcome, releases.values()), key=lambda release: -release.number)
 
     async def is_deployed(self, app: App) -> bool:
         """Return whether the app's current release has code."""
@@ -343,8 +382,7 @@ class ControllerStore:
 
     async def resource_env(self, app_id: str) -> dict[str, str]:
         """Return the variables that an app's resources set."""
-        stored = await self.get(keyspace.resource_env(app_id), dict[str, str])
-        return stored[0] if stored else {}
+        return await tables.RESOURCE_ENV.get(self.raw, app_id) or {}
 
     def qualify_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with app-qualified volume names and default sizes. Raises `Invalid`."""
@@ -361,77 +399,68 @@ class ControllerStore:
         """Return a release by ID or by version (`vN`). Raises `ReleaseNotFound`."""
         if release.startswith("v") and release[1:].isdecimal():
             number = int(release[1:])
-            for candidate in await self.releases(app_id):
+            listing = await tables.RELEASES.list(self.raw, f"{app_id}/")
+            for candidate in listing.readable.values():
                 if candidate.number == number:
                     return candidate
+            listing.complete()  # An unreadable release may have this number.
         else:
-            stored = await self._get_immutable(keyspace.release(app_id, release), Release)
+            stored = await self._get_immutable(tables.RELEASES, f"{app_id}/{release}")
             if stored is not None:
                 return stored
         raise ReleaseNotFound(f"release {release[:64]!r} not found", hint="run `flynn release list` to list releases")
 
     async def create_release(self, release: Release) -> Release:
         """Create a release with the app's next number. Repeating the call with the same ID returns the same release."""
-        key = keyspace.release(release.app_id, release.id)
-        counter = keyspace.release_number(release.app_id)
-        for _ in range(CAS_ATTEMPTS_MAX):
-            last = await self.raw.get(counter)
-            number = int(last.value) + 1 if last else 1
-            numbered = msgspec.structs.replace(release, number=number)
-            result = await self.raw.txn(
-                [
-                    compare_missing(key),
-                    compare_exists(keyspace.app(release.app_id)),
-                    *(compare_exists(keyspace.artifact(id)) for id in set(release.artifact_ids)),
-                    compare_revision(counter, last.mod_revision if last else 0),
-                ],
-                [
-                    Put(key, encode(numbered)),
-                    Put(counter, str(number).encode()),
-                    event_put("release", release.app_id, release.id, {"number": number}),
-                ],
-            )
-            if result.succeeded:
-                return numbered
-            if (existing := await self.get(key, Release)) is not None:
-                return existing[0]
-            await self.app_with_revision(release.app_id)
+        name = f"{release.app_id}/{release.id}"
+
+        async def create(transaction: Transaction) -> Release:
+            if existing := await transaction.get(tables.RELEASES, name):
+                return existing
+            await require_app(transaction, release.app_id)
             for id in release.artifact_ids:
-                if await self.raw.get(keyspace.artifact(id)) is None:
+                if not await transaction.exists(tables.ARTIFACTS, id):
                     raise ArtifactNotFound(
                         f"artifact {id[:64]} was removed because no release used it", hint="push again"
                     )
-        raise Conflict("too many releases of this app are being created concurrently", retry=True)
+            number = (await transaction.get(tables.RELEASE_NUMBERS, release.app_id) or 0) + 1
+            numbered = msgspec.structs.replace(release, number=number)
+            await transaction.put(tables.RELEASES, name, numbered)
+            await transaction.put(tables.RELEASE_NUMBERS, release.app_id, number)
+            transaction.add(event_put("release", release.app_id, release.id, {"number": number}))
+            return numbered
+
+        return await transact(self.raw, create)
 
     async def remove_release(self, app: App, release_id: str) -> bool:
         """Delete a release and return whether it was deleted.
 
         The release is kept if it is scaled up, if a deployment is in progress, or if `app` is out of date.
         """
-        current = await self.get(keyspace.app(app.id), App)
-        formation, revision = await self.formation_with_revision(app.id, release_id)
-        if current is None or current[0] != app or formation.processes:
-            return False
-        result = await self.raw.txn(
-            [
-                compare_revision(keyspace.app(app.id), current[1]),
-                compare_revision(keyspace.formation(app.id, release_id), revision),
-                compare_missing(keyspace.deployment_lock(app.id)),
-            ],
-            [
-                Delete(keyspace.release(app.id, release_id)),
-                Delete(keyspace.outcomes(app.id, release_id), is_prefix=True),
-                Delete(keyspace.formation(app.id, release_id)),
-                event_put("release_deleted", app.id, release_id),
-            ],
-        )
-        self._cache.pop(keyspace.release(app.id, release_id), None)
-        return result.succeeded
+        name = f"{app.id}/{release_id}"
+
+        async def remove(transaction: Transaction) -> bool:
+            formation = await transaction.get(tables.FORMATIONS, name)
+            if (
+                (formation and formation.processes)
+                or await transaction.get(tables.APPS, app.id) != app
+                or await transaction.exists(tables.DEPLOYMENT_LOCKS, app.id)
+            ):
+                return False
+            transaction.delete(tables.RELEASES, name)
+            transaction.delete(tables.FORMATIONS, name)
+            outcomes = Delete(tables.RELEASE_OUTCOMES.key(f"{name}/"), is_prefix=True)
+            transaction.add(outcomes, event_put("release_deleted", app.id, release_id))
+            return True
+
+        is_removed = await transact(self.raw, remove)
+        self._cache.pop(tables.RELEASES.key(name), None)
+        return is_removed
 
     # Formations
 
     async def formations(self, app_id: str) -> list[Formation]:
-        return await self.list_of(keyspace.formations(app_id), Formation)
+        return list((await tables.FORMATIONS.list(self.raw, f"{app_id}/")).complete().values())
 
     async def formation(self, app_id: str, release_id: str) -> Formation:
         """Return the formation of a release. It is empty if the release was never scaled."""
@@ -439,8 +468,11 @@ class ControllerStore:
 
     async def formation_with_revision(self, app_id: str, release_id: str) -> tuple[Formation, int]:
         """Return a formation and the revision of its record, which is 0 if there is no record."""
-        stored = await self.get(keyspace.formation(app_id, release_id), Formation)
-        return stored or (Formation(app_id=app_id, release_id=release_id), 0)
+        name = f"{app_id}/{release_id}"
+        stored = await self.raw.get(tables.FORMATIONS.key(name))
+        if stored is None:
+            return Formation(app_id=app_id, release_id=release_id), 0
+        return tables.FORMATIONS.decode(name, stored.value), stored.mod_revision
 
     async def set_formation(
         self,
@@ -454,26 +486,26 @@ class ControllerStore:
 
         Raises `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked.
         """
-        key, lock = keyspace.formation(app_id, release_id), keyspace.deployment_lock(app_id)
-        guard = compare_value(lock, deployment_id.encode()) if deployment_id else compare_missing(lock)
-        for _ in range(CAS_ATTEMPTS_MAX):
-            before, revision = await self.formation_with_revision(app_id, release_id)
-            after = {name: count for name, count in change(dict(before.processes)).items() if count > 0}
-            if revision and before.processes == after:
-                return before
-            formation = msgspec.structs.replace(before, processes=after, updated_at=clock.now_s())
-            result = await self.raw.txn(
-                [guard, compare_revision(key, revision), compare_exists(keyspace.app(app_id))],
-                [Put(key, encode(formation)), event_put("scale", app_id, release_id, {"processes": after})],
-            )
-            if result.succeeded:
-                return formation
-            await self.raise_guard_failure(app_id, deployment_id)
-        raise Conflict("the formation is being modified concurrently", retry=True)
+        name = f"{app_id}/{release_id}"
+
+        async def scale(transaction: Transaction) -> Formation:
+            stored = await transaction.get(tables.FORMATIONS, name)
+            before = stored or Formation(app_id=app_id, release_id=release_id)
+            counts = {type: count for type, count in change(dict(before.processes)).items() if count > 0}
+            if stored and stored.processes == counts:
+                return stored
+            await require_lock(transaction, app_id, deployment_id)
+            await require_app(transaction, app_id)
+            formation = msgspec.structs.replace(before, processes=counts, updated_at=clock.now_s())
+            await transaction.put(tables.FORMATIONS, name, formation)
+            transaction.add(event_put("scale", app_id, release_id, {"processes": counts}))
+            return formation
+
+        return await transact(self.raw, scale)
 
     async def wake(self, app_id: str) -> None:
         """Start an app's web processes again if it is asleep."""
-        await self.raw.delete(keyspace.sleep_state(app_id))
+        await SLEEP_STATES.delete(self.raw, app_id)
 
     async def set_waiting_reasons(self, waiting: dict[str, dict[str, str]]) -> None:
         """Publish the reasons why jobs are waiting, by app ID and process type."""
@@ -486,20 +518,14 @@ class ControllerStore:
 
     async def raise_guard_failure(self, app_id: str, deployment_id: str) -> None:
         """Raise the error that explains a failed guarded write. Return if the write only lost a race."""
-        lock = await self.raw.get(keyspace.deployment_lock(app_id))
-        holder = lock.value.decode() if lock else ""
-        if holder != deployment_id:
-            raise DeploymentInProgress(
-                "a deployment of this app is in progress" if holder else "this deployment has already finished",
-                hint="check it with `flynn deployment`, and try again when it has finished",
-                deployment_id=holder,
-            )
-        await self.app_with_revision(app_id)
+        reads = Transaction(self.raw)
+        await require_lock(reads, app_id, deployment_id)
+        await require_app(reads, app_id)
 
     # SSH keys
 
     async def ssh_keys(self) -> list[SshKey]:
-        return sorted(await self.list_of(keyspace.SSH_KEYS_PREFIX, SshKey), key=lambda key: key.created_at)
+        return sorted((await tables.SSH_KEYS.list(self.raw)).readable.values(), key=lambda key: key.created_at)
 
     async def ssh_key(self, fingerprint: str) -> SshKey:
         """Return a key by MD5 or `SHA256:` fingerprint. Raises `SshKeyNotFound`."""
@@ -508,15 +534,15 @@ class ControllerStore:
                 if key.sha256.removeprefix("SHA256:") == fingerprint[7:].rstrip("="):
                     return key
         else:
-            stored = await self.get(keyspace.ssh_key(fingerprint.lower().removeprefix("md5:")), SshKey)
+            stored = await tables.SSH_KEYS.get(self.raw, _ssh_key_name(fingerprint.lower().removeprefix("md5:")))
             if stored is not None:
-                return stored[0]
+                return stored
         raise ssh_key_not_found(fingerprint)
 
     async def add_ssh_key(self, key: SshKey) -> SshKey:
         """Register a key. Raises `SshKeyExists`."""
         event = event_put("key", "", key.fingerprint, {"comment": key.comment})
-        if not await self._add(keyspace.ssh_key(key.fingerprint), key, event):
+        if not await self._add(tables.SSH_KEYS, _ssh_key_name(key.fingerprint), key, event):
             raise SshKeyExists(
                 f"key {key.sha256} is already registered",
                 hint="to change its apps, remove it with `flynn key remove` and add it again",
@@ -525,46 +551,49 @@ class ControllerStore:
 
     async def remove_ssh_key(self, fingerprint: str) -> None:
         """Remove a key by fingerprint. Raises `SshKeyNotFound`."""
-        key = await self.ssh_key(fingerprint)
-        await self.raw.txn(
-            [compare_exists(keyspace.ssh_key(key.fingerprint))],
-            [Delete(keyspace.ssh_key(key.fingerprint)), event_put("key_deleted", "", key.fingerprint)],
-        )
+        fingerprint = (await self.ssh_key(fingerprint)).fingerprint
+        key = tables.SSH_KEYS.key(_ssh_key_name(fingerprint))
+        await self.raw.txn([compare_exists(key)], [Delete(key), event_put("key_deleted", "", fingerprint)])
 
     async def remove_app_from_ssh_keys(self, app_id: str) -> None:
         """Remove a deleted app from the SSH keys that are restricted to it.
 
         A key with no other app is deleted, because an empty list would grant access to all apps.
         """
-        for key in await self.ssh_keys():
+
+        def without_app(key: SshKey | None) -> SshKey | None:
+            if key is None or app_id not in key.apps:
+                return key
+            remaining = tuple(id for id in key.apps if id != app_id)
+            return msgspec.structs.replace(key, apps=remaining) if remaining else None
+
+        for name, key in (await tables.SSH_KEYS.list(self.raw)).readable.items():
             if app_id in key.apps:
-                remaining = tuple(id for id in key.apps if id != app_id)
-                name = keyspace.ssh_key(key.fingerprint)
-                operation = (
-                    Put(name, encode(msgspec.structs.replace(key, apps=remaining))) if remaining else Delete(name)
-                )
-                await self.raw.txn([compare_exists(name)], [operation])
+                await tables.SSH_KEYS.update(self.raw, name, without_app)
 
     # Volumes and events
 
     async def volumes(self, app_id: str) -> dict[str, VolumeRecord]:
         """Return an app's volumes by the names that its releases use, `APPID.NAME`."""
-        return {
-            f"{app_id}.{record.name}": record for record in await self.list_of(keyspace.volumes(app_id), VolumeRecord)
-        }
+        return (await VOLUMES.list(self.raw, f"{app_id}.")).complete()
 
     async def swap_volumes(self, *changes: tuple[VolumeRecord | None, VolumeRecord]) -> bool:
         """Replace volume records atomically. Each change is a pair of the expected record (or `None`) and the new one.
 
         Returns `False` and changes nothing if a record is not as expected, or if its app was deleted.
         """
-        guards, writes = [], []
-        for before, after in changes:
-            key = keyspace.volume(after.app_id, after.name)
-            guards += [compare_value(key, encode(before)) if before else compare_missing(key)]
-            guards += [compare_exists(keyspace.app(after.app_id))]
-            writes += [Put(key, encode(after)), event_put("volume", after.app_id, after.name, after)]
-        return (await self.raw.txn(guards, writes)).succeeded
+
+        async def swap(transaction: Transaction) -> bool:
+            for before, after in changes:
+                stored = await transaction.get(VOLUMES, f"{after.app_id}.{after.name}")
+                if stored != before or not await transaction.exists(tables.APPS, after.app_id):
+                    return False
+            for _, after in changes:
+                await transaction.put(VOLUMES, f"{after.app_id}.{after.name}", after)
+                transaction.add(event_put("volume", after.app_id, after.name, after))
+            return True
+
+        return await transact(self.raw, swap)
 
     async def add_events(self, events: Sequence[Put]) -> None:
         await self.raw.txn([], list(events))
@@ -579,17 +608,16 @@ class ControllerStore:
 
     async def events(self, *, app_id: str = "", since: int | None = None) -> AsyncIterator[Event]:
         """Yield the retained events after `since` (none if `None`), a `current` marker, and then every new event."""
-
-        stored = await self.raw.range(keyspace.EVENTS_PREFIX)
+        stored = await self.raw.range(tables.EVENTS.prefix)
         if since is not None:
             for item in sorted(stored.items, key=lambda item: item.mod_revision):
-                event = event_from(item.value, item.mod_revision)
-                if event.id > since and app_id in ("", event.app_id):
+                event = _readable_event(item.key, item.value, item.mod_revision)
+                if event and event.id > since and app_id in ("", event.app_id):
                     yield event
-        async for change in self.raw.watch(keyspace.EVENTS_PREFIX, from_revision=stored.revision + 1):
+        async for change in self.raw.watch(tables.EVENTS.prefix, from_revision=stored.revision + 1):
             if change.is_current:
                 yield Event(id=stored.revision, timestamp=clock.now_s(), kind="current")
             elif change.value is not None:
-                event = event_from(change.value, change.revision)
-                if app_id in ("", event.app_id):
+                event = _readable_event(change.key, change.value, change.revision)
+                if event and app_id in ("", event.app_id):
                     yield event

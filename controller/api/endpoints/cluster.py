@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from controller import tables
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.edge.dashboard import dashboard_origins
@@ -13,7 +14,7 @@ from controller.types import (
 from discovery.wire.version import VERSION
 from hostd.client import NodeRecords
 
-_GIT_HOST_KEY = "/bootstrap/gitreceive-key"
+_GIT_HOST_KEY_STEP = "gitreceive-key"
 """The store key under which the bootstrap step `gitreceive-key` saves git-receive's SSH host key."""
 
 endpoints = EndpointGroup()
@@ -24,7 +25,8 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
     """Get the version, domain and addresses of the cluster."""
     backend = request.backend
     nodes = await NodeRecords(backend.store.raw).list()
-    host_key = await backend.store.get(_GIT_HOST_KEY, dict[str, str])
+    outputs = await tables.BOOTSTRAP_OUTPUTS.list(backend.store.raw, _GIT_HOST_KEY_STEP)
+    host_key = outputs.readable.get(_GIT_HOST_KEY_STEP)
     return ClusterInfo(
         version=VERSION,
         domain=(await backend.provisioner.edge_settings()).domain,
@@ -32,7 +34,7 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
         host_count=len(backend.hosts.by_id) + len(backend.hosts.down_nodes()),
         member_count=len(nodes),
         addresses=tuple(external_address(node) for node in nodes),
-        git_host_keys=tuple(host_key[0]["public_key"].splitlines()) if host_key else (),
+        git_host_keys=tuple(host_key["public_key"].splitlines()) if host_key else (),
     )
 
 

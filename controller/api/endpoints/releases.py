@@ -30,7 +30,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ, query=REDACT_QUERY)
 async def list_releases(request: ApiRequest[None]) -> list[Release]:
     """List an app's releases, newest first."""
-    releases = await request.backend.store.history(request.app.id)
+    releases = await request.backend.store.history(request.app.id, skips_unreadable=True)
     return [_for_caller(request, release) for release in releases]
 
 

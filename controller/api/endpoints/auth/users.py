@@ -6,13 +6,15 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from controller import tables
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.directory import DirectorySnapshot
 from controller.auth.permissions import AccessTarget, Permission, check_permission, covers, has_role
 from controller.model.auth import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
-from controller.state import keyspace, validation
+from controller.state import validation
 from controller.state.store import new_id
 from controller.types import REVIEW_PARENT_META_KEY, App
+from discovery.errors import RecordUnreadable
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
@@ -31,8 +33,13 @@ class ScopeNames:
         cls, request: ApiRequest[Any], snapshot: DirectorySnapshot, grants: Iterable[RoleGrant | None]
     ) -> ScopeNames:
         app_ids = {grant.app_id for grant in grants if grant and grant.app_id}
-        stored = [await request.backend.store.get(keyspace.app(app_id), App) for app_id in app_ids]
-        apps = {app.id: app.name for app, _ in filter(None, stored)}
+        apps = {}
+        for app_id in app_ids:
+            try:
+                if app := await tables.APPS.get(request.backend.store.raw, app_id):
+                    apps[app_id] = app.name
+            except RecordUnreadable:
+                apps[app_id] = "(unreadable)"
         return cls({team.id: team.name for team in snapshot.teams.values()}, apps)
 
     def describe(self, grant: RoleGrant) -> GrantInfo:

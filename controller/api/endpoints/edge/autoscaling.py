@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
+from controller import tables
 from controller.api.endpoints.releases import current_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.edge.autoscaling.loop import pause_reason
 from controller.edge.autoscaling.records import AutoscaleRules
 from controller.edge.autoscaling.sampling import AutoscaledType, LoadSampler
-from controller.state import keyspace
 from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
 from router.client import read_load
-from router.types import SleepState
+from router.tables import SLEEP_STATES
 
 CPU_MEASUREMENT_S = 1.0
 
@@ -28,9 +28,9 @@ async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatu
     if not (rules := await records.list_rules(app)):
         return []
     release, formation = await current_release(store, app), await store.formation(app.id, app.release_id)
-    is_deploying = await store.raw.get(keyspace.deployment_lock(app.id)) is not None
+    is_deploying = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id) is not None
     targets = [AutoscaledType(rule, app, release, formation) for rule in rules]
-    sleep_state, _ = await store.get(keyspace.sleep_state(app.id), SleepState) or (None, 0)
+    sleep_state = await SLEEP_STATES.get(store.raw, app.id)
     is_asleep = sleep_state is not None and sleep_state.phase == "asleep"
     reasons = {
         target.rule: pause_reason(target, is_deploying=is_deploying, is_asleep=is_asleep)
@@ -64,7 +64,7 @@ async def set_autoscale_rule(request: ApiRequest[NewAutoscaleRule]) -> Autoscale
     store, app, type = request.backend.store, request.app, request.http.path["type"]
     release = await current_release(store, app)
     rule = await AutoscaleRules(store).put(app, release, type, request.body)
-    is_deploying = await store.raw.get(keyspace.deployment_lock(app.id)) is not None
+    is_deploying = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id) is not None
     if not is_deploying:  # A deployment also takes the old release's counts to 0.
         await store.set_formation(app.id, release.id, lambda counts: {type: rule.min_count} | counts)
     return rule

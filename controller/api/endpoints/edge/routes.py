@@ -11,7 +11,7 @@ from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.apps import probe
 from controller.auth.permissions import Permission
 from controller.edge import domains
-from controller.state import keyspace, ownership, validation
+from controller.state import ownership, validation
 from controller.state.store import ControllerStore, event_put
 from controller.types import (
     App,
@@ -24,7 +24,8 @@ from controller.types import (
 from hostd.client import NodeRecords
 from router.client import normalize_host
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
-from router.types import CertificateRecord, Route, RouteStatus, SleepState
+from router.tables import SLEEP_STATES
+from router.types import CertificateRecord, Route, RouteStatus
 
 RouteT = TypeVar("RouteT", bound=Route)
 
@@ -69,14 +70,14 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
     if not app.release_id:
         return AppProbe(error="it has no release")
     await backend.jobs.wait_for_hosts()
-    sleep_state = await backend.store.get(keyspace.sleep_state(app.id), SleepState)
+    sleep_state = await SLEEP_STATES.get(backend.store.raw, app.id)
     return await probe.probe_release(
         await backend.store.release(app.id, app.release_id),
         await backend.store.formation(app.id, app.release_id),
         urls=await list_urls(request),
         routes=await backend.routes.list(app.id),
         jobs=backend.hosts.jobs(),
-        is_asleep=sleep_state is not None and sleep_state[0].phase == "asleep",
+        is_asleep=sleep_state is not None and sleep_state.phase == "asleep",
     )
 
 

@@ -6,13 +6,12 @@ from msgspec.structs import replace
 
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
-from controller.state import keyspace
 from controller.state.ownership import linked_app_ids
 from controller.state.store import event_put
 from controller.types import SLEEP_AFTER_MAX_S, App, SleepSettings, SleepStatus, is_web
 from discovery.wire.errors import Conflict, Invalid
 from router.client import read_policy, route_name, update_policy
-from router.types import SleepState
+from router.tables import SLEEP_STATES
 
 WAKE_TIMEOUT_S = 8.0
 """How long disabling waits for a sleeping app to come up. It is shorter than a client's request timeout."""
@@ -54,8 +53,8 @@ async def _wake(backend: ApiBackend, app: App) -> None:
 async def _status(backend: ApiBackend, app: App) -> SleepStatus:
     if not (after_s := (await read_policy(backend.store.raw, app.id)).sleep_after_s):
         return SleepStatus(after_s=0)
-    stored = await backend.store.get(keyspace.sleep_state(app.id), SleepState)
-    if stored and stored[0].phase == "asleep":
+    stored = await SLEEP_STATES.get(backend.store.raw, app.id)
+    if stored and stored.phase == "asleep":
         return SleepStatus(after_s=after_s, is_asleep=True)
     return SleepStatus(after_s=after_s, obstacle=await _obstacle(backend, app))
 

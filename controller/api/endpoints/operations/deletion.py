@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
+from controller import tables
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission, check_permission
 from controller.errors import AppHasVolumes
-from controller.state import keyspace
 from controller.types import (
     PLACEHOLDER_PROCESS,
-    REPOSITORY_KEY_PREFIX,
     REVIEW_PARENT_META_KEY,
     App,
     AppDeleted,
@@ -64,7 +63,7 @@ async def _is_temporary(backend: ApiBackend, app: App) -> bool:
         or any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
         or await backend.store.volumes(app.id)
         or await backend.store.resource_env(app.id)
-        or await backend.store.raw.get(REPOSITORY_KEY_PREFIX + app.id)
+        or await tables.REPOSITORIES.get(backend.store.raw, app.id)
     )
 
 
@@ -79,7 +78,7 @@ async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
 async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
     """Restore a deleted app by its ID."""
     new, old_name = request.body, request.app.name
-    if new.name not in ("", old_name) and not await request.backend.store.raw.get(keyspace.app_name(old_name)):
+    if new.name not in ("", old_name) and not await tables.APP_NAMES.get(request.backend.store.raw, old_name):
         check_permission(request.principal, Permission.APP_RENAME, request.app)
     return await request.backend.trash.restore(request.app.id, new.name, skips_conflicts=new.skips_conflicts)
 
