@@ -150,7 +150,7 @@ class ControllerClient:
     async def report_git_access(self, access: GitAccess) -> None:
         """Add an entry to the audit log."""
         async with self._connection() as http:
-            await http.request("POST", "/audit/git", body=access)
+            await http.request("POST", "/audit/git", body=access.shortened())
 
     async def review_apps(self, app: str) -> list[App]:
         """List an app's review apps."""

@@ -10,10 +10,24 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from controller.errors import InvalidName
-from hostd.types import ImageDefaults, LayerRef, Port, Resources, SecretFile, VolumeMount
+from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, TextStr, max_entries, max_items
+from hostd.types import (
+    JOB_PORTS_MAX,
+    LINKS_MAX,
+    Arguments,
+    ImageDefaults,
+    LayerRef,
+    Port,
+    Resources,
+    SecretFile,
+    Variables,
+    VolumeMount,
+)
 from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
 
 APP_NAME_LENGTH_MAX = 40
+ARTIFACTS_MAX = 8
+PROCESS_TYPES_MAX = 64
 PROCESS_COUNT_MAX = 500
 """The maximum number of jobs of one process type."""
 PROCESS_FILES_MAX = 64
@@ -119,7 +133,7 @@ class NetworkPeer(msgspec.Struct, frozen=True, kw_only=True, order=True):
     """One app, or all apps of a team."""
 
     kind: Literal["app", "team"]
-    name: str
+    name: NameStr
 
 
 class NetworkAccess(msgspec.Struct, frozen=True, kw_only=True):
@@ -135,9 +149,9 @@ class NewLogDrain(msgspec.Struct, frozen=True, kw_only=True):
     If `ca_pem` is set, only that CA is trusted.
     """
 
-    url: str
-    headers: dict[str, str] = {}
-    ca_pem: str = ""
+    url: LineStr
+    headers: Metadata = {}
+    ca_pem: TextStr = ""
 
 
 class LogDrainInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -159,10 +173,10 @@ class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     `variable` identifies the resource by the variable that holds its URL.
     """
 
-    hostname: str
+    hostname: NameStr
     port: int
-    service: str = ""
-    variable: str = ""
+    service: NameStr = ""
+    variable: NameStr = ""
 
 
 class App(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,17 +216,17 @@ class AppStatus(App, frozen=True, kw_only=True):
 class NewApp(msgspec.Struct, frozen=True, kw_only=True):
     """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
 
-    name: str = ""
-    id: str = ""
-    meta: dict[str, str] = {}
-    team: str | msgspec.UnsetType = msgspec.UNSET
+    name: NameStr = ""
+    id: NameStr = ""
+    meta: Metadata = {}
+    team: NameStr | msgspec.UnsetType = msgspec.UNSET
     """A team's name. The default is no team if the caller may deploy to the whole cluster, or else the only choice."""
 
 
 class NewReviewApp(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the review app of a branch."""
 
-    branch: str
+    branch: LineStr
 
 
 class AppSetup(msgspec.Struct, frozen=True, kw_only=True):
@@ -223,11 +237,11 @@ class AppSetup(msgspec.Struct, frozen=True, kw_only=True):
     numbers of jobs. A request with `is_postdeploy_done` only records that the `postdeploy` script has succeeded.
     """
 
-    defaults: dict[str, str] = {}
-    generated: tuple[str, ...] = ()
-    required: dict[str, str] = {}
-    resources: dict[str, str] = {}
-    counts: dict[str, int] = {}
+    defaults: Variables = {}
+    generated: Annotated[tuple[NameStr, ...], max_items(1024)] = ()
+    required: Variables = {}
+    resources: Metadata = {}
+    counts: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)] = {}
     is_postdeploy_done: bool = False
 
 
@@ -250,9 +264,9 @@ class ReviewResource(msgspec.Struct, frozen=True, kw_only=True):
 class AppChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An update to an app. Fields that are `None` are left unchanged."""
 
-    meta: dict[str, str] | None = None
+    meta: Metadata | None = None
     deploy_timeout_s: float | None = None
-    links: tuple[Link, ...] | None = None
+    links: Annotated[tuple[Link, ...], max_items(LINKS_MAX)] | None = None
 
 
 class AppDeleted(msgspec.Struct, frozen=True, kw_only=True):
@@ -276,7 +290,7 @@ class DeletedApp(msgspec.Struct, frozen=True, kw_only=True):
 class NewAppRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restore a deleted app, optionally under another name or without routes that are in use."""
 
-    name: str = ""
+    name: NameStr = ""
     skips_conflicts: bool = False
 
 
@@ -309,7 +323,7 @@ class AppVolume(msgspec.Struct, frozen=True, kw_only=True):
 class MoveVolume(msgspec.Struct, frozen=True, kw_only=True):
     """A request to move a volume. Naming its current node cancels a move in progress."""
 
-    host_id: str
+    host_id: NameStr
 
 
 class NewArtifact(msgspec.Struct, frozen=True, kw_only=True):
@@ -318,11 +332,11 @@ class NewArtifact(msgspec.Struct, frozen=True, kw_only=True):
     `layers` are ordered from bottom to top. Setting `id` makes the request idempotent.
     """
 
-    id: str = ""
+    id: NameStr = ""
     kind: Literal["image", "slug"]
-    layers: tuple[LayerRef, ...]
+    layers: Annotated[tuple[LayerRef, ...], max_items(512)]
     config: ImageDefaults = ImageDefaults()
-    meta: dict[str, str] = {}
+    meta: Metadata = {}
 
 
 class Artifact(NewArtifact, frozen=True, kw_only=True):
@@ -341,29 +355,29 @@ class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
     those nodes, including nodes that join later, and has separate volumes on each.
     """
 
-    args: tuple[str, ...] = ()
-    env: dict[str, str] = {}
-    ports: tuple[Port, ...] = ()
-    volumes: tuple[VolumeMount, ...] = ()
-    files: tuple[SecretFile, ...] | msgspec.UnsetType = msgspec.UNSET
+    args: Arguments = ()
+    env: Variables = {}
+    ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    files: Annotated[tuple[SecretFile, ...], max_items(PROCESS_FILES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     """Read-only files, such as configuration and secrets, each with an absolute path."""
     resources: Resources = Resources()
     has_host_network: bool = False
     user_namespace: Literal["job", "host"] = "job"
-    capabilities_add: tuple[str, ...] = ()
-    grants: tuple[str, ...] = ()
-    store_prefixes: tuple[str, ...] = ()
+    capabilities_add: NameList = ()
+    grants: NameList = ()
+    store_prefixes: Annotated[tuple[LineStr, ...], max_items(64)] = ()
     restart: Literal["never", "always"] = "never"
     stop_grace_s: float = 30.0
-    user: str = "0"
-    working_dir: str = ""
-    hostname: str | msgspec.UnsetType = msgspec.UNSET
-    tags: dict[str, str] = {}
+    user: LineStr = "0"
+    working_dir: LineStr = ""
+    hostname: NameStr | msgspec.UnsetType = msgspec.UNSET
+    tags: Metadata = {}
     is_global: bool = False
     is_singleton: bool = False
-    command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    command: Arguments | msgspec.UnsetType = msgspec.UNSET
     """The operator's replacement for the Procfile's command or the image's CMD. If it is empty, those apply."""
-    entrypoint: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    entrypoint: Arguments | msgspec.UnsetType = msgspec.UNSET
     """The operator's replacement for the image's ENTRYPOINT. As in Docker, it also discards the image's CMD."""
     initial_count: int | msgspec.UnsetType = msgspec.UNSET
     """The number of jobs that start when this type is first deployed."""
@@ -386,11 +400,11 @@ class NewRelease(msgspec.Struct, frozen=True, kw_only=True):
     `artifact_ids` are ordered from bottom to top. Setting `id` makes the request idempotent.
     """
 
-    id: str = ""
-    artifact_ids: tuple[str, ...]
-    env: dict[str, str] = {}
-    processes: dict[str, ProcessType] = {}
-    meta: dict[str, str] = {}
+    id: NameStr = ""
+    artifact_ids: Annotated[tuple[NameStr, ...], max_items(ARTIFACTS_MAX)]
+    env: Variables = {}
+    processes: Annotated[dict[str, ProcessType], max_entries(PROCESS_TYPES_MAX)] = {}
+    meta: Metadata = {}
 
 
 class Release(NewRelease, frozen=True, kw_only=True):
@@ -426,8 +440,8 @@ class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
     app has no current release.
     """
 
-    release_id: str
-    base_id: str | msgspec.UnsetType = msgspec.UNSET
+    release_id: NameStr
+    base_id: NameStr | msgspec.UnsetType = msgspec.UNSET
 
 
 class Formation(msgspec.Struct, frozen=True, kw_only=True):
@@ -442,8 +456,8 @@ class Formation(msgspec.Struct, frozen=True, kw_only=True):
 class Scale(msgspec.Struct, frozen=True, kw_only=True):
     """A request to scale. Omitted process types keep their counts. An empty `release_id` means the current release."""
 
-    processes: dict[str, int]
-    release_id: str = ""
+    processes: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)]
+    release_id: NameStr = ""
 
 
 class NewAutoscaleRule(msgspec.Struct, frozen=True, kw_only=True):
@@ -531,26 +545,26 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.JobSpec`.
     """
 
-    args: tuple[str, ...]
-    process_type: str | msgspec.UnsetType = msgspec.UNSET
+    args: Arguments
+    process_type: NameStr | msgspec.UnsetType = msgspec.UNSET
     """Run this process type once instead of `args`, with all its settings except its ports."""
-    release_id: str = ""
-    artifact_ids: tuple[str, ...] = ()
-    env: dict[str, str] = {}
+    release_id: NameStr = ""
+    artifact_ids: Annotated[tuple[NameStr, ...], max_items(ARTIFACTS_MAX)] = ()
+    env: Variables = {}
     inherits_env: bool = True
     has_tty: bool = False
     rows: int = 24
     columns: int = 80
     is_detached: bool = False
     has_log: bool = True
-    volumes: tuple[VolumeMount, ...] = ()
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
     resources: Resources = Resources()
     can_bind_mount: bool = False
     inherits_proxy: bool = False
-    working_dir: str = ""
-    user: str | msgspec.UnsetType = msgspec.UNSET
+    working_dir: LineStr = ""
+    user: LineStr | msgspec.UnsetType = msgspec.UNSET
     """`USER[:GROUP]`, as names or IDs. The default is the image's user."""
-    labels: dict[str, str] = {}
+    labels: Metadata = {}
 
 
 SCHEDULE_RUN_TIMEOUT_S = 86400.0
@@ -559,10 +573,10 @@ SCHEDULE_RUN_TIMEOUT_S = 86400.0
 class NewSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """A request to schedule a command. `cron_expression` follows crontab(5). `time_zone` is an IANA name."""
 
-    name: str
-    cron_expression: str
-    args: tuple[str, ...]
-    time_zone: str = "UTC"
+    name: NameStr
+    cron_expression: LineStr
+    args: Arguments
+    time_zone: NameStr = "UTC"
     timeout_s: float = SCHEDULE_RUN_TIMEOUT_S
 
 
@@ -596,7 +610,7 @@ DeploymentStatus = Literal["pending", "running", "complete", "failed"]
 class NewRestart(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restart jobs. `target` is a process type, a job ID, or empty for all process types."""
 
-    target: str = ""
+    target: NameStr = ""
 
 
 class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -609,7 +623,7 @@ class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
 class AppRename(msgspec.Struct, frozen=True, kw_only=True):
     """A request to rename an app."""
 
-    name: str
+    name: NameStr
 
 
 class RenamePlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -647,7 +661,7 @@ class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
     """A request to deploy a release. `processes` are the initial counts of types that are not running yet."""
 
     timeout_s: float = 0
-    processes: dict[str, int] = {}
+    processes: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)] = {}
 
 
 class DeploymentEvent(msgspec.Struct, frozen=True, kw_only=True):
@@ -673,14 +687,18 @@ SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
 class GitAccess(msgspec.Struct, kw_only=True):
     """git-receive's report for the audit log, which it completes while a command runs. `error` is an error code."""
 
-    fingerprint: str
-    address: str
+    fingerprint: NameStr
+    address: NameStr
     action: Literal["git_sign_in", "git_command", "git_push", "git_fetch", "git_lfs"] = "git_command"
     outcome: Literal["ok", "started", "refused", "failed", "interrupted"] = "interrupted"
-    app: str = ""
-    branch: str = ""
-    commit: str = ""
-    error: str = ""
+    app: LineStr = ""
+    branch: LineStr = ""
+    commit: NameStr = ""
+    error: NameStr = ""
+
+    def shortened(self) -> GitAccess:
+        """Return a copy within the maxima. Otherwise a pusher could have the report refused by using long names."""
+        return msgspec.structs.replace(self, app=self.app[:4096], branch=self.branch[:4096])
 
 
 class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -696,18 +714,18 @@ class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
 class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
     """A branch of a repository with an HTTP or HTTPS URL. A private one needs `token`: `TOKEN` or `USER:TOKEN`."""
 
-    url: str
-    branch: str = "main"
-    token: str = ""
+    url: LineStr
+    branch: LineStr = "main"
+    token: LineStr = ""
 
 
 class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
     """A request to deploy either an image or the latest commit of a branch, unless that commit is `skip_commit`."""
 
-    image_reference: str = ""
+    image_reference: LineStr = ""
     git: GitBranch | None = None
-    skip_commit: str = ""
-    staged_release_id: str = ""
+    skip_commit: NameStr = ""
+    staged_release_id: NameStr = ""
     """See `UploadInfo`."""
 
 
@@ -735,20 +753,20 @@ class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """
 
     kind: RouteKind = "http"
-    domain: str = ""
-    path: str = "/"
+    domain: NameStr = ""
+    path: LineStr = "/"
     port: int = 0
-    service: str = ""
+    service: NameStr = ""
     is_sticky: bool = False
-    certificate: str = ""
-    private_key: str = ""
+    certificate: TextStr = ""
+    private_key: TextStr = ""
     balance: Balance = "round_robin"
     backend_protocol: BackendProtocol = "http1"
     https_redirect: HttpsRedirect = "auto"
     hsts_max_age_s: int = 0
-    redirect_host: str = ""
-    basic_auth: dict[str, str] = {}
-    allowed_networks: tuple[str, ...] = ()
+    redirect_host: NameStr = ""
+    basic_auth: Annotated[dict[str, LineStr], max_entries(256)] = {}
+    allowed_networks: NameList = ()
     proxy_protocol: ProxyProtocol = "off"
     tls_mode: TlsMode = "off"
 
@@ -760,17 +778,17 @@ class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     Only an empty `basic_auth` can remove the last user. It removes all of them.
     """
 
-    service: str | None = None
+    service: NameStr | None = None
     is_sticky: bool | None = None
-    certificate: str | None = None
-    private_key: str | None = None
+    certificate: TextStr | None = None
+    private_key: TextStr | None = None
     balance: Balance | None = None
     backend_protocol: BackendProtocol | None = None
     https_redirect: HttpsRedirect | None = None
     hsts_max_age_s: int | None = None
-    redirect_host: str | None = None
-    basic_auth: dict[str, str | None] | None = None
-    allowed_networks: tuple[str, ...] | None = None
+    redirect_host: NameStr | None = None
+    basic_auth: Annotated[dict[str, LineStr | None], max_entries(256)] | None = None
+    allowed_networks: NameList | None = None
     proxy_protocol: ProxyProtocol | None = None
     tls_mode: TlsMode | None = None
 
@@ -826,9 +844,9 @@ class NewCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     Without a `private_key`, the key must be part of `certificate`, or be that of the certificate being replaced.
     """
 
-    certificate: str
-    private_key: str = ""
-    names: tuple[str, ...] = ()
+    certificate: TextStr
+    private_key: TextStr = ""
+    names: NameList = ()
 
 
 class CertificateInfo(msgspec.Struct, frozen=True, kw_only=True):
@@ -907,11 +925,11 @@ class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):
 class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
     """An update to an `ImageRegistry`. `None` leaves a field unchanged, and an empty string clears it."""
 
-    username: str | None = None
-    password: str | None = None
-    mirror: str | None = None
+    username: LineStr | None = None
+    password: LineStr | None = None
+    mirror: LineStr | None = None
     is_insecure: bool | None = None
-    ca_pem: str | None = None
+    ca_pem: TextStr | None = None
 
 
 class SshKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -941,8 +959,8 @@ class GitPermissions(msgspec.Struct, frozen=True, kw_only=True):
 class NewSshKey(msgspec.Struct, frozen=True, kw_only=True):
     """A request to register an SSH key. `apps` are app names or IDs. If it is empty, the key may access all apps."""
 
-    public_key: str
-    apps: tuple[str, ...] = ()
+    public_key: TextStr
+    apps: NameList = ()
 
 
 class ChangeNotice(msgspec.Struct, frozen=True, kw_only=True):
@@ -999,10 +1017,10 @@ class BucketAccess(msgspec.Struct, frozen=True, kw_only=True):
     are being moved back to the nodes' disks.
     """
 
-    url: str
-    prefix: str
-    region: str
-    access_key_id: str
-    secret_access_key: str
-    ca_pem: str = ""
+    url: LineStr
+    prefix: LineStr
+    region: NameStr
+    access_key_id: LineStr
+    secret_access_key: LineStr
+    ca_pem: TextStr = ""
     is_draining: bool = False

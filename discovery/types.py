@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Annotated
+
 import msgspec
+
+from discovery.wire.limits import NameStr, TextStr, max_entries
 
 
 class KeyValue(msgspec.Struct, frozen=True, kw_only=True):
@@ -28,12 +32,12 @@ class WatchEvent(msgspec.Struct, frozen=True, kw_only=True):
 class Instance(msgspec.Struct, frozen=True, kw_only=True):
     """An endpoint of a service. `host:port` must be reachable from every node in the cluster."""
 
-    id: str
-    service: str
-    host: str
+    id: NameStr
+    service: NameStr
+    host: NameStr
     port: int
-    protocol: str = "tcp"
-    meta: dict[str, str] = {}
+    protocol: NameStr = "tcp"
+    meta: Annotated[dict[str, TextStr], max_entries(1024)] = {}
     created_index: int = 0
 
     @property
@@ -56,21 +60,21 @@ class InstanceEvent(msgspec.Struct, frozen=True, kw_only=True):
 class ServiceMeta(msgspec.Struct, frozen=True, kw_only=True):
     """User-defined metadata of a service. To write it, `index` must be the current index, or 0 to create it."""
 
-    data: dict[str, str] = {}
+    data: Annotated[dict[str, TextStr], max_entries(1024)] = {}
     index: int = 0
 
 
 class Service(msgspec.Struct, frozen=True, kw_only=True):
     """A named set of instances. `leader_type` is `oldest` (by creation) or `manual`."""
 
-    name: str = ""
-    leader_type: str = "oldest"
+    name: NameStr = ""
+    leader_type: NameStr = "oldest"
 
 
 class LeaderChoice(msgspec.Struct, frozen=True, kw_only=True):
     """The instance to set as the leader of a service whose leader type is `manual`."""
 
-    id: str
+    id: NameStr
 
 
 class Range(msgspec.Struct, frozen=True, kw_only=True):

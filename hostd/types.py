@@ -20,6 +20,7 @@ import msgspec
 from discovery.types import StoreMember
 from discovery.wire.errors import ErrorBody, Invalid
 from discovery.wire.fields import DECODE_ERRORS, decode_strict
+from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, TextStr, max_chars, max_entries, max_items
 
 JobId = NewType("JobId", str)
 
@@ -70,6 +71,9 @@ INTERNAL_ROUTER_PORTS = range(15700, 15956)
 """The TCP ports of `INTERNAL_ROUTER_HOST`. Only local jobs can connect to them, and no job can publish them."""
 MIB = 1024 * 1024
 VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
+JOB_PORTS_MAX = 64
+Arguments = Annotated[tuple[TextStr, ...], max_items(4096)]
+Variables = Annotated[dict[str, TextStr], max_entries(4096)]
 _RESOURCE_RANGES = {
     "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
     "temp_disk_bytes": (8 * MIB, 2**20 * MIB, "8 MiB to 1 TiB"),
@@ -122,8 +126,8 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     kind: Literal["tcp", "udp", "http", "https", "http-any", "command", "none"] = "tcp"
-    path: str = "/"
-    command: tuple[str, ...] = ()
+    path: LineStr = "/"
+    command: Arguments = ()
     interval_s: float = 2.0
     timeout_s: float = 2.0
     start_timeout_s: float | msgspec.UnsetType = msgspec.UNSET
@@ -131,7 +135,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     kills_on_start_timeout: bool = False
     down_timeout_s: float = 0
     status: int | msgspec.UnsetType = msgspec.UNSET
-    host: str | msgspec.UnsetType = msgspec.UNSET
+    host: NameStr | msgspec.UnsetType = msgspec.UNSET
     requires_connection: bool | msgspec.UnsetType = msgspec.UNSET
 
     @property
@@ -152,10 +156,10 @@ class ExecSpec(msgspec.Struct, frozen=True, kw_only=True):
     terminal of `rows` x `columns`. `has_stdin` keeps stdin open.
     """
 
-    args: tuple[str, ...]
-    env: dict[str, str] = {}
-    working_dir: str = ""
-    user: str = ""
+    args: Arguments
+    env: Variables = {}
+    working_dir: LineStr = ""
+    user: LineStr = ""
     has_tty: bool = False
     rows: int = 24
     columns: int = 80
@@ -186,11 +190,11 @@ class Port(msgspec.Struct, frozen=True, kw_only=True):
 
     number: int = 0
     protocol: Literal["tcp", "udp"] = "tcp"
-    service: str = ""
+    service: NameStr = ""
     check: HealthCheck = HealthCheck()
     is_public: bool = False
     is_shared: bool = False
-    ranges: tuple[tuple[int, int], ...] = ()
+    ranges: Annotated[tuple[tuple[int, int], ...], max_items(2048)] = ()
     target: int = 0
 
 
@@ -201,9 +205,9 @@ class JobLink(msgspec.Struct, frozen=True, kw_only=True):
     `INTERNAL_ROUTER_HOST`.
     """
 
-    hostname: str
+    hostname: NameStr
     port: int
-    service: str = ""
+    service: NameStr = ""
     internal_port: int = 0
 
 
@@ -262,25 +266,25 @@ class LayerRef(msgspec.Struct, frozen=True, kw_only=True):
     or directory per 16 KiB of that limit. 0 selects the limit for images that the operator imports.
     """
 
-    digest: str
+    digest: NameStr
     size_bytes: int
-    media_type: str = "application/vnd.oci.image.layer.v1.tar"
-    url: str = ""
+    media_type: NameStr = "application/vnd.oci.image.layer.v1.tar"
+    url: LineStr = ""
     unpacked_max_bytes: int = 0
 
 
 class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
     """The defaults that an image sets for its jobs, from its OCI configuration."""
 
-    entrypoint: tuple[str, ...] = ()
-    cmd: tuple[str, ...] = ()
-    env: dict[str, str] = {}
-    working_dir: str = "/"
-    user: str = ""
-    volumes: tuple[str, ...] = ()
-    exposed_ports: tuple[str, ...] = ()
-    stop_signal: str = ""
-    labels: dict[str, str] = {}
+    entrypoint: Arguments = ()
+    cmd: Arguments = ()
+    env: Variables = {}
+    working_dir: LineStr = "/"
+    user: LineStr = ""
+    volumes: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
+    exposed_ports: Annotated[tuple[NameStr, ...], max_items(65536)] = ()
+    stop_signal: NameStr = ""
+    labels: Annotated[dict[str, TextStr], max_entries(1024)] = {}
     health_check: HealthCheck | msgspec.UnsetType = msgspec.UNSET
 
     def stop_signal_number(self) -> int:
@@ -354,8 +358,8 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
     A name that contains an ID (`VolumeName`) is never created on first use: the launch fails with `VolumeMissing`.
     """
 
-    name: str
-    path: str
+    name: NameStr
+    path: LineStr
     is_read_only: bool = False
     is_exclusive: bool = False
     size_bytes: int = 0
@@ -364,8 +368,8 @@ class VolumeMount(msgspec.Struct, frozen=True, kw_only=True):
 class BindMount(msgspec.Struct, frozen=True, kw_only=True):
     """A host path mounted into the job. This is privileged and reserved for the platform's own jobs."""
 
-    source: str
-    path: str
+    source: LineStr
+    path: LineStr
     is_read_only: bool = True
 
 
@@ -397,9 +401,9 @@ class SecretFile(msgspec.Struct, frozen=True, kw_only=True):
     returns the content. `uid` and `gid` are IDs inside the job.
     """
 
-    path: str
-    content: str = ""
-    content_base64: str = ""
+    path: LineStr
+    content: Annotated[str, max_chars(2 * MIB)] = ""
+    content_base64: Annotated[str, max_chars(2 * MIB)] = ""
     mode: int = 0o400
     uid: int = 0
     gid: int = 0
@@ -491,33 +495,33 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             another host may start it. hostd never restarts it.
     """
 
-    id: str
-    layers: tuple[LayerRef, ...]
-    args: tuple[str, ...]
-    env: dict[str, str] = {}
-    working_dir: str = "/"
-    user: str = "0"
-    hostname: str = ""
+    id: NameStr
+    layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+    args: Arguments
+    env: Variables = {}
+    working_dir: LineStr = "/"
+    user: LineStr = "0"
+    hostname: NameStr = ""
     has_tty: bool = False
     rows: int = 24
     columns: int = 80
     has_stdin: bool = False
     has_log: bool = True
     attach_timeout_s: float = 30.0
-    ports: tuple[Port, ...] = ()
-    links: tuple[JobLink, ...] | msgspec.UnsetType = msgspec.UNSET
-    volumes: tuple[VolumeMount, ...] = ()
-    mounts: tuple[BindMount, ...] = ()
-    secrets: tuple[SecretFile, ...] = ()
-    directories: tuple[str, ...] = ()
-    read_only_paths: tuple[str, ...] = ()
+    ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
+    links: Annotated[tuple[JobLink, ...], max_items(LINKS_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    mounts: Annotated[tuple[BindMount, ...], max_items(64)] = ()
+    secrets: Annotated[tuple[SecretFile, ...], max_items(64)] = ()
+    directories: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
+    read_only_paths: Annotated[tuple[LineStr, ...], max_items(2048)] = ()
     resources: Resources = Resources()
-    capabilities_add: tuple[str, ...] = ()
+    capabilities_add: NameList = ()
     can_bind_mount: bool = False
     can_mount_overlay: bool | msgspec.UnsetType = msgspec.UNSET
     has_host_network: bool = False
     allow_metadata_access: bool = False
-    store_prefixes: tuple[str, ...] = ()
+    store_prefixes: Annotated[tuple[LineStr, ...], max_items(64)] = ()
     user_namespace: Literal["job", "host"] = "job"
     inherits_proxy: bool = False
     restart: Literal["never", "on-failure", "always"] = "never"
@@ -525,7 +529,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     stop_signal: int = 15
     stop_grace_s: float = 10.0
     drain_timeout_s: float = 10.0
-    labels: dict[str, str] = {}
+    labels: Metadata = {}
 
 
 JobStatus = Literal["pending", "starting", "running", "stopping", "done", "crashed", "failed"]
@@ -960,7 +964,7 @@ MembershipStatus = Literal["member", "removed", "superseded", "replaced", "unkno
 class Greeting(msgspec.Struct, frozen=True, kw_only=True):
     """A node's current address, as it announces it to a peer."""
 
-    address: str
+    address: NameStr
     address_serial: int
 
     def __post_init__(self) -> None:
@@ -1060,9 +1064,9 @@ class NewCa(msgspec.Struct, frozen=True, kw_only=True):
     refuse it afterwards.
     """
 
-    certificate: str
-    key: str = ""
-    probe_certificate: str = ""
+    certificate: TextStr
+    key: TextStr = ""
+    probe_certificate: TextStr = ""
 
 
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -1072,14 +1076,14 @@ class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
     host's former ID, if it was a node before.
     """
 
-    host_id: str
-    uuid: str
-    certificate: str
-    secret: str
-    address: str
-    mesh_key: str
+    host_id: NameStr
+    uuid: NameStr
+    certificate: TextStr
+    secret: NameStr
+    address: NameStr
+    mesh_key: NameStr
     mesh_port: int
-    previous_uuid: str = ""
+    previous_uuid: NameStr = ""
 
     def __post_init__(self) -> None:
         IPv4Address(self.address)
@@ -1205,8 +1209,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeSource(msgspec.Struct, frozen=True, kw_only=True):
     """A volume on another node."""
 
-    host_id: str
-    name: str
+    host_id: NameStr
+    name: NameStr
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):

@@ -74,6 +74,8 @@ def _read(node: yaml.Node, expected: inspect.Type, name: str) -> Any:
     if node.tag not in yaml.SafeLoader.yaml_constructors and node.value not in ("=", "<<"):
         raise _error(node, f"{name} has a YAML tag", "quote a value that starts with !")
     match expected:
+        case inspect.Metadata():
+            return _read(node, expected.type, name)
         case inspect.UnionType():
             return None if node.tag == _NULL_TAG else _read(node, expected.types[0], name)
         case inspect.StructType():

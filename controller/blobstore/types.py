@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from discovery.wire.limits import NameStr, max_items
+
 
 class Blob(msgspec.Struct, frozen=True, kw_only=True):
     """A stored blob. `digest` is `sha256:HEX` of its content."""
@@ -34,7 +36,7 @@ class NewTicket(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     method: Literal["GET", "PUT"]
     ttl_s: Annotated[float, msgspec.Meta(gt=0)]
     max_bytes: Annotated[int, msgspec.Meta(ge=0)] = 0
-    digests: frozenset[str] = frozenset()
+    digests: Annotated[frozenset[NameStr], max_items(65536)] = frozenset()
     part_count: Annotated[int, msgspec.Meta(ge=0, le=1000)] = 0
     keeps_blob: bool = False
 

@@ -6,6 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from discovery.wire.limits import LineStr, NameStr
+
 ProblemSeverity = Literal["critical", "warning"]
 
 
@@ -47,10 +49,10 @@ class NewAlertChannel(msgspec.Struct, frozen=True, kw_only=True):
     is set, the channel is added only if it accepts a test message.
     """
 
-    name: str
+    name: NameStr
     url: Annotated[str, msgspec.Meta(max_length=2000)]
-    recipients: Annotated[tuple[str, ...], msgspec.Meta(max_length=20)] = ()
-    sender: str = ""
+    recipients: Annotated[tuple[NameStr, ...], msgspec.Meta(max_length=20)] = ()
+    sender: LineStr = ""
     username: Annotated[str, msgspec.Meta(max_length=256)] = ""
     password: Annotated[str, msgspec.Meta(max_length=1000)] = ""
     ca_pem: Annotated[str, msgspec.Meta(max_length=65536)] = ""

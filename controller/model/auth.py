@@ -8,6 +8,8 @@ from typing import Literal
 
 import msgspec
 
+from discovery.wire.limits import NameStr
+
 AccessRole = Literal["viewer", "deployer", "admin"]
 ROLES: tuple[AccessRole, ...] = ("viewer", "deployer", "admin")
 """Each role includes the ones before it."""
@@ -37,8 +39,8 @@ class RoleGrant(RoleChoice, frozen=True, kw_only=True):
 class GrantInfo(RoleChoice, frozen=True, kw_only=True):
     """A grant with the name of its team or app."""
 
-    team: str = ""
-    app: str = ""
+    team: NameStr = ""
+    app: NameStr = ""
 
     def __str__(self) -> str:
         scope = f"app {self.app}" if self.app else f"team {self.team}" if self.team else "the cluster"
@@ -57,7 +59,7 @@ class User(msgspec.Struct, frozen=True, kw_only=True):
 class NewUser(msgspec.Struct, frozen=True, kw_only=True):
     """A request to add a user, optionally with a first role."""
 
-    name: str
+    name: NameStr
     grant: GrantInfo | None = None
 
 
@@ -81,13 +83,13 @@ class Team(msgspec.Struct, frozen=True, kw_only=True):
 class NewTeam(msgspec.Struct, frozen=True, kw_only=True):
     """A request to create a team."""
 
-    name: str
+    name: NameStr
 
 
 class AppMove(msgspec.Struct, frozen=True, kw_only=True):
     """A request to move an app to a team, or with an empty name out of its team."""
 
-    team: str
+    team: NameStr
 
 
 class AccessToken(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,7 +114,7 @@ class AccessToken(msgspec.Struct, frozen=True, kw_only=True):
 class NewToken(GrantInfo, frozen=True, kw_only=True):
     """A request for an API token. Without a team or an app, it applies to the whole cluster."""
 
-    name: str
+    name: NameStr
     ttl_s: float = DEFAULT_TOKEN_TTLS_S["api"]
 
 

@@ -14,6 +14,8 @@ from typing import Literal
 import msgspec
 
 from controller.types import BucketAccess
+from discovery.wire.limits import LineStr, NameStr
+from hostd.types import Arguments
 
 BACKUP_PROVIDER = "backups"
 RETENTION_S = 7 * 86400.0
@@ -60,7 +62,7 @@ class CopySource(msgspec.Struct, frozen=True, kw_only=True):
     `target_at` is the time to restore to. 0 selects the newest state in the backups.
     """
 
-    resource: str
+    resource: NameStr
     is_from_backup: bool = False
     target_at: float = 0
 
@@ -338,9 +340,9 @@ class NewResource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     only while that resource is an unfinished copy of the same `source`. `name` defaults to `APP-PROVIDER`.
     """
 
-    provider: str
-    name: str = ""
-    variable: str = ""
+    provider: NameStr
+    name: NameStr = ""
+    variable: NameStr = ""
     is_dedicated: bool = False
     memory_bytes: int = 0
     volume_bytes: int = 0
@@ -353,7 +355,7 @@ class NewAttachment(msgspec.Struct, frozen=True, kw_only=True):
     A resource that holds that variable stays attached under a variable derived from its name, if `may_displace` is set.
     """
 
-    variable: str = ""
+    variable: NameStr = ""
     may_displace: bool = False
 
 
@@ -368,11 +370,11 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`."""
 
     operation: Literal["console", "diagnose", "dump", "load"]
-    args: tuple[str, ...] = ()
-    source_url: str = ""
+    args: Arguments = ()
+    source_url: LineStr = ""
     replaces_data: bool = False
     has_tty: bool = False
-    term: str = ""
+    term: NameStr = ""
     rows: int = 24
     columns: int = 80
 

@@ -6,6 +6,8 @@ from typing import Annotated, Any
 
 import msgspec
 
+from discovery.wire.limits import max_chars
+
 OIDC_CALLBACK_PATH = "/signin/oidc/callback"
 ShortText = Annotated[str, msgspec.Meta(max_length=256)]
 LongText = Annotated[str, msgspec.Meta(max_length=16384)]
@@ -182,7 +184,7 @@ class RecoveryCodes(SigninRecord, frozen=True, kw_only=True):
 
 
 class NewCliLogin(SigninRecord, frozen=True, kw_only=True):
-    computer: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]{1,40}\Z")]
+    computer: Annotated[str, msgspec.Meta(pattern=r"^[A-Za-z0-9._-]{1,40}\Z"), max_chars(64)]
 
 
 class CliLogin(SigninRecord, frozen=True, kw_only=True):

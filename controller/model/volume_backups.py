@@ -7,6 +7,7 @@ from typing import Literal
 import msgspec
 
 from controller.model.resources import RepositoryAccess, StoredBackup
+from discovery.wire.limits import NameStr
 from hostd.types import PROBLEMS_PREFIX
 
 VOLUME_BACKUPS_PREFIX = "/controller/volume_backups/"
@@ -156,7 +157,7 @@ class NewVolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
 class NewVolumeRestore(msgspec.Struct, frozen=True, kw_only=True):
     """A request to restore a volume. `backup_id` may be a unique prefix. If it is empty, the newest backup is used."""
 
-    backup_id: str = ""
+    backup_id: NameStr = ""
 
 
 class VolumeBackupReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -12,6 +12,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from discovery.wire.limits import check_maxima
+
 T = TypeVar("T")
 
 DECODE_ERRORS = (msgspec.MsgspecError, ValueError, RecursionError)
@@ -20,8 +22,12 @@ _IDENTIFYING_FIELDS = ("id", "name", "number", "path")
 
 
 def decode_strict(raw: bytes | str, into: type[T]) -> T:
-    """Decode JSON. Raises `msgspec.ValidationError` for an unknown field at any depth, or another decoding error."""
+    """Decode the JSON of a request.
+
+    Raises `Invalid` above a maximum, and one of `DECODE_ERRORS` for malformed input or an unknown field at any depth.
+    """
     value = msgspec.json.decode(raw, type=into)
+    check_maxima(value)
     refuse_unknown_fields(msgspec.json.decode(raw), value)
     return value
 

@@ -21,6 +21,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.types import StoreStatus
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.http.client import HttpClient
+from discovery.wire.limits import NameStr
 from hostd.config import HostdConfig
 from hostd.node import self_update
 from hostd.node.identity import node_uuid
@@ -39,8 +40,8 @@ UpdateOutcome = Literal["running", "updated", "postponed", "rolled-back", "faile
 class UpdateRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A request to switch a node to a version. It is safe to retry with the same `id`."""
 
-    id: str
-    version_id: str
+    id: NameStr
+    version_id: NameStr
 
 
 class UpdateAttempt(msgspec.Struct, frozen=True, kw_only=True):

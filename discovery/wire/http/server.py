@@ -213,8 +213,13 @@ async def decode_body(request: HTTPConnection, body_type: type[T], max_bytes: in
         Invalid: The body is too large, is malformed, does not match `body_type` or has an unknown field.
         DeadlineExceeded: The body did not arrive in time.
     """
+    return decode_request(await read_body(request, max_bytes), body_type)
+
+
+def decode_request(raw: bytes, body_type: type[T]) -> T:
+    """Decode a body that has been read, as `decode_body` does. Raises `Invalid`."""
     try:
-        return decode_strict(await read_body(request, max_bytes) or b"{}", body_type)
+        return decode_strict(raw or b"{}", body_type)
     except DECODE_ERRORS as error:
         raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
 

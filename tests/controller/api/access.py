@@ -48,6 +48,8 @@ def fill_path(path: str, params: dict[str, str]) -> str:
 
 def _example(info: inspect.Type) -> object:
     match info:
+        case inspect.Metadata():
+            return _example(info.type)
         case inspect.StructType():
             return {field.encode_name: _example(field.type) for field in info.fields if field.required}
         case inspect.LiteralType():
