@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing
 from functools import partial
 from itertools import islice
@@ -57,6 +56,7 @@ from hostd.types import (
     LogDrainProgress,
     LogLine,
     LogSearch,
+    LogTail,
     NewCa,
     NodeReport,
     NodeStatus,
@@ -603,6 +603,16 @@ async def _read_batches(read: Callable[[], T]) -> AsyncIterator[T]:
         await asyncio.sleep(0)
 
 
+def _next_batch(lines: Iterator[LogLine]) -> list[LogLine]:
+    batch, size_bytes = [], 0
+    for line in islice(lines, _LINES_PER_BATCH):
+        batch.append(line)
+        size_bytes += len(line.text)
+        if size_bytes >= _OUTPUT_BUFFER_BYTES:
+            break
+    return batch
+
+
 class MergedLog:
     """The logs of all jobs that have the given labels, merged by time. Only lines that start with `prefix` count."""
 
@@ -637,18 +647,21 @@ class MergedLog:
         # A timestamp in the future came from a wrong clock. Sort key 0 emits that line right after its job's previous
         # line.
         max_timestamp_s = clock.now_s() + 10
-        lines = heapq.merge(
-            *(reader.iterate() for reader in readers),
-            key=lambda line: line.timestamp if line.timestamp < max_timestamp_s else 0,
+        lines = iter(
+            heapq.merge(
+                *(reader.iterate() for reader in readers),
+                key=lambda line: line.timestamp if line.timestamp < max_timestamp_s else 0,
+            )
         )
-        tail: deque[LogLine] = deque(maxlen=self._line_count)
-        async for batch in _read_batches(lambda: list(islice(lines, _LINES_PER_BATCH))):
-            tail.extend(filter(self._matches, batch))
+        tail = LogTail(self._line_count or 0)
+        async for batch in _read_batches(lambda: _next_batch(lines)):
             if self._line_count is None:
-                yield list(tail)
-                tail.clear()
+                yield list(filter(self._matches, batch))
+                continue
+            for line in filter(self._matches, batch):
+                tail.append(line)
         remaining_lines = iter(tail)
-        async for batch in _read_batches(lambda: list(islice(remaining_lines, _LINES_PER_BATCH))):
+        async for batch in _read_batches(lambda: _next_batch(remaining_lines)):
             yield batch
 
     async def read(self, *, follow: bool = False) -> AsyncIterator[list[LogLine]]:

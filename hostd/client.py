@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import secrets
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import TYPE_CHECKING
 from urllib.parse import quote, urlencode
@@ -170,7 +170,7 @@ class HostClient:
         follow: bool = False,
         lines: int | None = None,
         prefix: str = "",
-    ) -> AsyncIterator[LogLine]:
+    ) -> AsyncGenerator[LogLine, None]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs.
 
         Lines that do not start with `prefix` are skipped, except by hostd 0.2.0.

@@ -10,8 +10,8 @@ import operator
 import posixpath
 import re
 import signal
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network
 from typing import Annotated, Literal, NamedTuple, NewType
 
@@ -785,6 +785,38 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
         if (excess := len(self.text) - SHORT_LINE_LENGTH_MAX) <= 0:
             return self
         return msgspec.structs.replace(self, text=f"{self.text[:-excess]} [{excess} more characters in `flynn log`]")
+
+
+LOG_TAIL_MAX_BYTES = 32 * MIB
+_LOG_LINE_OVERHEAD_BYTES = 512
+
+
+class LogTail:
+    """The last `line_count` lines of a log, or as many as fit into about `LOG_TAIL_MAX_BYTES` of memory."""
+
+    def __init__(self, line_count: int) -> None:
+        self._line_count = line_count
+        self._lines: deque[LogLine] = deque()
+        self._size_bytes = 0
+        self._has_dropped = False
+
+    def append(self, line: LogLine) -> None:
+        """Add the newest line. A warning of another tail is replaced by this one's."""
+        if not line.job_id:
+            self._has_dropped = True
+            return
+        self._lines.append(line)
+        self._size_bytes += len(line.text) + _LOG_LINE_OVERHEAD_BYTES
+        while len(self._lines) > self._line_count or self._size_bytes > LOG_TAIL_MAX_BYTES:
+            self._size_bytes -= len(self._lines.popleft().text) + _LOG_LINE_OVERHEAD_BYTES
+            self._has_dropped = True
+
+    def __iter__(self) -> Iterator[LogLine]:
+        """Yield the lines. If some did not fit, a warning without a job ID comes first."""
+        if self._has_dropped and 0 < len(self._lines) < self._line_count:
+            text = f"Warning: only the last {len(self._lines)} lines fit into memory. Omit the count to get all lines."
+            yield LogLine(job_id="", sequence=0, timestamp=self._lines[0].timestamp, stream=0, text=text)
+        yield from self._lines
 
 
 class LogSearch(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,24 +1,25 @@
 """Merge an app's logs from all hosts into one stream.
 
-Stored lines are sorted by time. Followed lines are delivered as they arrive, in order for each host. An unreachable
-host is omitted from the stored lines, and is retried while following.
+Stored lines are merged by time. Followed lines are delivered as they arrive, in order for each host. An unreachable
+host is omitted from the stored lines, and is retried while following. Memory does not depend on the size of a log.
 """
 
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
 import statistics
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 
 from controller.scheduler.hosts import HostTracker, TrackedHost
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from hostd.types import LogLine, LogSearch
+from hostd.types import LogLine, LogSearch, LogTail
 
 log = logging.getLogger(__name__)
-_QUEUED_LINES_MAX = 1000
+_QUEUED_LINES_MAX = 16  # A line can have 1 MiB.
 _HOST_TIMEOUT_S = 3.0
 _FUTURE_TOLERANCE_S = 10.0
 _HOST_POLL_INTERVAL_S = 2.0
@@ -30,45 +31,76 @@ def missing_node_warning(node: str) -> LogLine:
     return LogLine(job_id="", sequence=0, timestamp=clock.now_s(), stream=0, text=text)
 
 
-def merge(sources: Sequence[tuple[float, Sequence[LogLine]]]) -> list[LogLine]:
-    """Sort the lines of several hosts by time. Each source includes the current wall clock time of its host.
+async def merge(sources: Sequence[tuple[float, AsyncIterator[LogLine]]]) -> AsyncGenerator[LogLine, None]:
+    """Merge the sorted streams of several hosts, holding one line of each. A source includes its host's current time.
 
     Timestamps are adjusted to the median clock. A line that is in the future both with and without the adjustment was
-    written before its host's clock was changed. It is placed directly after the previous line of its job.
+    written before its host's clock was changed. It is placed directly after the previous line of its host.
     """
     now_s = statistics.median_low([time_s for time_s, _ in sources] or [0.0])
-    sortable_lines: list[tuple[float, LogLine]] = []
-    for time_s, lines in sources:
-        skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
-        latest_timestamps: dict[str, float] = {}
-        for line in lines:
+    heads: list[tuple[float, int, LogLine]] = []
+
+    async def advance(index: int) -> None:
+        time_s, lines = sources[index]
+        if line := await anext(lines, None):
+            skew_s = time_s - now_s if abs(time_s - now_s) > _HOST_TIMEOUT_S else 0.0
             candidates = (line.timestamp - skew_s, line.timestamp)
             timestamp = next((value for value in candidates if value <= now_s + _FUTURE_TOLERANCE_S), 0.0)
-            latest_timestamps[line.job_id] = max(timestamp, latest_timestamps.get(line.job_id, 0.0))
-            sortable_lines.append((latest_timestamps[line.job_id], line))
-    return [line for _, line in sorted(sortable_lines, key=lambda pair: pair[0])]
+            heapq.heappush(heads, (timestamp, index, line))
+
+    for index in range(len(sources)):
+        await advance(index)
+    while heads:
+        _, index, line = heapq.heappop(heads)
+        yield line
+        await advance(index)
 
 
-async def history(hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "") -> list[LogLine]:
-    """Return a warning for each missing node, then the last `lines` lines (all if `None`), oldest first.
+async def history(
+    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = ""
+) -> AsyncGenerator[LogLine, None]:
+    """Yield a warning for each missing node, then the last `lines` lines (all if `None`), oldest first.
 
-    `prefix` is that of `hostd.client.HostClient.logs`.
+    The warning for a node that fails midway comes last. `prefix` is that of `hostd.client.HostClient.logs`.
     """
     missing_nodes = hosts.down_nodes()
+    times_s: dict[str, float] = {}
+    tracked_hosts = list(hosts.by_id.values())
 
-    async def read(host: TrackedHost) -> tuple[float, list[LogLine]] | None:
+    @contextmanager
+    def noting_failure(host: TrackedHost) -> Iterator[None]:
         try:
-            # This also detects a dead host before its lease expires.
-            time_s = await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)
-            return time_s, [line async for line in host.client.logs(labels, lines=lines, prefix=prefix)]
+            yield
         except ServiceError as error:
             log.warning("failed to read the log from host %s: %s", host.id, error.message)
             missing_nodes.append(host.id)
-            return None
 
-    merged_lines = merge([source for source in await asyncio.gather(*map(read, list(hosts.by_id.values()))) if source])
-    tail = merged_lines if lines is None else merged_lines[len(merged_lines) - min(lines, len(merged_lines)) :]
-    return [*map(missing_node_warning, sorted(missing_nodes)), *tail]
+    async def read_clock(host: TrackedHost) -> None:
+        with noting_failure(host):  # This also detects a dead host before its lease expires.
+            times_s[host.id] = await host.client.time_s(timeout_s=_HOST_TIMEOUT_S)
+
+    async def read(host: TrackedHost) -> AsyncGenerator[LogLine, None]:
+        with noting_failure(host):
+            async with aclosing(host.client.logs(labels, lines=lines, prefix=prefix)) as stream:
+                async for line in stream:
+                    yield line
+
+    await asyncio.gather(*map(read_clock, tracked_hosts))
+    for node in sorted(missing_nodes):
+        yield missing_node_warning(node)
+    missing_nodes.clear()
+    sources = [(times_s[host.id], read(host)) for host in tracked_hosts if host.id in times_s]
+    tail = LogTail(lines or 0)
+    async with AsyncExitStack() as stack:
+        for _, source in sources:
+            stack.push_async_callback(source.aclose)
+        async for line in await stack.enter_async_context(aclosing(merge(sources))):
+            if lines is None:
+                yield line
+            else:
+                tail.append(line)
+    for line in (*tail, *map(missing_node_warning, missing_nodes)):
+        yield line
 
 
 async def search_page(hosts: HostTracker, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[list[LogLine]]:

@@ -194,8 +194,9 @@ class LogReader:
 
     def iterate(self) -> Iterator[LogLine]:
         """Yield all lines up to the current end of the log."""
-        while lines := self.read():
-            yield from lines
+        while blocks := self.blocks():
+            for block in blocks:
+                yield from self.lines_of(block)
 
     def lines_of(self, block: LineBlock) -> Iterator[LogLine]:
         """Split a block into lines."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 
 import msgspec
 import pytest
@@ -76,15 +77,13 @@ async def test_down_node_is_reported_and_drops_deleted_app_logs_after_rejoining(
             await async_wait_until("host two has removed the app's jobs", lambda: not other_host.jobs)
 
 
-def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
-    def lines(job_id: str, *times_s: float) -> list[LogLine]:
-        return [
-            LogLine(job_id=job_id, sequence=n, timestamp=time_s, stream=1, text=f"{job_id}{n}")
-            for n, time_s in enumerate(times_s)
-        ]
+async def test_log_lines_are_ordered_by_skew_corrected_time() -> None:
+    async def lines(job_id: str, *times_s: float) -> AsyncIterator[LogLine]:
+        for n, time_s in enumerate(times_s):
+            yield LogLine(job_id=job_id, sequence=n, timestamp=time_s, stream=1, text=f"{job_id}{n}")
 
     sources = [(1000.0, lines("a", 900, 990)), (1000.0, lines("b", 910, 99_000)), (5000.0, lines("c", 4950))]
-    assert [line.text for line in logs.merge(sources)] == ["a0", "b0", "b1", "c0", "a1"]
+    assert [line.text async for line in logs.merge(sources)] == ["a0", "b0", "b1", "c0", "a1"]
 
 
 @pytest.mark.parametrize("port", [1113, 1114, 1115, 4001, 55000])

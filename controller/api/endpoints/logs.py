@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 
 from starlette.responses import Response
 
@@ -54,14 +54,10 @@ async def open_log(
         async with logs.follow(hosts, labels, max_lines, prefix) as stream:
             yield stream
     else:
-        yield _iterate(await logs.history(hosts, labels, max_lines, prefix))
+        async with aclosing(logs.history(hosts, labels, max_lines, prefix)) as stream:
+            yield stream
 
 
 def _max_lines(request: ApiRequest[None]) -> int | None:
     line_count = request.http.query_int("lines", -1, low=-1, high=1_000_000)
     return None if line_count < 0 else line_count
-
-
-async def _iterate(lines: list[LogLine]) -> AsyncIterator[LogLine]:
-    for line in lines:
-        yield line

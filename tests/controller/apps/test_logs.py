@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
 from controller.apps import logs
 from controller.state.store import ControllerStore
+from hostd.types import MIB, LogLine, LogTail
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import report_jobs, tracking, web_job
 
@@ -22,7 +24,7 @@ async def test_node_that_leaves_and_returns_causes_one_warning_and_no_repeated_l
         async with other_host.register():
             await asyncio.sleep(1)
             for count, texts in ((0, []), (1, ["one"]), (3, ["two", "one"])):
-                assert [line.text for line in await logs.history(hosts, {}, count)] == texts
+                assert [line.text async for line in logs.history(hosts, {}, count)] == texts
             lines = await stack.enter_async_context(logs.follow(hosts, {}, None))
             assert {(await anext(lines)).text for _ in range(2)} == {"one", "two"}
         await asyncio.sleep(4)
@@ -30,3 +32,27 @@ async def test_node_that_leaves_and_returns_causes_one_warning_and_no_repeated_l
             await asyncio.sleep(1)
             other_host.write_log("two", "back")
             assert [(await anext(lines)).text for _ in range(2)] == [logs.missing_node_warning("two").text, "back"]
+
+
+async def test_merge_reads_only_one_line_ahead_of_each_host() -> None:
+    read_count = 0
+
+    async def source(first: int) -> AsyncIterator[LogLine]:
+        nonlocal read_count
+        for number in range(first, 100, 2):
+            read_count += 1
+            yield LogLine(job_id="a", sequence=number, timestamp=number, stream=1, text="")
+
+    seen = [(line.sequence, read_count) async for line in logs.merge([(100, source(1)), (100, source(0))])]
+    assert seen == [(number, min(100, number + 2)) for number in range(100)]
+
+
+def test_tail_that_does_not_fit_keeps_the_newest_lines_and_warns_once() -> None:
+    on_host, on_controller, text = LogTail(1000), LogTail(1000), "x" * MIB
+    for number in range(100):
+        on_host.append(LogLine(job_id="a", sequence=number, timestamp=number, stream=1, text=text))
+    for line in on_host:
+        on_controller.append(line)
+    warning, *lines = on_controller
+    assert "only the last 31 lines" in warning.text
+    assert [line.sequence for line in lines] == list(range(69, 100))

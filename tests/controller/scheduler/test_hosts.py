@@ -138,7 +138,7 @@ async def test_registered_host_that_never_answers_is_down(store: ControllerStore
             ("removed", ""),
         ]
         warnings = [missing_node_warning(id).text for id in ("old", "two")]
-        assert [line.text for line in await history(hosts, {}, None)] == warnings
+        assert [line.text async for line in history(hosts, {}, None)] == warnings
         assert hosts.singleton_delay_s() == 0
         host.jobs["unseen"] = web_job("unseen")
         await hosts.fence()
