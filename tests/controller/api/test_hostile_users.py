@@ -21,7 +21,7 @@ from discovery.store.state import TXN_OPS_MAX
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from tests.controller.api.access import connect
 from tests.controller.api.test_tenancy import APP, assert_refused
-from tests.controller.conftest import KEY
+from tests.controller.conftest import DOMAIN, KEY
 from tests.support.users import sign_in
 
 BODY = b'{"role": "admin"}'
@@ -188,3 +188,22 @@ async def test_token_that_was_given_instead_of_its_id_is_not_audited(controller:
         log = (await root.request("GET", "/audit")).decode()
     assert "revoke_token" in log
     assert key[-64:-32] not in log
+
+
+async def test_only_a_cluster_admin_routes_the_names_of_the_cluster(
+    controller: ControllerDaemon, own: dict[str, str]
+) -> None:
+    key, path = await sign_in(controller, "eve", RoleGrant(role="admin", team_id=own["team"])), "/apps/apricot/routes"
+    async with connect(controller, key) as http, connect(controller, KEY) as root:
+        for name in (
+            DOMAIN,
+            DOMAIN.upper() + ".",
+            "localhost",
+            "192.0.2.1",
+            "192.0.2.1.sslip.io",
+            "192-0-2-1.sslip.io",
+        ):
+            with pytest.raises(Forbidden, match="names the cluster itself"):
+                await http.request("POST", path, body={"domain": name})
+        await http.request("POST", path, body={"domain": f"unused.{DOMAIN}"})
+        await root.request("POST", path, body={"domain": DOMAIN})

@@ -21,8 +21,9 @@ from controller.types import (
     RouteChange,
     RouteUrl,
 )
+from discovery.wire.errors import Forbidden
 from hostd.client import NodeRecords
-from router.client import normalize_host
+from router.client import cluster_suffix, normalize_host
 from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
 from router.tables import SLEEP_STATES
 from router.types import CertificateRecord, Route, RouteStatus
@@ -92,6 +93,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     if new.domain:
         new = replace(new, domain=normalize_host(new.domain))
         await backend.provisioner.check_domain(app, new.domain)
+        await _check_operator_name(request, new.domain)
     record = None
     if new.certificate or new.private_key:
         record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
@@ -169,3 +171,12 @@ async def _record_event(store: ControllerStore, kind: str, route: Route) -> None
 def _redact(route: RouteT) -> RouteT:
     logins = tuple(replace(login, digest="") for login in route.basic_auth)
     return replace(route, private_key="", proxy_token="", basic_auth=logins)
+
+
+async def _check_operator_name(request: ApiRequest[NewRoute], name: str) -> None:
+    """Reserve the names that visitors take for the operator's: the cluster's domain, its aliases and IP addresses."""
+    if request.can(Permission.ROUTE_WRITE):
+        return
+    is_address = name.replace(".", "").isdecimal()  # A node may get any address later.
+    if is_address or cluster_suffix(f".{name}", await request.backend.provisioner.edge_settings()) == name:
+        raise Forbidden(f"{name} names the cluster itself", hint="ask a cluster admin to add this route")
