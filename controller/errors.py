@@ -187,6 +187,27 @@ class TooManyAttempts(Forbidden):
     http_status = 429
 
 
+class TooManyRequests(Forbidden):
+    """The caller has used its share of the API. The request had no effect."""
+
+    code = "too_many_requests"
+    http_status = 429
+    exit_code = 75
+    retry = True
+
+
+class BudgetExceeded(Conflict):
+    """A change would take an app above one of its fixed budgets."""
+
+    code = "budget_exceeded"
+
+
+class QuotaExceeded(Conflict):
+    """A change would exceed a team's quota or the maximum per job, which a cluster admin sets."""
+
+    code = "quota_exceeded"
+
+
 class RecentSigninRequired(Forbidden):
     code = "recent_signin_required"
 

@@ -41,17 +41,28 @@ from controller.api.endpoints.edge import (
 )
 from controller.api.endpoints.operations import alerts, deletion, metrics, nodes
 from controller.api.endpoints.operations import audit as audit_log
+from controller.api.fairness import RequestFlow
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.api.targets import resolve_target
-from controller.audit.draft import AuditDraft
 from controller.auth.authenticator import Authenticator
 from controller.auth.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
 from controller.auth.signin.throttle import network_of
-from controller.model.auth import Principal, PrincipalKind
-from discovery.wire.http.server import Application, Endpoint, RequestContext, decode_body, openapi, routes_of
+from controller.model.auth import PrincipalKind
+from discovery.wire.http.server import (
+    Application,
+    Endpoint,
+    RequestContext,
+    decode_request,
+    json_response,
+    openapi,
+    read_body,
+    routes_of,
+)
 from discovery.wire.version import VERSION
 
 PUBLIC_BODY_MAX_BYTES = 64 * 1024
+BODY_MAX_BYTES = 1024 * 1024
+"""No larger value fits into the store."""
 
 _meta_endpoints = EndpointGroup()
 
@@ -123,47 +134,85 @@ async def _dispatch(
     """Authorize a request, call its handler, and record the outcome in the audit log."""
     audit = auditing.new_draft(endpoint, http, backend.dashboard_keys)
     async with audit.recorded(backend.audit):
-        request = await _authorize(backend, authenticator, endpoint, http, audit)
-        handler = partial(auditing.call_handler, endpoint)
-        if endpoint.kind != "json" and request.principal.token_id:
-            return await revocation.call_while_allowed(handler, endpoint.permission, request)
-        return await handler(request)
+        is_public = endpoint.permission is Permission.PUBLIC
+        principal = ANONYMOUS if is_public else await authenticator.authenticate(http.raw.headers)
+        audit.actor, audit.credential = principal.name.partition("/")[0], principal.token_id
+        request = ApiRequest(principal=principal, target=None, body=None, http=http, backend=backend, audit=audit)
+        # Cluster admins and git-receive have no share, so that they can always act. Sign-in has its own limits.
+        if principal.token_id and not has_role(principal, ROOT_GRANT):
+            with backend.flows.open(principal.user_id or principal.token_id) as flow:
+                return await _serve_in_flow(flow, authenticator, endpoint, request)
+        raw_body = b""
+        if endpoint.body_type:
+            await _check_target(endpoint, request)
+            raw_body = await _read_body(request)
+        return await _call(endpoint, await _authorize(authenticator, endpoint, request, raw_body))
+
+
+async def _serve_in_flow(
+    flow: RequestFlow, authenticator: Authenticator, endpoint: ApiEndpoint, request: ApiRequest[Any]
+) -> object:
+    """Serve a request within its caller's share. It holds no seat while its body arrives, or while it streams."""
+    raw_body = b""
+    if endpoint.body_type:
+        headers = request.http.raw.headers
+        async with flow.seat():
+            size_bytes = BODY_MAX_BYTES if "transfer-encoding" in headers else int(headers.get("content-length", 0))
+            prepaid_bytes = min(size_bytes, BODY_MAX_BYTES)
+            flow.charge_body(prepaid_bytes)
+            await _check_target(endpoint, request)
+        raw_body = await _read_body(request)
+        flow.charge_body(len(raw_body) - prepaid_bytes)
+    async with flow.seat():
+        request = await _authorize(authenticator, endpoint, request, raw_body)
+        if endpoint.kind == "json":
+            response = await _call(endpoint, request)
+            if response is not None and not isinstance(response, Response):
+                response = json_response(response)
+                flow.charge_message(len(response.body))
+            return response
+    return await _call(endpoint, replace(request, http=replace(request.http, send=flow.paced(request.http.send))))
+
+
+async def _call(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
+    handler = partial(auditing.call_handler, endpoint)
+    if endpoint.kind != "json" and request.principal.token_id:
+        return await revocation.call_while_allowed(handler, endpoint.permission, request)
+    return await handler(request)
+
+
+async def _check_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> ApiRequest[Any]:
+    """Check the permission on the object in the path, which needs no body. Return the request with that target."""
+    request = replace(request, target=await resolve_target(endpoint, request))
+    check_permission(request.principal, endpoint.permission, request.target)
+    return request
 
 
 async def _authorize(
-    backend: ApiBackend, authenticator: Authenticator, endpoint: ApiEndpoint, http: RequestContext, audit: AuditDraft
+    authenticator: Authenticator, endpoint: ApiEndpoint, request: ApiRequest[Any], raw_body: bytes
 ) -> ApiRequest[Any]:
-    """Authenticate, decode and authorize a request."""
-    # Authenticate first, so that an unauthenticated client cannot make the controller read a body or look up an app.
-    is_public = endpoint.permission is Permission.PUBLIC
-    principal = ANONYMOUS if is_public else await authenticator.authenticate(http.raw.headers)
-    audit.actor, audit.credential = principal.name.partition("/")[0], principal.token_id
-    body = None
+    """Authorize and decode a request. Earlier checks are repeated, because a client can delay it past a revocation."""
+    if request.principal.token_id:
+        request = replace(request, principal=await authenticator.authenticate(request.http.raw.headers))
+    request = await _check_target(endpoint, request)
     if endpoint.body_type:
-        body = await _read_body(backend, http, endpoint.body_type, principal, audit)
-        if principal.token_id:  # The client can delay its body until after a revocation.
-            principal = await authenticator.authenticate(http.raw.headers)
-    if not is_public:  # A user may have typed a password into any field.
-        audit.describe_body(body)
-    request = ApiRequest(principal=principal, target=None, body=body, http=http, backend=backend, audit=audit)
-    request = replace(request, target=await resolve_target(endpoint, request))
-
-    check_permission(principal, endpoint.permission, request.target)
-    if principal.kind is PrincipalKind.PUSH_KEY:
+        request = replace(request, body=decode_request(raw_body, endpoint.body_type))
+    if request.principal is not ANONYMOUS:  # A user may have typed a password into any field.
+        request.audit.describe_body(request.body)
+    if request.principal.kind is PrincipalKind.PUSH_KEY:
         await push_access.check_request(endpoint.permission, request)
-    elif not has_role(principal, ROOT_GRANT):
+    elif not has_role(request.principal, ROOT_GRANT):
         await tenancy.check_request(endpoint.permission, request)
     return request
 
 
-async def _read_body(
-    backend: ApiBackend, http: RequestContext, into: type[msgspec.Struct], principal: Principal, audit: AuditDraft
-) -> msgspec.Struct:
-    if principal is ANONYMOUS:
-        with backend.unfinished_bodies.count(f"network {network_of(audit.address)}"):
-            return await decode_body(http.raw, into, PUBLIC_BODY_MAX_BYTES)
-    with backend.unfinished_bodies.count(audit.actor) if principal.token_id else nullcontext():
-        return await decode_body(http.raw, into)
+async def _read_body(request: ApiRequest[Any]) -> bytes:
+    unfinished = request.backend.unfinished_bodies
+    if request.principal is ANONYMOUS:
+        with unfinished.count(f"network {network_of(request.client_address)}"):
+            return await read_body(request.http.raw, PUBLIC_BODY_MAX_BYTES)
+    with unfinished.count(request.audit.actor) if request.principal.token_id else nullcontext():
+        return await read_body(request.http.raw, BODY_MAX_BYTES)
 
 
 @cache  # Generating the document takes tens of milliseconds, and unauthenticated clients can request it.

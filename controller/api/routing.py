@@ -21,6 +21,7 @@ from starlette.responses import Response
 
 from controller.alerts.channels import AlertChannels
 from controller.api.changes import ChangeFeed
+from controller.api.fairness import RequestFlows
 from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
@@ -92,6 +93,7 @@ class ApiBackend:
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
         self.signin = SigninService(store, self.directory)
+        self.flows = RequestFlows()
         self.unfinished_bodies = UnfinishedBodies()
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)

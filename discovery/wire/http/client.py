@@ -12,8 +12,9 @@ import copy
 import socket
 import ssl
 import string
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 from urllib.parse import quote, urlencode, urlsplit
 
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from discovery.wire.attach.websocket import ClientWebSocket
 
 T = TypeVar("T")
+exchange_observer: ContextVar[Callable[[int], None] | None] = ContextVar("exchange_observer", default=None)
+"""Gets the bytes of each request and response of the current task, so that a server can account for its own calls."""
 LINE_MAX_BYTES = 8 * 1024 * 1024
 IDLE_TIMEOUT_S = 15.0
 """How long an idle connection may be reused. This is shorter than the servers' keep-alive timeout."""
@@ -273,7 +276,10 @@ class HttpClient:
         """
         try:
             async with asyncio.timeout(timeout_s), self._send(method, path, data, query, headers) as response:
-                return response.status, await response.read()
+                body = await response.read()
+                if observe := exchange_observer.get():
+                    observe(len(body) + (len(data) if isinstance(data, bytes) else 0))
+                return response.status, body
         except TimeoutError as error:
             raise DeadlineExceeded(f"{method} {self.address}{path}: no response within {timeout_s:g} s") from error
         except _CONNECTION_ERRORS as error:
