@@ -8,6 +8,7 @@ from typing import Any
 from urllib.parse import quote
 
 import click
+import msgspec
 from msgspec import UNSET, UnsetType
 
 from controller import types
@@ -29,7 +30,8 @@ from controller.types import (
 )
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, CommandFailed
-from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.errors import Invalid, NotFound, Unavailable
+from discovery.wire.fields import refuse_unknown_fields
 
 STREAM_READ_TIMEOUT_S = 20.0
 """The idle time after which an event stream is reopened. A healthy controller sends a keepalive every 15 s."""
@@ -85,7 +87,29 @@ def create_release(session: Session, new: NewRelease) -> Release:
             "a deployment of this app is in progress",
             hint="check it with `flynn deployment`, and try again when it has finished",
         )
+    _check_process_settings_are_known(session)
     return session.request("POST", session.app_path("releases"), Release, new)
+
+
+def _check_process_settings_are_known(session: Session) -> None:
+    """Raise `CommandFailed` if a copy of the current release would lose settings that a newer version added."""
+    release_id = session.request("GET", session.app_path(), App).release_id
+    if not release_id:
+        return
+    try:
+        document = session.request(
+            "GET", session.app_path("releases", release_id), dict[str, Any], query=WITHOUT_SECRETS
+        )
+    except NotFound:
+        return
+    release = msgspec.convert(document, Release)
+    try:
+        refuse_unknown_fields(document.get("processes"), release.processes)
+    except msgspec.ValidationError as error:
+        raise CommandFailed(
+            f"v{release.number} has a process setting that this version of flynn would remove: {error}",
+            "update flynn to the cluster's version",
+        ) from None
 
 
 def apply_release(session: Session, current: Release | None, new: NewRelease) -> None:

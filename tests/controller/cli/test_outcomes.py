@@ -708,3 +708,15 @@ def test_only_an_idempotent_request_is_repeated_and_never_after_a_timeout(
     ):
         controller.script(f"{method} /nodes/a/drain", error, None)
         assert (flynn("node", command, "a").code == 0) == succeeds
+
+
+def test_release_with_a_newer_setting_is_shown_but_not_copied(
+    flynn: FlynnRunner, controller: ScriptedController
+) -> None:
+    release = {"id": "r", "app_id": "shop", "number": 1, "created_at": 0, "artifact_ids": [], "env": {"A": "1"}}
+    controller.script("GET /apps/shop", App(id="shop", name="shop", release_id="r"))
+    controller.script("GET /apps/shop/releases/r", release | {"processes": {"web": {"args": ["a"], "newer": 1}}})
+    controller.script("POST /apps/shop/releases")
+    assert flynn.ok("-a", "shop", "env", "get", "A") == "1\n"
+    assert "update flynn" in flynn("-a", "shop", "env", "set", "A=2").err
+    assert controller.changes() == []
