@@ -46,6 +46,7 @@ from controller.types import REPOSITORY_KEY_PREFIX
 from discovery.types import KeyValue
 from discovery.wire.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
+from hostd import cluster_version
 from hostd.client import NodeRecords
 from hostd.types import (
     LOG_DRAINS_PREFIX,
@@ -246,6 +247,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         _print_omitted_resources(decode_inventory((item.key, item.value) for item in items))
         if names := [deleted.app.name for deleted in await ControllerStore(clients.store).trashed_apps()]:
             click.echo(f"Deleted apps are not included: {', '.join(names)}.", err=True)
+        version = await cluster_version.current(clients.store)
         await archive.add("store", _encode_lines(records))
         await _save_databases(clients, inventory, archive)
         await _save_volumes(clients, records, archive)
@@ -258,7 +260,7 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
                 saved_digests.add(digest)
         for condition in find_missing({record.key: record.value for record in records}, saved_digests):
             archive.add_missing(f"{condition.message}. {condition.hint}")
-    return archive.finish(has_databases=bool(inventory.resources))
+    return archive.finish(has_databases=bool(inventory.resources), cluster_version=version)
 
 
 def _save_to_file(run_dir: Path, path: Path, recipients: Sequence[str]) -> BackupIndex:

@@ -86,6 +86,7 @@ def test_backup_keeps_active_databases_without_members_or_repositories() -> None
 
 
 def test_only_backups_with_databases_need_the_new_format() -> None:
+    assert archive.BackupWriter(io.BytesIO()).finish(cluster_version=2).format == 4
     formats = [archive.BackupWriter(io.BytesIO()).finish(has_databases=flag).format for flag in (False, True)]
     assert formats == [2, 3]
 
