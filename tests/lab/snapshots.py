@@ -94,7 +94,7 @@ def _install_three_nodes(lab: Lab) -> None:
     # This does not start from the snapshot of one node, because a restarted blob store delays replication for minutes.
     _install_with_hello(lab)
     first_node, other_nodes = lab["a"], [lab.add_node(), lab.add_node()]
-    _wait_for_platform(lab)
+    wait_for_platform(lab)
     _wait_for_hello(lab)
     wait_until("the blobs are replicated", lambda: blobs_on(first_node) <= set().union(*map(blobs_on, other_nodes)))
 
@@ -113,7 +113,7 @@ def _start(lab: Lab, name: str, install: Callable[[Lab], object]) -> list[Machin
             copy_disk(machine_dir, lab.machine(machine_dir.name).directory)
     for machine in lab.machines():
         machine.power_on()
-    _wait_for_platform(lab)
+    wait_for_platform(lab)
     return lab.machines()
 
 
@@ -152,7 +152,7 @@ def _instance_nodes(lab: Lab, app: str, service: str) -> list[str]:
     return sorted(instance.meta["host_id"] for instance in instances)
 
 
-def _wait_for_platform(lab: Lab) -> None:
+def wait_for_platform(lab: Lab) -> None:
     names = [machine.name for machine in lab.machines()]
 
     def is_ready() -> bool:

@@ -159,7 +159,6 @@ def test_version_that_hangs_is_rolled_back(cluster: Sequence[Machine], path: str
     assert elapsed_s < FAILURE_TIMEOUT_S
 
 
-@pytest.mark.cluster
 def test_update_replaces_every_component_and_no_request_fails(cluster: Sequence[Machine]) -> None:
     first_node = cluster[0]
     old_version = versions(first_node)[0]

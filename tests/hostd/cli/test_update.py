@@ -303,3 +303,20 @@ async def test_update_command_checks_the_installation_and_its_arguments(stand_in
         ("b", "'b' not found"),
     ):
         assert message in (await stand_in.hostd(f"update {arguments}")).stderr
+
+
+async def test_rollout_whose_completion_may_have_been_stored_is_not_rolled_back(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stand_in.install(running=NEW, boot=OLD)
+    stand_in.end_updates_with("updated")
+    deployed_versions = []
+
+    async def deploy_and_lose_quorum(_: ClusterUpdate, version_id: str) -> None:
+        deployed_versions.append(version_id)
+        stand_in.set_quorum(False)
+
+    monkeypatch.setattr(ClusterUpdate, "_deploy_platform", deploy_and_lose_quorum)
+    with pytest.raises(Internal, match="cannot write to the store"):
+        await ClusterUpdate(stand_in.config, stand_in.store).update_local_node(NEW)
+    assert (deployed_versions, stand_in.api.requests) == ([NEW], [])

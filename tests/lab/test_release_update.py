@@ -1,0 +1,152 @@
+"""Three nodes that run release 0.3.0 with apps, teams, PostgreSQL and cron are updated to this code under traffic."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from discovery.wire import clock
+from discovery.wire.version import MAX_CLUSTER_VERSION
+from hostd.types import Job
+from tests.lab import database_failover as failover
+from tests.lab.database_sessions import InsertWorkload
+from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_for_platform
+from tests.lab.test_database_update import member_releases
+from tests.lab.test_doctor import expect_healthy
+from tests.lab.test_team_isolation import PROBE, move, results
+from tests.lab.test_update import app_jobs, assert_app_unaffected, assert_cluster_runs, versions
+from tests.support.waiting import wait_until
+from vagrant.lab.cluster import Lab
+from vagrant.lab.databases import member_jobs
+from vagrant.lab.machine import Machine
+from vagrant.lab.releases import export_release
+from vagrant.lab.sandbox import ROOT
+
+pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+RELEASE_DIR = "/root/release"
+INSTALL_TIMEOUT_S = 1800
+PUSH_SCRIPT = """
+export EMAIL=me@lab.test
+echo Updated >index.html
+git commit -q -a -m Update
+git push flynn main
+"""
+
+
+@pytest.fixture(scope="module")
+def workload(lab: Lab) -> Iterator[InsertWorkload]:
+    """Install the release with its own code, and write to its database constantly."""
+    node = lab.add()
+    export_release("0.3.0", node.root / RELEASE_DIR.removeprefix("/"))
+    make_up(node, RELEASE_DIR)
+    for _ in range(2):
+        lab.add_node()  # The join command installs the cluster's version.
+    wait_for_platform(lab)
+    create_apps(node)
+    workload = failover.create_workload(lab)
+    try:
+        workload.start()
+        failover.wait_until_rejoined(workload)
+        wait_until("hello runs on every node", lambda: sorted(app_jobs(node).values()) == [*"abc"], 120)
+        wait_until("every node serves hello", lambda: all(map(is_serving, lab.machines())), 120)
+        yield workload
+    finally:
+        workload.stop.set()
+        for machine in lab.machines():
+            print(machine.name, machine.try_run("sh", "-c", "tail -n 40 /var/lib/hostd/*.log").text)
+
+
+def make_up(node: Machine, checkout_dir: str) -> None:
+    print(node.run("make", "up", cwd=checkout_dir, timeout_s=INSTALL_TIMEOUT_S))
+
+
+def create_apps(node: Machine) -> None:
+    node.run("bash", "-c", DEPLOY_HELLO_SCRIPT)
+    node.run("flynn", "create", "-r", "", "rival")
+    for app, team in (("hello", "red"), ("rival", "blue")):
+        node.run("flynn", "team", "create", team)
+        move(node, app, team)
+    node.run("flynn", "-a", "hello", "scale", "web=3")
+    node.run("flynn", "-a", "rival", "deploy", cwd="/root/hello")
+    node.run("flynn", "-a", "rival", "cron", "add", "tick", "* * * * *", "true")
+
+
+def state_formats(lab: Lab) -> set[int]:
+    return {int(machine.run("cat", "/var/lib/hostd/format")) for machine in lab.machines()}
+
+
+def assert_teams_are_isolated(lab: Lab, appliance: str) -> None:
+    def probe(app: str, jobs: list[Job]) -> set[str]:
+        return results(lab["a"], app, "exec", "web", "--", *PROBE, *(f"{job.host_ip}/{job.ports[0]}" for job in jobs))
+
+    web_jobs = [job for machine in lab.machines() for job in up_jobs(machine, "hello")]
+    members = [job for machine in lab.machines() for job in member_jobs(machine, appliance)]
+    assert probe("hello", web_jobs) == {"open"}
+    assert probe("rival", web_jobs + members) == {"closed"}
+
+
+def has_cron_run_since(node: Machine, since: float) -> bool:
+    runs = json.loads(node.run("flynn", "-a", "rival", "cron", "history", "tick", "--json"))
+    return any(run["state"] == "done" and run["due_at"] > since for run in runs)
+
+
+def assert_downgrade_is_refused(lab: Lab, old_version: str) -> None:
+    node = lab["a"]
+    new_version, store_pid = versions(node)[0], node.run("pgrep", "-f", "discovery[.]daemon")
+    for command, reason in (
+        (("make", "up"), f"has state format {MAX_CLUSTER_VERSION}"),  # from the old code
+        (("hostd", "update", "--local", old_version), "the downgrade is not safe"),  # from the new code
+    ):
+        result = node.try_run(*command, cwd=RELEASE_DIR)
+        assert result.status != 0, result.text
+        assert reason in result.err
+    assert node.run("pgrep", "-f", "discovery[.]daemon") == store_pid
+    assert_cluster_runs(lab.machines(), new_version)
+
+
+def test_node_returns_to_the_release_while_the_update_is_incomplete(lab: Lab, workload: InsertWorkload) -> None:
+    node = lab["a"]
+    old_version = versions(node)[0]
+    with assert_app_unaffected(lab.machines()):
+        make_up(node, str(ROOT))
+        assert old_version not in versions(node)
+        failover.wait_until_rejoined(workload)
+        make_up(node, RELEASE_DIR)
+    assert_cluster_runs(lab.machines(), old_version)
+    failover.wait_until_rejoined(workload)
+
+
+@pytest.mark.cluster
+def test_update_from_the_release_fails_no_request_and_loses_no_data(lab: Lab, workload: InsertWorkload) -> None:
+    node, old_releases = lab["a"], member_releases(workload)
+    old_version = versions(node)[0]
+    assert_cluster_runs(lab.machines(), old_version)
+    with assert_app_unaffected(lab.machines()):
+        make_up(node, str(ROOT))
+        new_version = versions(node)[0]
+        assert new_version != old_version
+        assert_teams_are_isolated(lab, workload.appliance)
+        assert state_formats(lab) == {1}, "the update can no longer roll back"
+
+        output = node.run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
+        print(output)
+        updated_at = clock.now_s()
+        assert f"The cluster runs version {new_version}." in output
+        assert_cluster_runs(lab.machines(), new_version)
+
+        announcement = f"The cluster version is {MAX_CLUSTER_VERSION}."
+        wait_until("the cluster version rises", lambda: announcement in node.run("hostd", "update"), 600)
+        assert not member_releases(workload) & old_releases, "the cluster version did not wait for the databases"
+        assert state_formats(lab) == {MAX_CLUSTER_VERSION}
+        assert_downgrade_is_refused(lab, old_version)
+        failover.wait_until_rejoined(workload)
+        assert_teams_are_isolated(lab, workload.appliance)
+    failover.check_history(workload)
+    node.run("bash", "-ec", PUSH_SCRIPT, cwd="/root/hello")
+    get_page = ("curl", "-s", "-H", "Host: hello.flynn.test", "http://127.0.0.1")
+    wait_until("the push is served", lambda: all(machine.run(*get_page) == "Updated\n" for machine in lab.machines()))
+    wait_until("the new controller runs the schedule", lambda: has_cron_run_since(node, updated_at), 150)
+    expect_healthy(lab)
