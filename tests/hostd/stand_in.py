@@ -26,7 +26,7 @@ from discovery.wire.tls.certificates import CLIENT_AUTH, SERVER_AUTH, create_sel
 from hostd.cli.main import main
 from hostd.client import NodeRecords
 from hostd.config import HostdConfig, load, with_host_ip
-from hostd.node import ca, rotation, self_update, tls_listener
+from hostd.node import ca, rotation, self_update, state_format, tls_listener
 from hostd.node.cluster import join
 from hostd.node.identity import ensure_key, node_uuid
 from hostd.types import (
@@ -132,6 +132,7 @@ class StandInNode:
         config = self.config
         for directory in (config.state_dir, config.discovery_socket.parent, config.api_socket.parent / "nodes"):
             directory.mkdir(parents=True)
+        state_format.initialize(config.state_dir)
         member = MemoryMember([])
         daemon = Daemon.from_member(cast(Member, member))
         member.on_leader.notify(member.status())

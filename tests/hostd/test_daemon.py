@@ -36,7 +36,7 @@ from hostd.runtime.launch import Launcher
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import SpawnerListing
-from hostd.tables import UPDATE_VERSION
+from hostd.tables import CLUSTER_VERSION, UPDATE_VERSION
 from hostd.types import HOST_SERVICE, MIB, NODE_SERIES, ROUTED_PORTS_PREFIX, JobSpec, LayerRef, Node
 from rootfs.oci.importer import import_images
 from tests.hostd.stand_in import OLD, StandInNode, create_identity, make_job
@@ -185,6 +185,7 @@ async def test_daemon_follows_its_cluster_and_publishes_its_conditions(
     host = (await start_daemon(stand_in, context, monkeypatch)).host
     assert [node.uuid for node in await stand_in.records.list()] == [local_node.uuid]
     assert await store.get(UPDATE_VERSION.key())
+    await async_wait_until("a new cluster gets a cluster version", lambda: CLUSTER_VERSION.get(store))
 
     await stand_in.records.add(Node(id="b", uuid="uuid-b", address="127.0.0.2"))
     stand_in.start(PeerProber("b", ("127.0.0.2", api_port), "other", lambda: {"a": local_node}).run(Conditions("b")))

@@ -26,6 +26,7 @@ VALIDATED_FIELDS = {
     "certificate": "-----BEGIN CERTIFICATE-----\nAA\n-----END CERTIFICATE-----\n",
     "mesh_key": "A" * 43 + "=",
     "secret": "0" * 32,
+    "token": "0" * 32,
     "uuid": "0" * 32,
 }
 
@@ -37,7 +38,7 @@ def wire_types(root: Path) -> dict[str, type[msgspec.Struct]]:
         module = importlib.import_module(".".join(path.relative_to(root).with_suffix("").parts))
         assert path.samefile(str(module.__file__)), f"{module} is from another source tree"
         for value in vars(module).values():
-            if isinstance(value, type) and issubclass(value, msgspec.Struct) and value is not msgspec.Struct:
+            if isinstance(value, type) and issubclass(value, msgspec.Struct) and value.__module__ == module.__name__:
                 types[value.__name__] = value
     return types
 

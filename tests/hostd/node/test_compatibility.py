@@ -50,7 +50,6 @@ class ReporterRig:
 
 @pytest.fixture
 async def rig(stand_in: StandInNode) -> ReporterRig:
-    state_format.initialize(stand_in.config.state_dir)
     stand_in.install(running=NEW, boot=NEW)
     await stand_in.records.add(Node(id="a", uuid=node_uuid(stand_in.config), address="192.0.2.1"))
     await UPDATE_VERSION.put(stand_in.store, "", NEW)
