@@ -224,10 +224,10 @@ class ControllerDaemon:
         supervisor.start("acme", lambda: manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)))
 
     def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
-        supervisor.start("network", NetworkPolicyPublisher(self.store, self.desired, self.hosts).run)
         supervisor.start("cron", Cron(self.store, self.desired, self.hosts, self.jobs).run)
-        supervisor.start("resources", ResourceManager(self.store, self.desired, self.hosts, self.jobs).run)
-        supervisor.start("backups", VolumeBackupManager(self.store, self.desired, self.hosts).run)
+        ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs).start(supervisor)
+        NetworkPolicyPublisher(self.store, informers, self.desired, self.hosts).start(supervisor)
+        VolumeBackupManager(self.store, informers, self.desired, self.hosts).start(supervisor)
 
     def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:
         monitor = ProblemMonitor(self.store, self.desired, self.hosts, self._settings.controller_id)

@@ -17,6 +17,7 @@ from controller.model.resources import (
     Appliance,
     ApplianceConfig,
     BackupHistory,
+    Database,
     DatabaseStatus,
     ImageStatus,
     MemberReport,
@@ -202,6 +203,27 @@ DATABASE_STATUSES = CATALOG.add(
         owner=Owner.APPLIANCE,
         backup=OMIT,
         name_pattern=r"[^/]+/databases",
+        is_derived=True,
+    )
+)
+"""The statuses of the databases that the appliance's configuration lists. The others use the next two tables."""
+DATABASE_CONFIGS = CATALOG.add(
+    Table(
+        "/appliances/",
+        Database,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/database_configs/[^/]+",
+        is_derived=True,
+    )
+)
+DATABASE_REPORTS = CATALOG.add(
+    Table(
+        "/appliances/",
+        DatabaseStatus,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/database_reports/[^/]+",
         is_derived=True,
     )
 )

@@ -19,11 +19,11 @@ from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
+from hostd.tables import ALL_REDUNDANT_VOLUMES, REDUNDANT_VOLUMES
 from hostd.types import (
     API_VERSION,
     APP_VOLUMES_PREFIX,
     NODES_PREFIX,
-    REDUNDANT_VOLUMES_KEY,
     ROSTER_KEY,
     ClusterRecord,
     ClusterReport,
@@ -421,8 +421,10 @@ class NodeRecords:
 
     async def volumes(self, id: str) -> Sequence[VolumeRecord]:
         """Return the app volumes whose data is on a node, whether it is up or not, except those of standbys."""
-        item = await self._store.get(REDUNDANT_VOLUMES_KEY)
-        redundant_ids = msgspec.json.decode(item.value, type=set[str]) if item else set()
+        items = (await self._store.range(ALL_REDUNDANT_VOLUMES.key())).items
+        combined = ALL_REDUNDANT_VOLUMES.decode_all(items)
+        lists = combined if combined.readable or combined.unreadable else REDUNDANT_VOLUMES.decode_all(items)
+        redundant_ids = {volume_id for ids in lists.readable.values() for volume_id in ids}
         return [
             volume
             for volume in await self.all_volumes()

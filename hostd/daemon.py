@@ -22,7 +22,7 @@ from zlib import crc32
 
 import msgspec
 
-from discovery.client import Services
+from discovery.client import Services, Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Instance
@@ -137,7 +137,7 @@ class HostDaemon:
             group.create_task(context.peer_prober.run(context.conditions))
         if context.discovery is not None:
             group.create_task(context.discovery.run())
-            group.create_task(context.network.isolation.follow(context.network.install_isolation))
+            group.create_task(self._follow_network_policy())
             group.create_task(self.host.log_drains.run())
             group.create_task(context.checks.watch_store(lambda: context.registry.last_error))
         if isinstance(context.launcher.grants, StoreGrants):
@@ -159,6 +159,12 @@ class HostDaemon:
             VersionReporter(context.config, store, context.storage.layers, self._active_specs).start(
                 supervisor, informers
             )
+            await asyncio.Event().wait()
+
+    async def _follow_network_policy(self) -> None:
+        network = self._context.network
+        async with Store(f"unix://{self._context.config.discovery_socket}") as store, supervise() as supervisor:
+            network.isolation.start(supervisor, Informers(store, supervisor), network.install_isolation)
             await asyncio.Event().wait()
 
     def _active_specs(self) -> list[JobSpec]:

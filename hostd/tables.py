@@ -5,6 +5,7 @@ from __future__ import annotations
 import discovery.tables
 from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
 from hostd.types import (
+    AppNetwork,
     ClusterRecord,
     ClusterVersion,
     Condition,
@@ -38,6 +39,10 @@ ROUTED_UDP_PORTS = CATALOG.add(
 NETWORK_POLICY = CATALOG.add(
     Table("/discoverd/network_policy", NetworkPolicy, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
+APP_NETWORKS = CATALOG.add(
+    Table("/discoverd/network_apps/", AppNetwork, owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""By app ID. A record outlives its app for as long as the app's fixed ports are reserved."""
 
 UPDATE_LOCK = CATALOG.add(Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True))
 """The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
@@ -66,9 +71,13 @@ VOLUMES = CATALOG.add(
 )
 """By `APP_ID.NAME`."""
 REDUNDANT_VOLUMES = CATALOG.add(
+    Table("/controller/redundant_volumes/", list[str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
+)
+"""By appliance name, the IDs of the volumes whose data is also on another member, which is the primary."""
+ALL_REDUNDANT_VOLUMES = CATALOG.add(
     Table("/controller/redundant_volumes", list[str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
-"""The IDs of database volumes whose data is also on another member, which is the primary."""
+"""The same IDs in the form of cluster version 1. It takes precedence while it exists."""
 APP_LOG_DRAINS = CATALOG.add(Table("/controller/log_drains/apps/", list[LogDrain], owner=Owner.APP, backup=INCLUDE))
 CLUSTER_LOG_DRAINS = CATALOG.add(
     Table("/controller/log_drains/cluster", list[LogDrain], owner=Owner.CLUSTER, backup=INCLUDE)

@@ -215,9 +215,28 @@ NETWORK_POLICY_KEY = "/discoverd/network_policy"
 """The key of the `NetworkPolicy`. The controller derives it from other records, so backups omit it."""
 PLATFORM_CLIENT = "platform"
 """The client in a `NetworkPolicy` that can reach every port."""
+BACKUP_CLIENT = "volume-backups"
+"""The client of the jobs that back up and restore volumes. They have the label `volume_backup`, and no app."""
 
 
-class NetworkPolicy(msgspec.Struct, frozen=True, kw_only=True):
+class AppNetwork(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One app's part of the `NetworkPolicy`.
+
+    Attributes:
+        clients: The clients that its jobs act as.
+        ports: Its own ports, which `admitted_clients` can reach.
+        fixed_ports: Its private ports outside `APP_PORTS`.
+        server_ports: The internal routes that it uses. They are open to the first of `clients`.
+    """
+
+    clients: tuple[str, ...] = ()
+    admitted_clients: tuple[str, ...] = ()
+    ports: tuple[tuple[int, int], ...] = ()
+    fixed_ports: tuple[int, ...] = ()
+    server_ports: tuple[int, ...] = ()
+
+
+class NetworkPolicy(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The ports of the cluster's nodes that each app can connect to. Port ranges are inclusive and do not overlap.
 
     Attributes:
@@ -225,12 +244,43 @@ class NetworkPolicy(msgspec.Struct, frozen=True, kw_only=True):
         fixed_ports: The private ports of apps outside `APP_PORTS`.
         clients: By app ID, the opaque names of the clients that the app acts as, such as its team and itself.
         open_ports: By client, the ports that it can reach over TCP and UDP.
+        has_app_records: The rules are in the `AppNetwork` records instead, as they are from cluster version 2 on.
     """
 
     is_enabled: bool = False
     fixed_ports: tuple[tuple[int, int], ...] = ()
     clients: dict[str, tuple[str, ...]] = {}
     open_ports: dict[str, tuple[tuple[int, int], ...]] = {}
+    has_app_records: bool = False
+
+    @staticmethod
+    def of_apps(apps: dict[str, AppNetwork]) -> NetworkPolicy:
+        """Combine the records of all apps, which are keyed by app ID."""
+        ports: dict[str, list[tuple[int, int]]] = {BACKUP_CLIENT: []}
+        for app in apps.values():
+            for client in app.admitted_clients:
+                ports.setdefault(client, []).extend(app.ports)
+            if app.clients:
+                ports.setdefault(app.clients[0], []).extend((port, port) for port in app.server_ports)
+        return NetworkPolicy(
+            is_enabled=True,
+            fixed_ports=_merged_ranges([(port, port) for app in apps.values() for port in app.fixed_ports]),
+            clients={id: tuple(name for name in app.clients if name in ports) for id, app in sorted(apps.items())},
+            open_ports={client: _merged_ranges(ranges) for client, ranges in sorted(ports.items())},
+        )
+
+
+def _merged_ranges(ranges: list[tuple[int, int]]) -> tuple[tuple[int, int], ...]:
+    """Merge port ranges. An invalid one is dropped, because the kernel would refuse the rules of all apps."""
+    merged: list[tuple[int, int]] = []
+    for first, last in sorted(ranges):
+        if not 0 < first <= last <= 65535:
+            continue
+        if merged and first <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(last, merged[-1][1]))
+        else:
+            merged.append((first, last))
+    return tuple(merged)
 
 
 LINKS_MAX = 200

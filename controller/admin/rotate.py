@@ -276,7 +276,7 @@ class KeyRotation:
     async def _print_summary(self) -> None:
         platform_app_ids = {(await self._bootstrapper.app(plan.name)).id for plan in _app_plans(self._manifest)}
         platform_app_ids |= {
-            appliance.id for appliance in (await InventoryStore(self._store).read()).appliances.values()
+            appliance.id for appliance in (await InventoryStore(self._store).read()).complete().appliances.values()
         }
         for jobs in await self._on_nodes(lambda host: host.jobs(active_only=True)):
             for job in jobs:

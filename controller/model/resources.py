@@ -14,6 +14,7 @@ from typing import Literal
 import msgspec
 
 from controller.types import BucketAccess
+from discovery.errors import RecordUnreadable
 from discovery.wire.limits import LineStr, NameStr
 from hostd.types import Arguments
 
@@ -157,6 +158,11 @@ class Appliance(msgspec.Struct, frozen=True, kw_only=True):
     waiting_reason: str = ""
     verification: Verification = Verification()
 
+    @property
+    def has_several_tenants(self) -> bool:
+        """Whether it can hold more than one resource."""
+        return self.is_shared or self.provider == BACKUP_PROVIDER
+
 
 class VolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduled backups of the volume `name` of an app. `repository` is assigned by the controller.
@@ -173,11 +179,32 @@ class VolumeBackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Inventory(msgspec.Struct, kw_only=True):
-    """A working copy of all records. Volume backup policies are keyed by `APP_ID.NAME`, the others by name."""
+    """A working copy of all records. Volume backup policies are keyed by `APP_ID.NAME`, the others by name.
+
+    A name that is missing from the first three tables is absent only if it is not listed as unreadable. A resource is
+    also unreadable if its appliance is. `routed_ports` has the port of each unreadable appliance that has a route.
+    """
 
     resources: dict[str, Resource] = {}
     appliances: dict[str, Appliance] = {}
     volume_policies: dict[str, VolumeBackupPolicy] = {}
+    unreadable_resources: dict[str, RecordUnreadable] = {}
+    unreadable_appliances: dict[str, RecordUnreadable] = {}
+    unreadable_policies: dict[str, RecordUnreadable] = {}
+    routed_ports: dict[str, int] = {}
+
+    def complete(self) -> Inventory:
+        """Return the inventory for a decision that needs all records. Raises `RecordUnreadable`."""
+        for errors in (self.unreadable_resources, self.unreadable_appliances, self.unreadable_policies):
+            for error in errors.values():
+                raise error.with_traceback(None)
+        return self
+
+    def resource(self, name: str) -> Resource | None:
+        """Return a resource, or `None` if it is absent. Raises `RecordUnreadable`."""
+        if name in self.unreadable_resources:
+            raise self.unreadable_resources[name].with_traceback(None)
+        return self.resources.get(name)
 
     def resources_in(self, appliance: Appliance) -> list[Resource]:
         """Return the resources of an appliance."""
@@ -214,7 +241,8 @@ class ApplianceConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     `members` maps member numbers to the IP addresses of their nodes. A primary in `leaving_members` switches over
     to another member. `needs_full_backup` is set while the last test restore has failed. `is_repository_retired` is set
-    for a restore from a repository that receives no more backups.
+    for a restore from a repository that receives no more backups. The stored `databases` of an appliance with several
+    tenants are empty from cluster version 2 on, because each has its own record.
     """
 
     id: str
@@ -288,6 +316,8 @@ class ApplianceStatus(msgspec.Struct, kw_only=True):
     members: dict[int, MemberReport] = {}
     databases: dict[str, DatabaseStatus] = {}
     history: BackupHistory = BackupHistory()
+    is_complete: bool = True
+    """False if the history or a member's report is unreadable."""
 
     @property
     def has_primary(self) -> bool:

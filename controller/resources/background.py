@@ -2,133 +2,146 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.jobs import AppJobs
 from controller.model.resources import (
     Appliance,
     ApplianceStatus,
+    BackupHistory,
     ImageStatus,
     Inventory,
     Resource,
-    StoredBackup,
     TaskRequest,
     Verification,
 )
 from controller.resources import planning
-from controller.resources.configs import appliance_config, repository_bucket
+from controller.resources.configs import repository_bucket, restore_config
 from controller.resources.images import ApplianceImages
-from controller.resources.inventory import InventoryStore, is_applied, resource_url
+from controller.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, is_applied, resource_url
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import current_history, is_verification_due, repository_for
 from controller.resources.tasks import TaskJobs
-from controller.scheduler.hosts import HostTracker, group_of
+from controller.scheduler.hosts import HostTracker
 from controller.state.store import ControllerStore
-from controller.types import BucketAccess
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
 from hostd.errors import ImageNotFound
 from hostd.types import MIB, Job
 
 log = logging.getLogger(__name__)
-RETRY_DELAY_S = 10.0
+CONCURRENT_COPIES_MAX = 256
+_BACKOFF = Backoff(min_s=2.0, max_s=15.0)
 BUILD_RETRY_DELAY_S = 60.0
 VERIFICATION_TIMEOUT_MIN_S, VERIFICATION_MIN_BYTES_PER_S = 3600.0, MIB
 """A test restore fails after this time, plus the time that its data takes at this rate. Loading SQL is slowest."""
-_VERIFICATION = "verification"
-"""The key of the running test restore. There is one at a time in the cluster, because each needs disk space."""
+
+
+def _is_serving(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
+    return status.has_primary and planning.should_run(inventory, appliance)
+
+
+def _needs_verification(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
+    is_loading = not appliance.is_shared and any(item.source for item in inventory.resources_in(appliance))
+    is_due = is_verification_due(appliance, current_history(appliance, status))
+    return is_due and not is_loading and _is_serving(inventory, appliance, status)
+
+
+def _needs_copy(resource: Resource, status: ApplianceStatus) -> bool:
+    is_pending = resource.source is not None and not resource.copy_error and resource.database.state == "active"
+    return is_pending and status.has_primary and is_applied(resource, status)
 
 
 class BackgroundWork:
-    """Start each task once. Its outcome is stored, so a new leader resumes the remaining tasks."""
+    """Each pass confirms in the store that its work is due, and stores the outcome. A new leader resumes the rest."""
 
-    def __init__(self, store: ControllerStore, hosts: HostTracker, jobs: AppJobs) -> None:
+    def __init__(self, store: ControllerStore, informers: Informers, hosts: HostTracker, jobs: AppJobs) -> None:
         self._store = store
+        self._informers = informers
         self._hosts = hosts
         self._inventory = InventoryStore(store.raw)
         self._images = ApplianceImages(store)
         self._task_jobs = TaskJobs(store, hosts, jobs)
-        self._running: set[str] = set()
         self._failed_build_count = 0
-        self._jobs_checked_s = clock.monotonic_s()
-        self._last_verification_s: dict[str, float] = {}
+        self._next_build_s: dict[str, float] = {}
+        self._started_s = clock.monotonic_s()
+        self._jobs_checked_s: dict[str, float] = {}
 
-    async def start_due_work(
-        self,
-        group: asyncio.TaskGroup,
-        inventory: Inventory,
-        statuses: Mapping[str, ApplianceStatus],
-        bucket: BucketAccess | None,
-    ) -> None:
-        """Start the work that the inventory requires and that is not running yet."""
-        work: dict[str, Callable[[], Awaitable[None]]] = {}
-        for image in await self._images_to_build(inventory):
-            work[f"build of {image}"] = partial(self._build, image)
-        # The last one gets the test restore, so one that cannot start does not keep the others waiting.
-        for appliance in sorted(inventory.appliances.values(), key=lambda a: -self._last_verification_s.get(a.id, 0)):
-            status = statuses.get(appliance.id, ApplianceStatus())
-            if not status.has_primary or not planning.should_run(inventory, appliance):
-                continue
-            is_loading = not appliance.is_shared and any(item.source for item in inventory.resources_in(appliance))
-            if not is_loading and is_verification_due(appliance, history := current_history(appliance, status)):
-                work[_VERIFICATION] = partial(self._verify, inventory, appliance, history.backups[-1], bucket)
-            for resource in inventory.resources_in(appliance):
-                is_pending = resource.source and not resource.copy_error and resource.database.state == "active"
-                if is_pending and is_applied(resource, status):
-                    work[f"copy to {resource.name}"] = partial(self._copy, inventory, resource, bucket)
-        for resource in inventory.resources.values():
-            if not resource.appliance and resource.database.state == "deleted":
-                work[f"deletion of {resource.name}"] = partial(self._delete_from_bucket, resource, bucket)
-        for key in work.keys() - self._running:
-            self._running.add(key)
-            group.create_task(self._run(key, work[key]), name=key)
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the queues. There is one test restore at a time in the cluster, because each needs disk space."""
+        self._builds = supervisor.queue("database images", self._build, backoff=_BACKOFF)
+        self._verifications = supervisor.queue("database test restores", self._verify, concurrency=1, backoff=_BACKOFF)
+        self._copies = supervisor.queue(
+            "database copies", self._copy_if_due, concurrency=CONCURRENT_COPIES_MAX, backoff=_BACKOFF
+        )
+        deletions = supervisor.queue("repository deletions", self._delete_from_bucket, backoff=_BACKOFF)
+        self._informers.of(tables.RESOURCES).subscribe(deletions.add)
+        self._informers.of(tables.APPLIANCE_IMAGES).subscribe(self._builds.add)
+        self._informers.of(tables.VOLUME_POLICIES).subscribe(lambda _: self._builds.add("restic"))
 
-    async def _run(self, key: str, work: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await work()
-        except Exception as error:
-            log.warning("%s failed, will retry: %s", key, error, exc_info=not isinstance(error, ServiceError))
-            await asyncio.sleep(RETRY_DELAY_S)
-        finally:
-            self._running.discard(key)
+    async def queue_due_work(self, inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> None:
+        """Queue the work that an appliance requires."""
+        if _needs_verification(inventory, appliance, status):
+            self._verifications.add(appliance.name)
+        for resource in inventory.resources_in(appliance):
+            if _needs_copy(resource, status):
+                self._copies.add(resource.name)
+        if image := server_provider(appliance.provider).image:
+            self._builds.add(image)
+            await self._forget_missing_image(appliance, image)
 
-    async def _images_to_build(self, inventory: Inventory) -> list[str]:
-        """Return the required images that are not built yet, need an update, or are missing from all nodes."""
-        images = {item.id: server_provider(item.provider).image for item in inventory.appliances.values()}
+    async def _forget_missing_image(self, appliance: Appliance, image: str) -> None:
+        """Have an image built again if it is missing from all nodes."""
         checked_s = clock.monotonic_s()
-        for job in list(self._hosts.jobs()):
-            if job.error and job.error.code == ImageNotFound.code and (image := images.get(group_of(job).app_id)):
+        for job in list(self._hosts.jobs_of(appliance.id)):
+            if job.error and job.error.code == ImageNotFound.code:
                 # An older failure may be fixed. If it is not, the scheduler starts the member again and it recurs.
-                is_new = self._hosts.times(job).changed_s >= self._jobs_checked_s
+                is_new = self._hosts.times(job).changed_s >= self._jobs_checked_s.get(appliance.id, self._started_s)
                 if is_new and await self._uses_current_build(job, image):
                     await self._inventory.set_image(image, ImageStatus())
-        self._jobs_checked_s = checked_s
-        names = {*images.values(), "restic" if inventory.volume_policies else ""} - {""}
-        statuses = {name: await self._inventory.image(name) for name in names}
-        return [name for name, status in statuses.items() if not status.artifact_id or status.is_update_requested]
+        self._jobs_checked_s[appliance.id] = checked_s
 
     async def _uses_current_build(self, job: Job, image: str) -> bool:
         artifact_id = (await self._inventory.image(image)).artifact_id
         layers = (await self._store.artifact(artifact_id)).layers if artifact_id else ()
         return bool(layers) and {layer.digest for layer in layers} <= {layer.digest for layer in job.spec.layers}
 
-    async def _build(self, image: str) -> None:
+    async def _build(self, image: str) -> float | None:
+        """Build an image that is in use, if it is not built yet or needs an update."""
+        await self._hosts.wait_reported()
+        await self._informers.wait_synced(*INVENTORY_TABLES)
+        status = await self._inventory.image(image)
+        if status.artifact_id and not status.is_update_requested:
+            return None
+        inventory = cached_inventory(self._informers)
+        used_images = {server_provider(item.provider).image for item in inventory.appliances.values()}
+        if image not in used_images and not (image == "restic" and inventory.volume_policies):
+            return None
+        if (delay_s := self._next_build_s.get(image, 0) - clock.monotonic_s()) > 0:
+            return max(delay_s, 1.0)
         hosts = [host for _, host in sorted(self._hosts.by_id.items()) if host.is_current]
         hosts = [host for host in hosts if not host.conditions] or hosts
-        if not hosts or not await self._images.build(image, hosts[self._failed_build_count % len(hosts)]):
-            self._failed_build_count += 1  # Try another node next.
-            await asyncio.sleep(BUILD_RETRY_DELAY_S)
+        if hosts and await self._images.build(image, hosts[self._failed_build_count % len(hosts)]):
+            return None
+        self._failed_build_count += 1  # Try another node next.
+        self._next_build_s[image] = clock.monotonic_s() + BUILD_RETRY_DELAY_S
+        return BUILD_RETRY_DELAY_S
 
-    async def _verify(
-        self, inventory: Inventory, appliance: Appliance, backup: StoredBackup, bucket: BucketAccess | None
-    ) -> None:
-        self._last_verification_s[appliance.id] = clock.monotonic_s()
-        config = appliance_config(inventory, appliance, bucket)
+    async def _verify(self, name: str) -> None:
+        inventory = await self._inventory.read()
+        if (appliance := inventory.appliances.get(name)) is None:
+            return
+        status = await self._inventory.status(appliance.id)
+        if not _needs_verification(inventory, appliance, status):
+            return
+        backup, bucket = status.history.backups[-1], await self._inventory.bucket()
+        config = restore_config(inventory, appliance, bucket)
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"
         timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S
@@ -164,9 +177,15 @@ class BackgroundWork:
 
         await self._inventory.update(record)
 
-    async def _copy(self, inventory: Inventory, target: Resource, bucket: BucketAccess | None) -> None:
+    async def _copy_if_due(self, name: str) -> None:
+        inventory = await self._inventory.read()
+        target = inventory.resource(name)
+        if target and _needs_copy(target, await self._inventory.status(inventory.appliances[target.appliance].id)):
+            await self._copy(inventory, target)
+
+    async def _copy(self, inventory: Inventory, target: Resource) -> None:
         assert target.source is not None
-        source, error = inventory.resources.get(target.source.resource), "its source no longer exists"
+        source, error = inventory.resource(target.source.resource), "its source no longer exists"
         if source is not None:
             url = resource_url(inventory, target)
             request = TaskRequest(
@@ -174,9 +193,11 @@ class BackgroundWork:
             )
             if target.source.is_from_backup:
                 appliance = inventory.appliances[source.appliance]
-                history = current_history(appliance, await self._inventory.status(appliance.id))
+                reported = await tables.BACKUP_HISTORIES.get(self._store.raw, f"{appliance.id}/backups")
+                history = current_history(appliance, ApplianceStatus(history=reported or BackupHistory()))
+                bucket = await self._inventory.bucket()
                 repository = repository_for(appliance, history, target.source.target_at)
-                config = appliance_config(inventory, replace(appliance, repository=repository), bucket)
+                config = restore_config(inventory, replace(appliance, repository=repository), bucket)
                 request = replace(request, operation="restore", appliance=config, database=source.database.name)
                 request = replace(request, target_at=target.source.target_at)
             else:
@@ -185,7 +206,7 @@ class BackgroundWork:
             error = await self._task_jobs.run(server, request, target.database.name, report_start=report)
 
         def record(current: Inventory) -> None:
-            resource = current.resources.get(target.name)
+            resource = current.resource(target.name)
             if resource and resource.database.name == target.database.name:
                 current.resources[target.name] = replace(
                     resource, source=target.source if error else None, copy_error=error, copy_start_error=""
@@ -196,8 +217,11 @@ class BackgroundWork:
 
         await self._inventory.update(record)
 
-    async def _delete_from_bucket(self, repository: Resource, bucket: BucketAccess | None) -> None:
-        if bucket is not None:
+    async def _delete_from_bucket(self, name: str) -> None:
+        repository = self._informers.of(tables.RESOURCES).readable.get(name)
+        if repository is None or repository.appliance or repository.database.state != "deleted":  # That state is final.
+            return
+        if (bucket := await self._inventory.bucket()) is not None:
             from controller.blobstore.s3 import Bucket  # The S3 library is large, and most clusters never need it.
 
             await Bucket(repository_bucket(repository, bucket)).delete_all()

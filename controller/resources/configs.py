@@ -25,8 +25,11 @@ def repository_bucket(repository: Resource, bucket: BucketAccess) -> BucketAcces
 
 
 def repository_access(inventory: Inventory, name: str, bucket: BucketAccess | None) -> RepositoryAccess | None:
-    """Return the location and keys of a repository, or `None` if it or its destination does not exist."""
-    repository = inventory.resources.get(name)
+    """Return the location and keys of a repository, or `None` if it or its destination does not exist.
+
+    Raises `RecordUnreadable`.
+    """
+    repository = inventory.resource(name)
     if repository is None:
         return None
     access = RepositoryAccess(name=name, passphrase=repository.passphrase)
@@ -88,3 +91,9 @@ def appliance_config(
         needs_full_backup=bool(appliance.verification.error),
         is_repository_retired=bool(appliance.repository) and appliance.repository == appliance.former_repository,
     )
+
+
+def restore_config(inventory: Inventory, appliance: Appliance, bucket: BucketAccess | None) -> ApplianceConfig:
+    """Return the configuration for a job that reads backups, without the tenants' logins and the server's keys."""
+    secrets = replace(appliance.secrets, private_key="", ssh_private_key="")
+    return replace(appliance_config(inventory, appliance, bucket), databases=(), secrets=secrets)

@@ -9,40 +9,40 @@ records from there.
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
-import msgspec
+from msgspec.structs import replace
 
+from controller import tables
 from controller.model.resources import (
+    BACKUP_PROVIDER,
+    Appliance,
     ApplianceStatus,
     BackupHistory,
     DatabaseStatus,
     ImageStatus,
     Inventory,
-    MemberReport,
     Resource,
+    VolumeBackupPolicy,
     database_digest,
 )
-from controller.resources.providers.registry import find_provider
+from controller.resources.providers.registry import PROVIDER_NAMES, find_provider
 from controller.resources.store_keys import (
-    APPLIANCE_DATA_PREFIX,
-    IMAGES_PREFIX,
     INVENTORY_PREFIX,
-    INVENTORY_VERSION_KEY,
     appliance_prefix,
 )
-from controller.state import keyspace
 from controller.state.bucket import read_bucket
-from controller.state.store import CAS_ATTEMPTS_MAX
 from controller.types import BucketAccess
 from discovery.client import Store, compare_revision
-from discovery.types import Delete, KeyValue, Put, WriteOperation
-from discovery.wire.errors import Conflict
+from discovery.errors import RecordUnreadable
+from discovery.kit.informer import Informers
+from discovery.kit.table import Listing, Table, Transaction, transact
+from discovery.types import KeyValue, Put
+from router.tables import INTERNAL_ROUTES
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
+INVENTORY_TABLES: tuple[Table[Any], ...] = (tables.RESOURCES, tables.APPLIANCES, tables.VOLUME_POLICIES)
 
 
 def resource_url(inventory: Inventory, resource: Resource) -> str:
@@ -62,23 +62,88 @@ def app_variables(inventory: Inventory) -> dict[str, dict[str, str]]:
 
 
 def decode_inventory(items: Iterable[tuple[str, bytes]]) -> Inventory:
-    """Decode the records among the given keys and values."""
-    tables: dict[str, dict[str, Any]] = {table: {} for table in Inventory.__struct_fields__}
+    """Decode the records among the given keys and values. Raises `RecordUnreadable`."""
+    listings: dict[Table[Any], Listing[Any]] = {table: Listing({}, {}) for table in INVENTORY_TABLES}
     for key, value in items:
-        table, _, name = key.removeprefix(INVENTORY_PREFIX).partition("/")
-        if key.startswith(INVENTORY_PREFIX) and table in tables:
-            tables[table][name] = msgspec.json.decode(value)
-    return msgspec.convert(tables, Inventory, str_keys=True)
+        for table, listing in listings.items():
+            if (name := table.name_of(key)) is not None:
+                listing.readable[name] = table.decode(name, value)
+    return _assemble(*listings.values()).complete()
 
 
-def _encode_inventory(inventory: Inventory) -> dict[str, bytes]:
-    records: dict[str, object] = {
-        f"{INVENTORY_PREFIX}{table}/{name}": record
-        for table in Inventory.__struct_fields__
-        for name, record in getattr(inventory, table).items()
-    }
-    records |= {keyspace.resource_env(app_id): env for app_id, env in app_variables(inventory).items()}
-    return {key: msgspec.json.encode(record) for key, record in records.items()}
+def cached_inventory(informers: Informers) -> Inventory:
+    """Return a copy of the watched records. `INVENTORY_TABLES` must be watched together, and be synced."""
+    return _assemble(*(Listing(cache.readable, cache.unreadable) for cache in map(informers.of, INVENTORY_TABLES)))
+
+
+def _assemble(
+    resources: Listing[Resource], appliances: Listing[Appliance], policies: Listing[VolumeBackupPolicy]
+) -> Inventory:
+    """Combine the tables. A record that decodes but cannot be used counts as unreadable."""
+    inventory = Inventory(
+        volume_policies=dict(policies.readable),
+        unreadable_resources=dict(resources.unreadable),
+        unreadable_appliances=dict(appliances.unreadable),
+        unreadable_policies=dict(policies.unreadable),
+    )
+    for name, appliance in sorted(appliances.readable.items()):
+        if appliance.name == name and appliance.provider in (*PROVIDER_NAMES, BACKUP_PROVIDER):
+            inventory.appliances[name] = appliance
+        else:
+            inventory.unreadable_appliances[name] = _unusable(tables.APPLIANCES.key(name), "name or provider")
+    for name, resource in sorted(resources.readable.items()):
+        server = inventory.appliances.get(resource.appliance)
+        is_in_bucket = resource.provider == BACKUP_PROVIDER and not resource.appliance
+        has_location = is_in_bucket or (server is not None and server.provider == resource.provider)
+        if resource.name == name and resource.database.logins and has_location:
+            inventory.resources[name] = resource
+        else:
+            own_error = _unusable(tables.RESOURCES.key(name), "name, appliance or login")
+            inventory.unreadable_resources[name] = inventory.unreadable_appliances.get(resource.appliance, own_error)
+    return inventory
+
+
+def _unusable(key: str, fields: str) -> RecordUnreadable:
+    hint = f"as root on a node, inspect it with `hostd discovery get {key}`, and repair it with `hostd discovery put`"
+    return RecordUnreadable(f"the record {key} has no valid {fields}", hint=hint, key=key)
+
+
+def copy_inventory(inventory: Inventory) -> Inventory:
+    """Return a copy whose tables can be changed."""
+    return replace(
+        inventory,
+        resources=dict(inventory.resources),
+        appliances=dict(inventory.appliances),
+        volume_policies=dict(inventory.volume_policies),
+    )
+
+
+def changed_names(before: Mapping[str, T], after: Mapping[str, T]) -> list[str]:
+    """Return the keys that were added, changed or removed."""
+    return [name for name in {**before, **after} if before.get(name) != after.get(name)]
+
+
+async def _write_changes(
+    transaction: Transaction, table: Table[T], before: Mapping[str, T], after: Mapping[str, T]
+) -> None:
+    for name in changed_names(before, after):
+        if name in after:
+            await transaction.put(table, name, after[name])
+        else:
+            transaction.delete(table, name)
+
+
+async def _write_variables(transaction: Transaction, before: Inventory, after: Inventory) -> None:
+    """Update the apps' variables. Those that no readable resource explains are neither removed nor replaced."""
+    old, new = app_variables(before), app_variables(after)
+    for app_id in changed_names(old, new) if before.unreadable_resources else ():
+        stored = await transaction.get(tables.RESOURCE_ENV, app_id) or {}
+        frozen = {name: value for name, value in stored.items() if name not in old.get(app_id, {})}
+        if frozen.keys() & new.get(app_id, {}).keys():
+            raise next(iter(before.unreadable_resources.values()))
+        if frozen:
+            new[app_id] = frozen | new.get(app_id, {})
+    await _write_changes(transaction, tables.RESOURCE_ENV, old, new)
 
 
 def is_applied(resource: Resource, status: ApplianceStatus) -> bool:
@@ -94,12 +159,25 @@ class InventoryStore:
 
     async def read(self) -> Inventory:
         """Return all records, as of one revision."""
-        return decode_inventory((item.key, item.value) for item in (await self._store.range(INVENTORY_PREFIX)).items)
+        return await self._decode((await self._store.range(INVENTORY_PREFIX)).items)
+
+    async def _decode(self, items: Sequence[KeyValue]) -> Inventory:
+        inventory = _assemble(*(table.decode_all(items) for table in INVENTORY_TABLES))
+        await self.load_routed_ports(inventory)
+        return inventory
+
+    async def load_routed_ports(self, inventory: Inventory) -> None:
+        """Look up the ports of the unreadable appliances."""
+        if inventory.unreadable_appliances:
+            for port, name in (await INTERNAL_ROUTES.list(self._store)).readable.items():
+                if name in inventory.unreadable_appliances and port.isdecimal():
+                    inventory.routed_ports[name] = int(port)
 
     async def update(self, change: Callable[[Inventory], T]) -> T:
         """Let `change` modify a copy of all records, store the changes atomically and return its result.
 
-        `change` is called again after a concurrent update. Raises `Conflict` if that keeps happening.
+        `change` is called again after a concurrent update. Raises `TransactionFailed` if that keeps happening, and
+        `RecordUnreadable` if the change would replace an unreadable record or one of its variables.
         """
 
         async def apply(inventory: Inventory) -> T:
@@ -109,56 +187,49 @@ class InventoryStore:
 
     async def update_async(self, change: Callable[[Inventory], Awaitable[T]]) -> T:
         """Like `update`, for a change that reads further state."""
-        for _ in range(CAS_ATTEMPTS_MAX):
-            items = (await self._store.range(INVENTORY_PREFIX)).items
-            version = next((item.mod_revision for item in items if item.key == INVENTORY_VERSION_KEY), 0)
-            inventory = decode_inventory((item.key, item.value) for item in items)
-            before = _encode_inventory(inventory)
-            result = await change(inventory)
-            after = _encode_inventory(inventory)
-            writes: list[WriteOperation] = [Delete(key) for key in before.keys() - after.keys()]
-            writes += [Put(key, value) for key, value in after.items() if before.get(key) != value]
-            guard = compare_revision(INVENTORY_VERSION_KEY, version)
-            if not writes or (await self._store.txn([guard], [*writes, Put(INVENTORY_VERSION_KEY, b"")])).succeeded:
-                return result
-        raise Conflict("the resources are being modified concurrently", retry=True)
+
+        async def apply(transaction: Transaction) -> T:
+            items, version_key = (await self._store.range(INVENTORY_PREFIX)).items, tables.INVENTORY_VERSION.key()
+            version = next((item.mod_revision for item in items if item.key == version_key), 0)
+            before = await self._decode(items)
+            after = copy_inventory(before)
+            result = await change(after)
+            if after != before:
+                transaction.require(compare_revision(version_key, version))
+                transaction.add(Put(version_key, b""))
+                await _write_changes(transaction, tables.RESOURCES, before.resources, after.resources)
+                await _write_changes(transaction, tables.APPLIANCES, before.appliances, after.appliances)
+                await _write_changes(transaction, tables.VOLUME_POLICIES, before.volume_policies, after.volume_policies)
+                await _write_variables(transaction, before, after)
+            return result
+
+        return await transact(self._store, apply)
 
     async def status(self, appliance_id: str) -> ApplianceStatus:
-        """Return the reports of an appliance's jobs."""
+        """Return the readable reports of an appliance's jobs."""
         items = (await self._store.range(appliance_prefix(appliance_id))).items
-        return _decode_statuses(items).get(appliance_id, ApplianceStatus())
+        members, histories = tables.MEMBER_REPORTS.decode_all(items), tables.BACKUP_HISTORIES.decode_all(items)
+        listed = tables.DATABASE_STATUSES.decode_all(items).readable.get(f"{appliance_id}/databases", {})
+        separate = tables.DATABASE_REPORTS.decode_all(items).readable
+        return ApplianceStatus(
+            members={int(name.rpartition("/")[2]): report for name, report in members.readable.items()},
+            databases=listed | {name.rpartition("/")[2]: report for name, report in separate.items()},
+            history=histories.readable.get(f"{appliance_id}/backups", BackupHistory()),
+            is_complete=not members.unreadable and not histories.unreadable,
+        )
 
     async def statuses(self) -> dict[str, ApplianceStatus]:
-        """Return the reports of all appliances, by ID."""
-        return _decode_statuses((await self._store.range(APPLIANCE_DATA_PREFIX)).items)
+        """Return the reports of all appliances, by ID. Raises `RecordUnreadable` for the inventory."""
+        return {item.id: await self.status(item.id) for item in (await self.read()).complete().appliances.values()}
 
     async def image(self, name: str) -> ImageStatus:
-        """Return the build state of an on-demand image."""
-        item = await self._store.get(IMAGES_PREFIX + name)
-        return msgspec.json.decode(item.value, type=ImageStatus) if item else ImageStatus()
+        """Return the build state of an on-demand image. Raises `RecordUnreadable`."""
+        return await tables.APPLIANCE_IMAGES.get(self._store, name) or ImageStatus()
 
     async def set_image(self, name: str, status: ImageStatus) -> None:
         """Store the build state of an on-demand image."""
-        await self._store.put(IMAGES_PREFIX + name, msgspec.json.encode(status))
+        await tables.APPLIANCE_IMAGES.put(self._store, name, status)
 
     async def bucket(self) -> BucketAccess | None:
         """Return the cluster's S3 bucket, if it has one."""
         return await read_bucket(self._store)
-
-
-def _decode_statuses(items: Iterable[KeyValue]) -> dict[str, ApplianceStatus]:
-    statuses: dict[str, ApplianceStatus] = {}
-    for item in items:
-        appliance_id, *path = item.key.removeprefix(APPLIANCE_DATA_PREFIX).split("/")
-        status = statuses.setdefault(appliance_id, ApplianceStatus())
-        try:
-            match path:
-                case ["members", number]:
-                    status.members[int(number)] = msgspec.json.decode(item.value, type=MemberReport)
-                case ["databases"]:
-                    status.databases = msgspec.json.decode(item.value, type=dict[str, DatabaseStatus])
-                case ["backups"]:
-                    status.history = msgspec.json.decode(item.value, type=BackupHistory)
-        except (ValueError, msgspec.MsgspecError) as error:
-            log.warning("ignoring the malformed report %r: %s", item.key, error)
-    return statuses

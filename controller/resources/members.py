@@ -10,9 +10,11 @@ import hashlib
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from functools import partial
 
 import msgspec
 
+from controller import tables
 from controller.errors import AppNotFound, ReleaseNotFound
 from controller.model.resources import JOB_UID, Appliance
 from controller.resources import store_keys
@@ -23,16 +25,17 @@ from controller.resources.reports import describe_waiting_restart
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
-from controller.state import keyspace, validation
+from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import APPLIANCE_META_KEY, App, Formation, NewApp, ProcessType, Release
-from discovery.client import compare_value
 from discovery.types import Delete
 from discovery.wire import clock
 from discovery.wire.errors import NotFound
 from hostd.errors import VolumeInUse
+from hostd.tables import VOLUMES
 from hostd.types import HealthCheck, Port, Resources, VolumeMount, VolumeRecord
-from router.client import internal_route_key, primary_prefix
+from router.client import primary_prefix
+from router.tables import INTERNAL_ROUTES
 
 log = logging.getLogger(__name__)
 STOP_GRACE_S = 60.0
@@ -99,7 +102,7 @@ class MemberDeployer:
         """
         app = self._desired.apps.get(appliance.id) or await self._create_app(appliance)
         releases = {member.number: member_release(appliance, member.number, artifact_ids) for member in members}
-        formations = await self._store.formations(app.id)
+        formations = list((await tables.FORMATIONS.list(self._store.raw, f"{app.id}/")).complete().values())
         current = {type: formation.release_id for formation in formations for type in formation.processes}
         outdated = {
             number for number, release in releases.items() if current.get(member_name(number), release.id) != release.id
@@ -132,13 +135,13 @@ class MemberDeployer:
         with suppress(AppNotFound):
             await self._store.delete_app((await self._store.app_with_revision(appliance.id))[0])
         deletes = [Delete(prefix, is_prefix=True) for prefix in _job_prefixes(appliance)]
-        await self._store.raw.txn([], [*deletes, Delete(internal_route_key(appliance.port))])
+        await self._store.raw.txn([], [*deletes, Delete(INTERNAL_ROUTES.key(str(appliance.port)))])
 
     def retired_volumes(self, appliance: Appliance) -> list[VolumeRecord]:
         """Return the volumes of an appliance's former members."""
         retired_names = {member_name(n) for n in range(1, appliance.last_member + 1) if n not in appliance.members}
-        volumes = self._desired.volumes.values()
-        return [volume for volume in volumes if volume.app_id == appliance.id and volume.name in retired_names]
+        volumes = (self._desired.volumes.get(f"{appliance.id}.{name}") for name in sorted(retired_names))
+        return [volume for volume in volumes if volume is not None]
 
     async def _create_app(self, appliance: Appliance) -> App:
         new = NewApp(id=appliance.id, name=appliance.name, meta={APPLIANCE_META_KEY: appliance.provider})
@@ -171,8 +174,12 @@ class MemberDeployer:
                         await self._hosts.by_id[volume.host_id].client.remove_volume(volume.name_on_host)
             except VolumeInUse:
                 continue  # Its job is still stopping.
-            key = keyspace.volume(volume.app_id, volume.name)
-            await self._store.raw.txn([compare_value(key, msgspec.json.encode(volume))], [Delete(key)])
+            await VOLUMES.update(self._store.raw, f"{volume.app_id}.{volume.name}", partial(_unless_equal, volume))
+
+
+def _unless_equal(unwanted: VolumeRecord, stored: VolumeRecord | None) -> VolumeRecord | None:
+    """A change for `Table.update` that deletes a record, unless it has changed since it was read."""
+    return None if stored == unwanted else stored
 
 
 def _as_down(member: ObservedMember) -> ObservedMember:

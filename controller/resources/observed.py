@@ -80,7 +80,9 @@ def _last_error_code(appliance: Appliance, number: int, hosts: HostTracker) -> s
     """Return the code of the error with which a member's last ended job failed to start, if it did."""
     labels = {"app": appliance.id, "type": member_name(number)}
     jobs = [
-        job for job in hosts.jobs() if job.status in TERMINAL_JOB_STATUSES and labels.items() <= job.spec.labels.items()
+        job
+        for job in hosts.jobs_of(appliance.id)
+        if job.status in TERMINAL_JOB_STATUSES and labels.items() <= job.spec.labels.items()
     ]
     last_job = max(jobs, key=lambda job: hosts.times(job).changed_s, default=None)
     return last_job.error.code if last_job and last_job.error else ""

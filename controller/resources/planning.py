@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -21,7 +22,8 @@ from controller.resources.observed import ObservedMember
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import VOLUME_WARNING_PERCENT, current_history
 from discovery.wire.errors import Conflict
-from hostd.types import INTERNAL_ROUTER_PORTS
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -30,10 +32,14 @@ class PlanningInput:
 
     Attributes:
         members, statuses: By appliance name.
+        frozen_appliances: The appliances whose members are unknown. They are not listed in `members`.
+        scope: The names of the existing records that may change, or `None` for all.
         usable_hosts: The nodes that can take a new member, least loaded first.
         abandoned_hosts: The nodes that have been down for so long that their members are replaced.
         volume_hosts: The node of each app volume that is reachable, by `APP_ID.NAME`.
         retained_repositories: The repositories that hold a volume's newest backups, even if it has a new one.
+            `None` if they are unknown.
+        has_bucket: Whether new backups go to S3, or `None` if that is unknown.
         deleted_app_ids: The apps that records refer to and that no longer exist.
         elapsed_s: The time to subtract from the retention of removed resources.
     """
@@ -45,16 +51,22 @@ class PlanningInput:
     volume_hosts: Mapping[str, str] = field(default_factory=dict)
     deleted_app_ids: Collection[str] = ()
     trashed_app_ids: Collection[str] = ()
-    retained_repositories: Collection[str] = ()
-    has_bucket: bool = False
+    retained_repositories: Collection[str] | None = ()
+    has_bucket: bool | None = False
     elapsed_s: float = 0
+    frozen_appliances: Collection[str] = ()
+    scope: Collection[str] | None = None
+
+    def in_scope(self, table: Mapping[str, T]) -> list[tuple[str, T]]:
+        """Return the items of a table that may change."""
+        return [(name, item) for name, item in table.items() if self.scope is None or name in self.scope]
 
 
 def plan(inventory: Inventory, observed: PlanningInput) -> None:
     """Change the inventory by one step toward its desired state."""
-    _detach_deleted_apps(inventory, observed.deleted_app_ids)
-    _suspend_for_trashed_apps(inventory, observed.trashed_app_ids)
-    for name, members in observed.members.items():
+    _detach_deleted_apps(inventory, observed)
+    _suspend_for_trashed_apps(inventory, observed)
+    for name, members in observed.in_scope(observed.members):
         if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
             inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
     _assign_repositories(inventory, observed)
@@ -171,21 +183,21 @@ def restart_blockers(members: Sequence[ObservedMember], growing: Collection[int]
     return unhealthy
 
 
-def _detach_deleted_apps(inventory: Inventory, app_ids: Collection[str]) -> None:
-    for name, resource in inventory.resources.items():
-        for app_id in resource.attachments.keys() & set(app_ids):
+def _detach_deleted_apps(inventory: Inventory, observed: PlanningInput) -> None:
+    for name, resource in observed.in_scope(inventory.resources):
+        for app_id in resource.attachments.keys() & set(observed.deleted_app_ids):
             is_disposable = resource.review_app_id == app_id and len(resource.attachments) == 1
             resource = records.deleted(resource) if is_disposable else records.detached(resource, app_id)
         inventory.resources[name] = resource
-    inventory.volume_policies = {
-        key: policy for key, policy in inventory.volume_policies.items() if policy.app_id not in app_ids
-    }
+    for key, policy in observed.in_scope(inventory.volume_policies):
+        if policy.app_id in observed.deleted_app_ids:
+            del inventory.volume_policies[key]
 
 
-def _suspend_for_trashed_apps(inventory: Inventory, app_ids: Collection[str]) -> None:
+def _suspend_for_trashed_apps(inventory: Inventory, observed: PlanningInput) -> None:
     """Disable a resource while all its apps are in the trash. It stays attached, which keeps it from expiring."""
-    for name, resource in inventory.resources.items():
-        if resource.attachments and all(id in app_ids for id in resource.attachments):
+    for name, resource in observed.in_scope(inventory.resources):
+        if resource.attachments and all(id in observed.trashed_app_ids for id in resource.attachments):
             inventory.resources[name] = records.disabled(resource)
         elif resource.attachments and resource.database.state == "disabled":
             database = replace(resource.database, state="active")
@@ -194,7 +206,7 @@ def _suspend_for_trashed_apps(inventory: Inventory, app_ids: Collection[str]) ->
 
 def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
     """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
-    for name, members in observed.members.items():
+    for name, members in observed.in_scope(observed.members):
         appliance = inventory.appliances.get(name)
         if appliance is None or appliance.provider == BACKUP_PROVIDER or not appliance.members:
             continue
@@ -206,7 +218,7 @@ def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
             repository = _choose_repository(inventory, appliance.repository, data_hosts, observed)
             history = current_history(appliance, observed.statuses.get(name, ApplianceStatus()))
             inventory.appliances[name] = _with_repository(appliance, repository, history)
-    for key, policy in inventory.volume_policies.items():
+    for key, policy in observed.in_scope(inventory.volume_policies):
         if key in observed.volume_hosts:
             repository = _choose_repository(inventory, policy.repository, [observed.volume_hosts[key]], observed)
             inventory.volume_policies[key] = replace(policy, repository=repository)
@@ -225,6 +237,9 @@ def _with_repository(appliance: Appliance, repository: str, history: BackupHisto
 def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[str], observed: PlanningInput) -> str:
     """Return the current repository if it is still suitable, and otherwise add one."""
     repository = inventory.resources.get(current)
+    is_frozen = repository is not None and repository.appliance in observed.frozen_appliances
+    if is_frozen or current in inventory.unreadable_resources or observed.has_bucket is None:
+        return current
     if observed.has_bucket:
         return current if repository and not repository.appliance else records.add_repository(inventory, "")
     store_hosts = _backup_store_hosts(inventory, observed)
@@ -234,7 +249,7 @@ def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[
         return current
     candidates = other_hosts or list(observed.usable_hosts)
     stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
-    if len(inventory.appliances) >= len(INTERNAL_ROUTER_PORTS):
+    if records.free_port(inventory) is None:
         candidates = [id for id in candidates if id in stores_by_host]  # No port is free for another backup store.
     if not candidates:
         return current
@@ -263,8 +278,10 @@ def _expire(inventory: Inventory, observed: PlanningInput) -> None:
     used_repositories = {appliance.repository for appliance in inventory.appliances.values()}
     used_repositories |= {appliance.former_repository for appliance in inventory.appliances.values()}
     used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
-    used_repositories |= set(observed.retained_repositories)
-    for name, resource in list(inventory.resources.items()):
+    used_repositories |= set(observed.retained_repositories or ())
+    if inventory.unreadable_appliances or inventory.unreadable_policies or observed.retained_repositories is None:
+        used_repositories |= inventory.resources.keys()
+    for name, resource in observed.in_scope(inventory.resources):
         state = resource.database.state
         if state == "active" and resource.provider == BACKUP_PROVIDER and name not in used_repositories:
             inventory.resources[name] = records.disabled(resource)

@@ -35,8 +35,8 @@ def resource_not_found(name: str) -> ResourceNotFound:
 
 
 def find_resource(inventory: Inventory, name: str) -> Resource:
-    """Return a resource that users can manage. Raises `ResourceNotFound`."""
-    resource = inventory.resources.get(name)
+    """Return a resource that users can manage. Raises `ResourceNotFound` or `RecordUnreadable`."""
+    resource = inventory.resource(name)
     if resource is None or not is_visible(resource):
         raise resource_not_found(name)
     return resource
@@ -83,7 +83,9 @@ def own_variable(resource_name: str) -> str:
 def unused_name(inventory: Inventory, base: str) -> str:
     """Return `base`, or `base-2` and so on if a resource has that name."""
     names = itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2)))
-    return next(name for name in names if name not in inventory.resources)
+    return next(
+        name for name in names if name not in inventory.resources and name not in inventory.unreadable_resources
+    )
 
 
 def new_login(database_name: str) -> Login:
@@ -97,6 +99,14 @@ def new_database(connections_max: int) -> Database:
     return Database(name=name, logins=(new_login(name),), connections_max=connections_max)
 
 
+def free_port(inventory: Inventory) -> int | None:
+    """Return a port that no appliance has. There is none while the port of an unreadable appliance is unknown."""
+    if inventory.unreadable_appliances.keys() - inventory.routed_ports.keys():
+        return None
+    used_ports = {appliance.port for appliance in inventory.appliances.values()} | {*inventory.routed_ports.values()}
+    return next((port for port in INTERNAL_ROUTER_PORTS if port not in used_ports), None)
+
+
 def add_appliance(
     inventory: Inventory,
     provider_name: str,
@@ -106,15 +116,16 @@ def add_appliance(
     volume_bytes: int = 0,
     preferred_host_id: str = "",
 ) -> Appliance:
-    """Add an appliance without members. Raises `Conflict` if no port is free."""
+    """Add an appliance without members. Raises `Conflict` or `RecordUnreadable` if no port is known to be free."""
     # Imported here, so that a controller without resources does not load `cryptography`.
     from discovery.wire.tls import certificates
 
-    used_ports = {appliance.port for appliance in inventory.appliances.values()}
-    port = next((port for port in INTERNAL_ROUTER_PORTS if port not in used_ports), None)
+    port = free_port(inventory)
     if port is None:
+        if inventory.unreadable_appliances:
+            raise next(iter(inventory.unreadable_appliances.values()))
         raise Conflict(
-            f"the cluster already has {len(used_ports)} database servers, which is the limit",
+            f"the cluster already has {len(inventory.appliances)} database servers, which is the limit",
             hint="delete unused resources with `flynn resource remove --purge`",
         )
     provider, name = server_provider(provider_name), f"{provider_name}-{secrets.token_hex(3)}"
@@ -156,8 +167,17 @@ def add_repository(inventory: Inventory, backup_store: str) -> str:
     return name
 
 
+def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an unreadable resource could be in this appliance."""
+    return bool(inventory.unreadable_resources) and (
+        appliance.has_several_tenants or not inventory.resources_in(appliance)
+    )
+
+
 def is_obsolete(inventory: Inventory, appliance: Appliance) -> bool:
     """Return whether all databases of an appliance are deleted. This is final, and the appliance is deleted next."""
+    if may_hold_unreadable(inventory, appliance):
+        return False
     return all(resource.database.state == "deleted" for resource in inventory.resources_in(appliance))
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.jobs import AppJobs
 from controller.errors import ResourceNotFound, ResourceNotReady
 from controller.model.resources import (
@@ -31,7 +32,7 @@ from controller.model.resources import (
 )
 from controller.resources import planning, records, reports
 from controller.resources.configs import backup_keys
-from controller.resources.inventory import InventoryStore, resource_url
+from controller.resources.inventory import InventoryStore, app_variables, resource_url
 from controller.resources.observed import ObservedMember, observe_members
 from controller.resources.providers.base import Provider
 from controller.resources.providers.registry import find_provider
@@ -42,8 +43,10 @@ from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of
 from controller.state.store import ControllerStore, event_put
 from controller.types import REVIEW_PARENT_META_KEY, App, AppJob, NewJob
+from discovery.errors import RecordUnreadable
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
+from hostd.tables import VOLUMES
 
 ADD_TIMEOUT_S = 2.0
 LOGIN_CHANGE_TIMEOUT_S = 20.0
@@ -63,8 +66,15 @@ class ResourceService:
     # Queries
 
     async def list_resources(self, app: App | None = None) -> list[ResourceInfo]:
-        """List all resources, or those that are attached to an app or were removed from it."""
+        """List all resources, or those that are attached to an app or were removed from it.
+
+        Unreadable resources are omitted. Raises `RecordUnreadable` if one of them is attached to `app`.
+        """
         inventory = await self.inventory.read()
+        if app is not None and inventory.unreadable_resources:
+            known_variables = app_variables(inventory).get(app.id, {})
+            if (await self._store.resource_env(app.id)).keys() - known_variables.keys():
+                raise next(iter(inventory.unreadable_resources.values()))
         return [
             await self._describe(inventory, item)
             for _, item in sorted(inventory.resources.items())
@@ -79,9 +89,16 @@ class ResourceService:
     async def _describe(self, inventory: Inventory, resource: Resource) -> ResourceInfo:
         appliance, provider = inventory.appliances[resource.appliance], find_provider(resource.provider)
         status = await self.inventory.status(appliance.id)
-        members = await self._members(appliance, status)
-        state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
-        app_names = {app.id: app.name for app in await self._store.apps()}
+        try:
+            members = await self._members(appliance, status)
+            state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
+        except RecordUnreadable as error:
+            members, state = [], ("unavailable", f"its state is unknown, because {error.message}")
+        app_names = {}
+        for app_id in resource.attachments:
+            with contextlib.suppress(RecordUnreadable):
+                if app := await tables.APPS.get(self._store.raw, app_id):
+                    app_names[app_id] = app.name
         return reports.resource_info(
             resource, appliance, members, state, app_names=app_names, members_max=provider.members_max
         )
@@ -89,7 +106,8 @@ class ResourceService:
     async def _members(self, appliance: Appliance, status: ApplianceStatus | None = None) -> list[ObservedMember]:
         await self._jobs.wait_for_hosts()
         status = status or await self.inventory.status(appliance.id)
-        return observe_members(appliance, status, await self._store.volumes(appliance.id), self._hosts)
+        volumes = (await VOLUMES.list(self._store.raw, f"{appliance.id}.")).complete()
+        return observe_members(appliance, status, volumes, self._hosts)
 
     async def _wait_until_applied(self, name: str, timeout_s: float) -> ResourceInfo:
         """Return a resource's state once its server has applied it, or after `timeout_s`.
@@ -139,7 +157,10 @@ class ResourceService:
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
 
     async def _is_lost(self, appliance: Appliance) -> bool:
-        members = await self._members(appliance)
+        try:
+            members = await self._members(appliance)
+        except RecordUnreadable:
+            return False
         return bool(members) and all(member.is_lost for member in members)
 
     async def _check_variable(self, app: App, variable: str) -> None:
@@ -320,7 +341,7 @@ class ResourceService:
         appliance = inventory.appliances[find_resource(inventory, name).appliance]
         status = await self.inventory.status(appliance.id)
         history = reports.current_history(appliance, status)
-        repository, destination, shares_disk = inventory.resources.get(appliance.repository), "not chosen yet", False
+        repository, destination, shares_disk = inventory.resource(appliance.repository), "not chosen yet", False
         if repository and repository.appliance:
             backup_store = inventory.appliances[repository.appliance]
             host_id = next((m.host_id for m in await self._members(backup_store)), backup_store.preferred_host_id)
@@ -349,7 +370,7 @@ class ResourceService:
             hint = "set one with `hostd blobstore s3`, or keep the output of `hostd backup` outside the cluster"
             raise Conflict("the cluster has no S3 bucket, so its backups would be lost with it", hint=hint)
         app_names = {app.id: app.name for app in await self._store.apps()}
-        return backup_keys(await self.inventory.read(), bucket, app_names)
+        return backup_keys((await self.inventory.read()).complete(), bucket, app_names)
 
     async def request_backup(self, name: str) -> BackupReport:
         """Request a full backup. Raises `ResourceNotReady`."""
@@ -408,7 +429,7 @@ def _add(
             hint = "choose another variable with --as, or remove that resource"
             raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
         return existing.name
-    if new.name in inventory.resources:
+    if inventory.resource(new.name):
         raise Conflict(f"resource {new.name} exists or is being deleted", hint="attach it, or choose another name")
     if sum(app.id in item.attachments for item in inventory.resources.values()) >= attachments_max:
         raise Conflict(f"{app.name} already has {attachments_max} resources", hint="use `flynn resource add`")

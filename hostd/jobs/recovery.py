@@ -14,6 +14,7 @@ from hostd.errors import SpawnerUnavailable
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.jobs import JobManager
+from hostd.runtime.network.isolation import network_app_id
 from hostd.runtime.spawner.messages import SpawnerListing
 
 log = logging.getLogger(__name__)
@@ -40,7 +41,7 @@ class JobRecovery:
         allocations = self._jobs.allocations({child.id for child in listing.children})
         for job_id, (network, _) in allocations.items():
             if network.netns_name:  # `prepare` rewrites the isolation rules, which must keep the running jobs.
-                app_id = context.records.get(job_id).job.spec.labels.get("app", "")
+                app_id = network_app_id(context.records.get(job_id).job.spec.labels)
                 context.network.isolation.add(job_id, app_id, IPv4Address(network.ip))
         await context.network.prepare()
         await context.network.reconcile({job_id: network for job_id, (network, _) in allocations.items()})

@@ -21,6 +21,7 @@ from discovery.wire.errors import Internal
 from hostd.admission import STORE_FILES, capabilities_of, groups_of, user_of
 from hostd.errors import InvalidSpec, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.cgroup.tree import CgroupState, CgroupStep
+from hostd.runtime.network.isolation import network_app_id
 from hostd.runtime.network.manager import NetworkState, NetworkStep
 from hostd.runtime.security.idmap import UidAllocator
 from hostd.runtime.security.seccomp import SeccompCache
@@ -131,7 +132,7 @@ class Launcher:
                     spec.id,
                     spec.ports,
                     spec.has_host_network,
-                    app_id=spec.labels.get("app", ""),
+                    app_id=network_app_id(spec.labels),
                     job_links=spec.links or (),
                     allow_metadata_access=spec.allow_metadata_access,
                     allow_store_access=bool(spec.store_prefixes),

@@ -43,7 +43,7 @@ def test_policy_applies_to_running_and_new_jobs_even_without_hostd_or_the_store(
             assert admitted_apps() == {"friend"}
             node.up()
             assert admitted_apps() == {"friend"}
-            for app, exit_status in {"friend": 0, "rival": 1, "unknown": 1, "": 0}.items():
+            for app, exit_status in {"friend": 0, "rival": 1, "unknown": 1, "": 1}.items():
                 node.start(node.spec(f"new{app}", *connect, labels={"app": app} if app else {}))
                 assert node.wait_ended(f"new{app}").exit_status == exit_status, app
         finally:

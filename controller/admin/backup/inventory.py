@@ -62,7 +62,7 @@ def inventory_values(inventory: Inventory) -> dict[str, bytes]:
     """Return the store keys and values from which `decode_inventory` reads these records."""
     return {
         f"{INVENTORY_PREFIX}{table}/{name}": msgspec.json.encode(record)
-        for table in Inventory.__struct_fields__
+        for table in ("resources", "appliances", "volume_policies")
         for name, record in getattr(inventory, table).items()
     }
 

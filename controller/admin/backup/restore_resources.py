@@ -41,7 +41,7 @@ def saved_inventory(records: Sequence[BackupRecord]) -> Inventory:
 
 async def check_no_databases(clients: RootClients) -> None:
     """Raise `Conflict` if the cluster has a database. Removed databases that can be recovered also count."""
-    resources = (await InventoryStore(clients.store).read()).resources.values()
+    resources = (await InventoryStore(clients.store).read()).complete().resources.values()
     if names := [resource.name for resource in resources if is_visible(resource)]:
         raise Conflict(
             f"this cluster has databases that can still be recovered, including {', '.join(names[:5])}",
@@ -54,6 +54,7 @@ async def remove_appliances(clients: RootClients) -> None:
     store, records = clients.store, ControllerStore(clients.store)
 
     def clear(inventory: Inventory) -> None:
+        inventory.complete()
         inventory.resources, inventory.appliances, inventory.volume_policies = {}, {}, {}
 
     await InventoryStore(store).update(clear)

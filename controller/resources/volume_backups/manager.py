@@ -21,150 +21,133 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from controller.apps.jobs import HOSTS_TIMEOUT_S
+from controller import tables
 from controller.errors import ResourceNotReady
-from controller.model.resources import VolumeBackupPolicy
 from controller.model.volume_backups import (
-    VOLUME_BACKUP_PROBLEMS_KEY,
-    VOLUME_BACKUPS_PREFIX,
     VolumeBackupState,
+    VolumeBackupStatus,
     VolumeJobResult,
     VolumeRun,
 )
-from controller.resources.store_keys import INVENTORY_PREFIX
 from controller.resources.volume_backups import planning, reports
 from controller.resources.volume_backups.planning import VolumePlanningInput
 from controller.resources.volume_backups.runs import HOST_TIMEOUT_S, VolumeRuns
 from controller.scheduler.desired import DesiredState
-from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode, event_put
-from discovery.client import compare_exists, compare_revision, compare_value
-from discovery.kit.notifier import ChangeNotifier
-from discovery.types import Delete, Put, WriteOperation
+from controller.state.store import ControllerStore, event_put
+from discovery.errors import RecordUnreadable
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES, Condition, VolumeRecord, parse_volume_name
+from hostd.problems import publish_problems
+from hostd.tables import PROBLEMS, VOLUMES
+from hostd.types import TERMINAL_JOB_STATUSES, Job, VolumeRecord, parse_volume_name
 
 log = logging.getLogger(__name__)
-POLL_INTERVAL_S = 1.0
+RESYNC_INTERVAL_S = 60.0
+"""A pass notices a step of the wall clock, and a replaced copy that an operator has deleted."""
+RETRY_DELAY_S = 1.0
 CLEANUP_INTERVAL_S = 5.0
 LOST_RUN_TIMEOUT_S = 30.0
 """A run fails if no reachable node reports its job for this long. The delay allows for a restart of hostd."""
 WAITING_GRACE_S = 900.0
-_POLICIES_PREFIX = INVENTORY_PREFIX + "volume_policies/"
-_IDLE_TIMEOUT_S = 86400.0
+_PROBLEM_SOURCE = "volume-backups"
 
 
 class VolumeBackupManager:
-    """Reconcile the volume backups of all apps, for one leader term. Decisions use only watched state."""
+    """A work queue of the apps that have volume backups, for one leader term."""
 
-    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker) -> None:
+    def __init__(self, store: ControllerStore, informers: Informers, desired: DesiredState, hosts: HostTracker) -> None:
         self._store = store
         self._desired = desired
         self._hosts = hosts
         self._runs = VolumeRuns(store, hosts)
-        self._notifier = ChangeNotifier()
-        self._current_prefixes: set[str] = set()
-        self._policies: dict[str, VolumeBackupPolicy] = {}
-        self._states: dict[str, VolumeBackupState] = {}
-        self._revisions: dict[str, int] = {}
-        self._busy_app_ids: set[str] = set()
+        self._policies = informers.of(tables.VOLUME_POLICIES)
+        self._states = informers.of(tables.VOLUME_BACKUPS)
+        self._images = informers.of(tables.APPLIANCE_IMAGES)
+        self._run_job_ids: dict[str, str] = {}
+        """For each app that has volume backups, the job of its run or an empty string."""
         self._lost_since_s: dict[str, float] = {}
         self._missing_since_s: dict[str, float] = {}
-        self._next_cleanup_s: dict[str, float] = {}
-        self._waiting_ages = AgeTracker()
-        self._published: list[Condition] | None = None
+        self._waiting_since_s: dict[str, float] = {}
 
-    async def run(self) -> None:
-        """Reconcile until cancelled. Each app has its own task, so a slow node blocks no others."""
-        async with asyncio.TaskGroup() as group:
-            for prefix in (_POLICIES_PREFIX, VOLUME_BACKUPS_PREFIX):
-                group.create_task(self._watch(prefix), name="volume backup watch")
-            while True:
-                version = self._notifier.version
-                app_ids = {policy.app_id for policy in self._policies.values()} | self._states.keys()
-                is_ready = (
-                    len(self._current_prefixes) == 2
-                    and self._desired.is_current
-                    and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)
-                )
-                self._track_lost_nodes()
-                if is_ready:
-                    for app_id in app_ids - self._busy_app_ids:
-                        self._busy_app_ids.add(app_id)
-                        group.create_task(self._reconcile(app_id), name="volume backups")
-                    await self._publish_problems()
-                if app_ids or self._published != []:
-                    await asyncio.sleep(POLL_INTERVAL_S)
-                else:
-                    self._lost_since_s.clear()
-                    await self._notifier.wait(version, _IDLE_TIMEOUT_S)
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the queue. It has many workers, so that a slow node does not delay the apps on other nodes."""
+        self._queue = supervisor.queue("volume backups", self._reconcile, concurrency=64)
+        self._policies.subscribe_owners(self._queue.add)
+        self._states.subscribe(self._queue.add)
+        self._images.subscribe(self._add_all)
+        self._desired.subscribe(self._on_app_change)
+        self._hosts.subscribe_hosts(supervisor, self._add_all)
+        self._hosts.subscribe_jobs(supervisor, self._on_job_change)
+        # Version 0.3.0 stores the problems of all apps in one record.
+        supervisor.loop("old volume backup problems", lambda: publish_problems(self._store.raw, _PROBLEM_SOURCE, []))
 
-    async def _watch(self, prefix: str) -> None:
-        async for event in self._store.raw.watch(prefix):
-            name = event.key.removeprefix(prefix)
-            try:
-                if event.is_current:
-                    self._current_prefixes.add(prefix)
-                elif prefix == VOLUME_BACKUPS_PREFIX:
-                    state = msgspec.json.decode(event.value or b"{}", type=VolumeBackupState)
-                    self._cache_state(name, state if event.value else None, event.revision)
-                elif event.value is None:
-                    self._policies.pop(name, None)
-                else:
-                    self._policies[name] = msgspec.json.decode(event.value, type=VolumeBackupPolicy)
-            except msgspec.MsgspecError as error:
-                log.error("failed to decode %s: %s", event.key, error)
-            self._notifier.notify()
+    def _add_all(self, _: str) -> None:
+        self._track_lost_nodes()
+        for app_id in self._run_job_ids:
+            self._queue.add(app_id)
 
-    def _cache_state(self, app_id: str, state: VolumeBackupState | None, revision: int) -> None:
-        """Update the copy of a record. The watch lags behind this leader's own writes, and must not undo them."""
-        if revision >= self._revisions.get(app_id, 0):
-            self._revisions[app_id] = revision
-            if state is None:
-                self._states.pop(app_id, None)
-            else:
-                self._states[app_id] = state
+    def _on_app_change(self, app_id: str) -> None:
+        if app_id in self._run_job_ids:
+            self._queue.add(app_id)
+
+    def _on_job_change(self, _: Job | None, job: Job) -> None:
+        if "app" not in job.spec.labels:
+            for app_id, job_id in self._run_job_ids.items():
+                if job_id == job.spec.id:
+                    self._queue.add(app_id)
 
     def _track_lost_nodes(self) -> None:
         now_s = clock.monotonic_s()
         self._lost_since_s = {id: self._lost_since_s.get(id, now_s) for id in self._hosts.down_nodes()}
 
     async def _observe(self, app_id: str) -> VolumePlanningInput:
-        app = self._desired.apps.get(app_id)
+        """Return an app's state. It is read from the store, because a cache may lack the commit of the last pass."""
+        app = await tables.APPS.get(self._store.raw, app_id)
         release = await self._store.release(app_id, app.release_id) if app and app.release_id else None
-        if not self._desired.is_current:
-            raise Conflict("the desired state is being reloaded", retry=True)
-        volumes = {volume.name: volume for volume in self._desired.volumes.values() if volume.app_id == app_id}
+        policies = (await tables.VOLUME_POLICIES.list(self._store.raw, f"{app_id}.")).complete().values()
+        volumes = (await VOLUMES.list(self._store.raw, f"{app_id}.")).complete().values()
+        self._track_lost_nodes()
         return VolumePlanningInput(
-            policies={policy.name: policy for policy in self._policies.values() if app and policy.app_id == app_id},
-            volumes=volumes,
+            has_app=app is not None,
+            policies={policy.name: policy for policy in policies if app},
+            volumes={volume.name: volume for volume in volumes},
             processes=list(release.processes.values()) if release else [],
-            node_states={volume.host_id: self._hosts.node_state(volume.host_id) for volume in volumes.values()},
+            node_states={volume.host_id: self._hosts.node_state(volume.host_id) for volume in volumes},
             lost_for_s={id: clock.monotonic_s() - since_s for id, since_s in self._lost_since_s.items()},
             now_s=clock.now_s(),
         )
 
-    async def _reconcile(self, app_id: str) -> None:
-        try:
-            observed = await self._observe(app_id)
-            before = self._states.get(app_id, VolumeBackupState())
-            if before.run is not None:
-                await self._advance(app_id, observed, before, before.run)
-            elif app_id in self._desired.trashed_apps:
-                return
-            elif (after := await self._clean_up(app_id, observed, before)) != before:
-                await self._commit(app_id, before, after)
-            else:
-                await self._begin(app_id, observed, before)
-        except (ServiceError, TimeoutError) as error:
-            log.warning("failed to reconcile the volume backups of app %s, will retry: %s", app_id, error)
-        except Exception:
-            log.exception("unexpected error in the volume backups of app %s", app_id)
-        finally:
-            self._busy_app_ids.discard(app_id)
+    async def _reconcile(self, app_id: str) -> float | None:
+        """Take one step. A step that changes the app's state causes the next pass."""
+        await self._hosts.wait_reported()
+        await self._desired.wait_synced()
+        await self._policies.synced.wait()
+        state = await tables.VOLUME_BACKUPS.get(self._store.raw, app_id) or VolumeBackupState()
+        self._run_job_ids[app_id] = state.run.job_id if state.run else ""
+        if self._desired.is_held(app_id):
+            return None
+        await self._report_problems(app_id, state)
+        observed = await self._observe(app_id)
+        if state.run is not None:
+            await self._advance(app_id, observed, state, state.run)
+        elif app_id in self._desired.trashed_apps:
+            return None
+        elif not self._policies.owned_by(app_id) and state == VolumeBackupState():
+            del self._run_job_ids[app_id]
+            self._missing_since_s.pop(app_id, None)
+            return None
+        elif (cleaned := await self._clean_up(app_id, observed, state)) != state:
+            await self._commit(app_id, state, cleaned)
+        else:
+            await self._begin(app_id, observed, state)
+        if state.run is not None and app_id in self._missing_since_s:
+            return RETRY_DELAY_S
+        interval_s = CLEANUP_INTERVAL_S if state.garbage or state.waiting_reason else RESYNC_INTERVAL_S
+        return max(RETRY_DELAY_S, min([interval_s, *planning.schedule_delays_s(observed, state)]))
 
     async def _commit(
         self,
@@ -174,26 +157,18 @@ class VolumeBackupManager:
         swaps: Sequence[tuple[VolumeRecord, VolumeRecord]] = (),
     ) -> None:
         """Replace an app's state and volume records atomically. Raises `Conflict` if any of them has changed."""
-        key, is_empty = VOLUME_BACKUPS_PREFIX + app_id, after == VolumeBackupState()
-        if self._states.get(app_id, VolumeBackupState()) != before:
-            raise Conflict("a request arrived in the meantime", retry=True)
-        guards = [compare_revision(key, self._revisions[app_id] if app_id in self._states else 0)]
-        guards += [compare_exists(keyspace.app(app_id))] if swaps else []
-        writes: list[WriteOperation] = [Delete(key) if is_empty else Put(key, encode(after))]
-        messages = []
-        for old, new in swaps:
-            status, volume_key = after.status(new.name), keyspace.volume(app_id, new.name)
-            assert status.last_restore is not None
-            notes = [f"Volume {reports.describe_restore(new.name, status.last_restore)}"]
-            messages.append(" ".join(notes + reports.describe_replaced_copies(status)))
-            event_data = {"message": messages[-1], **msgspec.to_builtins(status.last_restore)}
-            guards.append(compare_value(volume_key, encode(old)))
-            writes += [Put(volume_key, encode(new)), event_put("volume_restored", app_id, new.name, event_data)]
-        result = await self._store.raw.txn(guards, writes)
-        if not result.succeeded:
-            raise Conflict("the records were modified concurrently", retry=True)
-        self._cache_state(app_id, None if is_empty else after, result.revision)
-        for message in messages:
+
+        async def commit(transaction: Transaction) -> list[str]:
+            if (await transaction.get(tables.VOLUME_BACKUPS, app_id) or VolumeBackupState()) != before:
+                raise Conflict("a request arrived in the meantime", retry=True)
+            if after == VolumeBackupState():
+                transaction.delete(tables.VOLUME_BACKUPS, app_id)
+                transaction.delete(PROBLEMS, f"{_PROBLEM_SOURCE}/{app_id}")
+            else:
+                await transaction.put(tables.VOLUME_BACKUPS, app_id, after)
+            return [await _swap_volume(transaction, old, new, after.status(new.name)) for old, new in swaps]
+
+        for message in await transact(self._store.raw, commit):
             log.warning("app %s: %s", app_id, message)
 
     # Runs
@@ -205,7 +180,7 @@ class VolumeBackupManager:
             attempt = planning.with_attempt(state, *due, observed.now_s)
             try:
                 after = replace(attempt, run=await self._runs.prepare(observed, state, *due))
-            except ResourceNotReady as error:
+            except (ResourceNotReady, RecordUnreadable) as error:
                 after = replace(state, waiting_reason=error.message)
                 if due[0] == "backup":
                     continue
@@ -269,14 +244,12 @@ class VolumeBackupManager:
         self, app_id: str, observed: VolumePlanningInput, state: VolumeBackupState
     ) -> VolumeBackupState:
         """Delete garbage. Return the state without it, and without the replaced copies that no longer exist."""
-        if app_id not in self._desired.apps:
-            if not await self._store.is_purged(app_id):  # the watch may lag
+        if not observed.has_app:
+            if not await self._store.is_purged(app_id):
                 return state
             kept = {name: host for status in state.volumes.values() for name, host in status.replaced_copies.items()}
             state = VolumeBackupState(garbage=state.garbage | kept)
         state = planning.without_outdated(observed, state)
-        if clock.monotonic_s() < self._next_cleanup_s.get(app_id, 0):
-            return state
         garbage = {name: host_id for name, host_id in state.garbage.items() if not await self._delete(name, host_id)}
         for name, status in state.volumes.items():
             restored_at = status.last_restore.restored_at if status.last_restore else 0
@@ -288,7 +261,6 @@ class VolumeBackupManager:
                 and (found_name := await self._find_copy(copy, host_id))
             }
             state = state.with_status(name, replaced_copies=kept)
-        self._next_cleanup_s[app_id] = clock.monotonic_s() + CLEANUP_INTERVAL_S
         return replace(state, garbage=garbage)
 
     async def _delete(self, name: str, host_id: str) -> bool:
@@ -315,23 +287,27 @@ class VolumeBackupManager:
             return name
         return next((str(found) for found in names if found and found.id == replaced_name.id), "")
 
-    async def _publish_problems(self) -> None:
-        waiting_ids = [app_id for app_id, state in self._states.items() if state.waiting_reason]
-        stuck_ids = self._waiting_ages.older_than(WAITING_GRACE_S, waiting_ids)
-        problems = [
-            problem
-            for app_id, state in sorted(self._states.items())
-            if (app := self._desired.apps.get(app_id))
-            for problem in reports.find_conditions(app.name, state, is_stuck=app_id in stuck_ids)
-        ]
-        if problems == self._published:
-            return
-        try:
-            if problems:
-                await self._store.raw.put(VOLUME_BACKUP_PROBLEMS_KEY, encode(problems))
-            elif await self._store.raw.get(VOLUME_BACKUP_PROBLEMS_KEY):
-                await self._store.raw.delete(VOLUME_BACKUP_PROBLEMS_KEY)
-            self._published = problems
-        except ServiceError as error:
-            log.warning("failed to publish the problems of volume backups: %s", error.message)
-            self._published = None
+    async def _report_problems(self, app_id: str, state: VolumeBackupState) -> None:
+        app, now_s = self._desired.apps.get(app_id), clock.monotonic_s()
+        since_s = self._waiting_since_s.pop(app_id, now_s)
+        if state.waiting_reason:
+            self._waiting_since_s[app_id] = since_s
+        is_stuck = bool(state.waiting_reason) and now_s - since_s >= WAITING_GRACE_S
+        problems = reports.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
+        await publish_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
+
+
+async def _swap_volume(
+    transaction: Transaction, old: VolumeRecord, new: VolumeRecord, status: VolumeBackupStatus
+) -> str:
+    """Switch a volume to its restored copy, and return the message of the event. Raises `Conflict`."""
+    name = f"{new.app_id}.{new.name}"
+    if await transaction.get(VOLUMES, name) != old or not await transaction.exists(tables.APPS, new.app_id):
+        raise Conflict(f"volume {new.name} was modified concurrently", retry=True)
+    assert status.last_restore is not None
+    notes = [f"Volume {reports.describe_restore(new.name, status.last_restore)}"]
+    message = " ".join(notes + reports.describe_replaced_copies(status))
+    event_data = {"message": message, **msgspec.to_builtins(status.last_restore)}
+    await transaction.put(VOLUMES, name, new)
+    transaction.add(event_put("volume_restored", new.app_id, new.name, event_data))
+    return message

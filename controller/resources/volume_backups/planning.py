@@ -47,6 +47,7 @@ class VolumePlanningInput:
     node_states: Mapping[str, NodeState]
     lost_for_s: Mapping[str, float]
     now_s: float
+    has_app: bool = True
 
     def mounted_with(self, name: str) -> tuple[list[VolumeRecord], list[ProcessType]]:
         """Return the volumes with data that must share a node with `name` (itself included), and their processes."""
@@ -103,6 +104,23 @@ def due_runs(observed: VolumePlanningInput, state: VolumeBackupState) -> list[tu
         for name in names
         if is_due(observed, name, state.status(name))
     ]
+
+
+def schedule_delays_s(observed: VolumePlanningInput, state: VolumeBackupState) -> list[float]:
+    """Return the delays after which a run can become due without any other change."""
+    delays_s = []
+    for name, policy in observed.policies.items():
+        status = state.status(name)
+        times_at = (
+            status.backup_attempted_at + policy.interval_s,
+            status.backup_attempted_at + BACKUP_RETRY_DELAY_S,
+            status.verification_attempted_at + VERIFICATION_INTERVAL_S,
+            status.verification_attempted_at + VERIFICATION_RETRY_DELAY_S,
+            status.failover_attempted_at + FAILOVER_RETRY_DELAY_S,
+        )
+        delays_s += [time_at - observed.now_s for time_at in times_at]
+        delays_s += [policy.failover_grace_s - lost_s for lost_s in observed.lost_for_s.values()]
+    return [delay_s for delay_s in delays_s if delay_s >= 0]
 
 
 def _is_restore_due(_observed: VolumePlanningInput, _name: str, status: VolumeBackupStatus) -> bool:

@@ -7,10 +7,10 @@ from typing import Literal
 
 from msgspec.structs import asdict, replace
 
-from controller.errors import VolumeNotFound
+from controller import tables
+from controller.errors import AppNotFound, VolumeNotFound
 from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
-    VOLUME_BACKUPS_PREFIX,
     NewVolumeBackupPolicy,
     NewVolumeRestore,
     PendingRestore,
@@ -20,11 +20,9 @@ from controller.model.volume_backups import (
 from controller.resources.inventory import InventoryStore
 from controller.resources.volume_backups.planning import unsupported_reason
 from controller.resources.volume_backups.reports import build_report
-from controller.state import keyspace
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App
-from discovery.client import compare_exists, compare_revision
-from discovery.types import Put
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
@@ -70,7 +68,8 @@ class VolumeBackupService:
 
     async def reports(self, app: App) -> list[VolumeBackupReport]:
         """Report on each volume that has backups enabled, or a replaced copy."""
-        inventory, (state, _) = await self._inventory.read(), await self._state(app)
+        inventory = await self._inventory.read()
+        state = await tables.VOLUME_BACKUPS.get(self._store.raw, app.id) or VolumeBackupState()
         policies = {policy.name: policy for policy in inventory.volume_policies.values() if policy.app_id == app.id}
         volumes = {volume.name: volume for volume in (await self._store.volumes(app.id)).values()}
         reports = []
@@ -111,11 +110,8 @@ class VolumeBackupService:
 
     async def disable(self, app: App, name: str) -> None:
         """Remove a volume's policy."""
-        if (
-            await self._inventory.update(lambda inventory: inventory.volume_policies.pop(f"{app.id}.{name}", None))
-            is None
-        ):
-            raise _not_enabled(app, name)
+        await self._require_policy(app, name)
+        await self._inventory.update(lambda inventory: inventory.volume_policies.pop(f"{app.id}.{name}", None))
 
     async def request(self, app: App, name: str, kind: Literal["backup", "verify"]) -> None:
         """Request a backup or a test restore. It is pending until a run that begins later has ended."""
@@ -144,20 +140,19 @@ class VolumeBackupService:
 
         await self._change(app, name, change)
 
-    async def _state(self, app: App) -> tuple[VolumeBackupState, int]:
-        return await self._store.get(VOLUME_BACKUPS_PREFIX + app.id, VolumeBackupState) or (VolumeBackupState(), 0)
+    async def _require_policy(self, app: App, name: str) -> None:
+        if await tables.VOLUME_POLICIES.get(self._store.raw, f"{app.id}.{name}") is None:
+            raise _not_enabled(app, name)
 
     async def _change(self, app: App, name: str, change: Callable[[VolumeBackupState], VolumeBackupState]) -> None:
-        if f"{app.id}.{name}" not in (await self._inventory.read()).volume_policies:
-            raise _not_enabled(app, name)
-        key = VOLUME_BACKUPS_PREFIX + app.id
-        for _ in range(CAS_ATTEMPTS_MAX):
-            state, revision = await self._state(app)
-            guards = [compare_revision(key, revision), compare_exists(keyspace.app(app.id))]
-            if (await self._store.raw.txn(guards, [Put(key, encode(change(state)))])).succeeded:
-                return
-            await self._store.app_with_revision(app.id)
-        raise Conflict(f"the backups of volume {name} are being modified concurrently", retry=True)
+        async def apply(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.APPS, app.id):
+                raise AppNotFound(f"app {app.name} was deleted", hint="run `flynn trash` to list the deleted apps")
+            state = await transaction.get(tables.VOLUME_BACKUPS, app.id) or VolumeBackupState()
+            await transaction.put(tables.VOLUME_BACKUPS, app.id, change(state))
+
+        await self._require_policy(app, name)
+        await transact(self._store.raw, apply)
 
 
 def _not_enabled(app: App, name: str) -> NotFound:

@@ -2,7 +2,7 @@
 
 App ports are closed unless the policy opens them, so an outdated policy opens no new automatic port, and nothing to a
 new app. A job's rules are installed before its process starts. They stay in the kernel while hostd is down. The policy
-is cached on disk, so that jobs can start while the store is down.
+is cached on disk, so that jobs can start while the store is down. An unreadable record keeps its cached value.
 """
 
 from __future__ import annotations
@@ -10,35 +10,60 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from ipaddress import IPv4Address
 
 import msgspec
 
-from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 from discovery.wire.files import write_private
 from hostd.config import HostdConfig
-from hostd.types import APP_PORTS, NETWORK_POLICY_KEY, PLATFORM_CLIENT, NetworkPolicy
+from hostd.tables import APP_NETWORKS, NETWORK_POLICY
+from hostd.types import (
+    APP_PORTS,
+    BACKUP_CLIENT,
+    INTERNAL_ROUTER_PORTS,
+    PLATFORM_CLIENT,
+    AppNetwork,
+    NetworkPolicy,
+)
 from netns.nat import IsolationRules, Nat, PortGrant
 
 _log = logging.getLogger(__name__)
 
 _FIRST_POLICY_TIMEOUT_S = 30.0
+_BACKUP_JOBS = "/volume-backups"
+"""Stands for the app of a volume's backup job. No app ID has a slash."""
+
+
+class _CachedPolicy(NetworkPolicy, frozen=True, kw_only=True):
+    """The combined policy, which version 0.3.0 can read too, and the records that it was made of."""
+
+    apps: dict[str, AppNetwork] = {}
+
+
+def network_app_id(labels: Mapping[str, str]) -> str:
+    """Return the app whose network rights a job has, or an empty string if it has none."""
+    return labels.get("app", _BACKUP_JOBS if "volume_backup" in labels else "")
 
 
 def isolation_rules(
     policy: NetworkPolicy, jobs: Iterable[tuple[str, IPv4Address]], members: frozenset[IPv4Address]
 ) -> IsolationRules | None:
-    """Return the rules for `jobs`, which are pairs of an app ID and an address. A job without an app is root's."""
+    """Return the rules for `jobs`, which are pairs of an app ID and an address. A job without an app gets no port."""
     if not policy.is_enabled:
         return None
     addresses_by_client = defaultdict(list)
     for app_id, address in jobs:
-        for client in policy.clients.get(app_id, ()) if app_id else (PLATFORM_CLIENT,):
+        for client in (BACKUP_CLIENT,) if app_id == _BACKUP_JOBS else policy.clients.get(app_id, ()):
             addresses_by_client[client].append(address)
     open_ports = policy.open_ports | {PLATFORM_CLIENT: ((1, 65535),)}
+    # The policy of a 0.3.0 controller does not say which internal routes are backup stores.
+    open_ports.setdefault(BACKUP_CLIENT, ((INTERNAL_ROUTER_PORTS[0], INTERNAL_ROUTER_PORTS[-1]),))
     return IsolationRules(
         members=members,
         closed_ports=((APP_PORTS[0], APP_PORTS[-1]), *policy.fixed_ports),
@@ -57,12 +82,12 @@ class JobIsolation:
         self._config = config
         self._cache_file = config.state_dir / "network-policy.json"
         self._jobs: dict[str, tuple[str, IPv4Address]] = {}
-        self._policy = NetworkPolicy()
+        self._policy = _CachedPolicy()
         self._has_policy = asyncio.Event()
         self._may_have_rules = True
         with suppress(OSError, ValueError, msgspec.MsgspecError):
             if config.has_discovery:
-                self._policy = msgspec.json.decode(self._cache_file.read_bytes(), type=NetworkPolicy)
+                self._policy = msgspec.json.decode(self._cache_file.read_bytes(), type=_CachedPolicy)
             self._has_policy.set()
 
     def add(self, job_id: str, app_id: str, address: IPv4Address) -> None:
@@ -93,24 +118,25 @@ class JobIsolation:
             await nat.set_isolation(None)
             self._may_have_rules = self._policy.is_enabled  # It may have been enabled during the call.
 
-    async def follow(self, install: Callable[[], Awaitable[None]]) -> None:
-        """Call `install` after each change of the policy, until cancelled."""
-        value, is_current = b"{}", False
-        async with Store(f"unix://{self._config.discovery_socket}") as store:
-            async for event in store.watch(NETWORK_POLICY_KEY):
-                is_current |= event.is_current
-                if event.key == NETWORK_POLICY_KEY:
-                    value = event.value or b"{}"
-                if not is_current:
-                    continue
-                try:
-                    policy = msgspec.json.decode(value, type=NetworkPolicy)
-                    await asyncio.to_thread(self._save, value)
-                    self._policy = policy
-                    self._has_policy.set()
-                    await install()
-                except (OSError, ValueError, msgspec.MsgspecError) as error:
-                    _log.error("failed to apply the network policy: %s", error)  # The periodic repair retries.
+    def start(self, supervisor: Supervisor, informers: Informers, install: Callable[[], Awaitable[None]]) -> None:
+        """Call `install` after each change of the policy."""
+        informers.watch_together(NETWORK_POLICY, APP_NETWORKS)
+        loop = supervisor.loop("network policy", partial(self._apply, informers, install))
+        informers.of(NETWORK_POLICY).subscribe(loop.wake)
+        informers.of(APP_NETWORKS).subscribe(loop.wake)
+
+    async def _apply(self, informers: Informers, install: Callable[[], Awaitable[None]]) -> None:
+        await informers.wait_synced(NETWORK_POLICY)
+        policy, records = informers.of(NETWORK_POLICY).get() or NetworkPolicy(), informers.of(APP_NETWORKS)
+        apps: dict[str, AppNetwork] = {}
+        if policy.has_app_records:
+            apps = {id: app for id, app in self._policy.apps.items() if id in records.unreadable} | records.last_known
+            policy = NetworkPolicy.of_apps(apps)
+        cached = _CachedPolicy(**msgspec.structs.asdict(policy), apps=apps)
+        await asyncio.to_thread(self._save, msgspec.json.encode(cached, order="deterministic"))
+        self._policy = cached
+        self._has_policy.set()
+        await install()
 
     def _save(self, value: bytes) -> None:
         with suppress(OSError):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.errors import ResourceNotReady
 from controller.model.resources import (
@@ -31,7 +32,7 @@ from controller.model.resources import (
     TaskRequest,
     VolumeBackupPolicy,
 )
-from controller.resources import background, inventory, manager, planning, records, store_keys
+from controller.resources import background, inventory, planner, planning, records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.state import keyspace
 from controller.state.bucket import BUCKET_KEY
@@ -41,7 +42,8 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.types import MIB, PROBLEMS_PREFIX, REDUNDANT_VOLUMES_KEY, UPDATE_LOCK_KEY, Condition, Job, LayerRef, LogLine
+from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS
+from hostd.types import MIB, UPDATE_LOCK_KEY, Job, LayerRef, LogLine
 from router.client import internal_route_key, primary_prefix
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -93,14 +95,9 @@ class ManagedServers:
         return {job.spec.labels.get("type", ""): job for job in jobs}
 
     async def finish_pass(self) -> None:
-        """Return once a pass that began after the call has ended."""
-        count = self.pass_count
-
-        async def has_ended() -> bool:
-            await self.store.raw.put(store_keys.APPLIANCE_DATA_PREFIX + "unknown/key", b"")
-            return self.pass_count >= count + 3
-
-        await async_wait_until("a pass has ended", has_ended)
+        """Start a pass for each appliance, and let it end."""
+        await self.store.raw.put(BUCKET_KEY, encode({"access": encode(BUCKET).decode()}))
+        await asyncio.sleep(0.3)
 
 
 @pytest.fixture
@@ -114,7 +111,6 @@ async def servers(
         plan(current, observed)
 
     monkeypatch.setattr(planning, "plan", count_pass)
-    monkeypatch.setattr(manager, "RESYNC_INTERVAL_S", 600.0)
     await store.raw.put(BUCKET_KEY, encode({"access": encode(BUCKET).decode()}))
     async with servers.leader:
         await servers.start_leader()
@@ -126,14 +122,11 @@ async def servers(
         yield servers
 
 
-async def test_only_relevant_jobs_start_a_pass_which_reads_the_inventory_once(
+async def test_only_relevant_jobs_start_a_pass_which_does_not_read_the_inventory(
     servers: ManagedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    appliance, decode, reads = await servers.add("db"), inventory.decode_inventory, []
-
-    def count_read(items: Iterable[tuple[str, bytes]]) -> Inventory:
-        reads.append(items)
-        return decode(items)
+    appliance = await servers.add("db")
+    await servers.report(appliance, 1, role="primary")
 
     async def is_idle() -> bool:
         count_before = servers.pass_count
@@ -147,10 +140,10 @@ async def test_only_relevant_jobs_start_a_pass_which_reads_the_inventory_once(
     await servers.store.raw.put(store_keys.config_key(appliance.id), b"{}")
     assert await is_idle()
     assert servers.pass_count == count
-    monkeypatch.setattr(inventory, "decode_inventory", count_read)
+    monkeypatch.delattr(InventoryStore, "_decode")
     servers.host.end(servers.jobs(appliance)["member-1"].spec.id)
     await async_wait_until("the member's exit starts a pass", lambda: servers.pass_count > count)
-    await async_wait_until("each pass has read once", lambda: len(reads) == servers.pass_count - count)
+    await async_wait_until("the manager is idle", is_idle)
 
 
 async def test_add_responds_when_the_server_reports_the_database(servers: ManagedServers) -> None:
@@ -263,7 +256,7 @@ async def test_resize_names_the_member_that_it_waits_for_and_passes_a_stalled_on
     await servers.finish_pass()
     assert resized_members() == {"member-2"}
     assert "member-1 with new settings is waiting, because member-2 on node one is starting" in await waiting_reason()
-    await asyncio.sleep(manager.STALLED_AFTER_S)
+    await asyncio.sleep(planner.STALLED_AFTER_S)
     await servers.finish_pass()
     await async_wait_until("the primary is resized", lambda: len(resized_members()) == 2)
     assert await waiting_reason() == ""
@@ -317,9 +310,9 @@ async def test_purge_of_an_app_keeps_only_its_shared_resources(
 
 async def published_config(servers: ManagedServers, appliance: Appliance) -> ApplianceConfig:
     await asyncio.sleep(1)
-    stored = await servers.store.get(store_keys.config_key(appliance.id), ApplianceConfig)
+    stored = await tables.APPLIANCE_CONFIGS.get(servers.store.raw, f"{appliance.id}/config")
     assert stored
-    return stored[0]
+    return stored
 
 
 async def test_only_volumes_of_standbys_are_redundant_and_only_those_of_retired_members_are_deleted(
@@ -327,9 +320,9 @@ async def test_only_volumes_of_standbys_are_redundant_and_only_those_of_retired_
 ) -> None:
     async def redundant_ids() -> list[str]:
         await asyncio.sleep(1)
-        stored = await servers.store.get(REDUNDANT_VOLUMES_KEY, list[str])
-        assert stored
-        return stored[0]
+        stored = await ALL_REDUNDANT_VOLUMES.get(servers.store.raw)
+        assert stored is not None
+        return stored
 
     appliance = await servers.add("db", member_count=2)
     first, second = (await servers.store.volumes(appliance.id)).values()
@@ -383,9 +376,9 @@ async def test_failover_gets_a_grace_period_before_it_is_reported_or_members_res
     for delay_s, kinds, stop_count in ((1, ["database-volume"], 0), (30, ["database-down", "database-volume"], 2)):
         await asyncio.sleep(delay_s)
         await servers.finish_pass()
-        stored = await servers.store.get(PROBLEMS_PREFIX + "resources", list[Condition])
+        stored = await PROBLEMS.get(servers.store.raw, f"resources/{appliance.name}")
         assert stored
-        assert ([problem.kind for problem in stored[0]], len(servers.host.stops)) == (kinds, stop_count)
+        assert ([problem.kind for problem in stored], len(servers.host.stops)) == (kinds, stop_count)
 
 
 async def finish_task(servers: ManagedServers, exit_status: int) -> TaskRequest:
@@ -453,6 +446,8 @@ async def test_copy_starts_once_its_database_exists_and_is_finished_only_by_succ
         current.resources["db"].database.name,
         5,
     )
+    assert request.appliance
+    assert (request.appliance.databases, request.appliance.secrets.private_key) == ((), "")
 
 
 async def test_client_job_gets_its_request_and_terminal_but_no_log_or_app_variables(servers: ManagedServers) -> None:

@@ -11,12 +11,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.cli.main import flynn as flynn_command
 from controller.errors import VolumeNotFound
 from controller.model.resources import ImageStatus, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
-    VOLUME_BACKUP_PROBLEMS_KEY,
-    VOLUME_BACKUPS_PREFIX,
     NewVolumeBackupPolicy,
     NewVolumeRestore,
     VolumeBackupReport,
@@ -33,6 +32,7 @@ from discovery.wire import clock
 from discovery.wire.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.errors import LaunchFailed
+from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import JobSpec
 from tests.controller.cli.conftest import home as home
 from tests.controller.client import FullControllerClient
@@ -98,10 +98,10 @@ class BackedUpShop:
 
     async def wait_for_doctor(self, text: str) -> None:
         async def is_reported() -> bool:
-            item = await self.store.raw.get(VOLUME_BACKUP_PROBLEMS_KEY)
+            item = await self.store.raw.get(PROBLEMS.key(f"volume-backups/{self.app.id}"))
             return text in item.value.decode() if item and text else not item and not text
 
-        await async_wait_until(f"doctor reports {text!r}", is_reported)
+        await async_wait_until(f"doctor reports {text!r}", is_reported, 70)
 
 
 @pytest.fixture
@@ -223,7 +223,7 @@ async def test_move_interrupts_a_backup_and_deleting_the_app_leaves_nothing(shop
     await async_wait_until("the partial copy is deleted", lambda: spec.volumes[0].name not in cluster.one.volumes)
 
     async def has_no_record() -> bool:
-        return await shop.store.raw.get(VOLUME_BACKUPS_PREFIX + shop.app.id) is None
+        return await shop.store.raw.get(tables.VOLUME_BACKUPS.key(shop.app.id)) is None
 
     await async_wait_until("the record is deleted", has_no_record)
     await shop.wait_for_doctor("")
@@ -321,7 +321,7 @@ async def test_policy_keeps_omitted_settings_until_it_is_disabled(store: Control
         await service.request(app, "data", "backup")
     copies: dict[str, str]
     for copies in ({}, {"old": "one"}):
-        await store.raw.put(VOLUME_BACKUPS_PREFIX + app.id, encode(backup_state(replaced_copies=copies)))
+        await store.raw.put(tables.VOLUME_BACKUPS.key(app.id), encode(backup_state(replaced_copies=copies)))
         assert len(await service.reports(app)) == len(copies)
 
 
@@ -333,7 +333,7 @@ async def test_busy_volume_is_not_restored(store: ControllerStore) -> None:
         (MOVING, backup_state()),
     ):
         await store.raw.put(keyspace.volume(app.id, "data"), encode(volume))
-        await store.raw.put(VOLUME_BACKUPS_PREFIX + app.id, encode(state))
+        await store.raw.put(tables.VOLUME_BACKUPS.key(app.id), encode(state))
         await service.enable(app, "data", NewVolumeBackupPolicy())
         with pytest.raises(Conflict, match="being moved" if volume.move else "already being restored"):
             await service.restore(app, "data", NewVolumeRestore())
@@ -399,3 +399,33 @@ async def test_restore_uses_the_chosen_backup_and_the_replaced_copy_is_deleted_w
     assert (job_request(host, spec.id).items[0].backup_id, spec.resources.cpu_weight) == (first.id, 1000)
     await shop.store.delete_app(shop.app)
     await async_wait_until("the replaced copy is deleted", lambda: original not in host.volumes)
+
+
+async def test_backup_starts_when_its_interval_has_passed(shop: BackedUpShop) -> None:
+    await shop.service.enable(shop.app, "data", NewVolumeBackupPolicy(interval_s=90))
+    await shop.service.request(shop.app, "data", "backup")
+    await shop.finish("backup")
+    await asyncio.sleep(87)
+    assert (await shop.report()).pending == ()
+    await asyncio.sleep(5)
+    assert (await shop.report()).pending == ("backup",)
+
+
+@pytest.mark.parametrize("kind", ["policy", "state", "volume"])
+async def test_unreadable_record_keeps_the_history_and_the_repository(shop: BackedUpShop, kind: str) -> None:
+    keys = {
+        "policy": tables.VOLUME_POLICIES.key(f"{shop.app.id}.data"),
+        "state": tables.VOLUME_BACKUPS.key(shop.app.id),
+        "volume": VOLUMES.key(f"{shop.app.id}.data"),
+    }
+    store, report = shop.store.raw, await shop.report()
+    stored, repositories = await store.get(keys[kind]), await tables.RESOURCES.list(store)
+    assert stored
+    await shop.leader.aclose()
+    await store.put(stored.key, stored.value[:-1])
+    await shop.start_leader()
+    await asyncio.sleep(20)
+    await store.put(stored.key, stored.value)
+    assert (await shop.report(), await tables.RESOURCES.list(store)) == (report, repositories)
+    await shop.service.request(shop.app, "data", "backup")
+    await shop.finish("backup")

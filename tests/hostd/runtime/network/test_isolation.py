@@ -9,10 +9,13 @@ from ipaddress import IPv4Address
 import msgspec
 import pytest
 
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
-from hostd.runtime.network.isolation import JobIsolation, isolation_rules
-from hostd.types import NETWORK_POLICY_KEY, NetworkPolicy
-from netns.nat import IsolationRules, PortGrant
+from hostd.runtime.network.isolation import JobIsolation, isolation_rules, network_app_id
+from hostd.tables import APP_NETWORKS, NETWORK_POLICY
+from hostd.types import BACKUP_CLIENT, NETWORK_POLICY_KEY, AppNetwork, NetworkPolicy
+from netns.nat import IsolationRules, Nat, PortGrant
 from netns.nat_backends import open_nat
 from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
@@ -28,7 +31,7 @@ POLICY = NetworkPolicy(
 )
 
 
-def test_apps_get_the_ports_of_their_clients_and_only_jobs_without_an_app_get_all() -> None:
+def test_apps_get_the_ports_of_their_clients_and_jobs_without_an_app_get_none() -> None:
     jobs = [("a", A), ("b", B), ("unknown", C), ("", D)]
     assert isolation_rules(NetworkPolicy(), jobs, MEMBERS) is None
     assert isolation_rules(POLICY, jobs, MEMBERS) == IsolationRules(
@@ -36,18 +39,58 @@ def test_apps_get_the_ports_of_their_clients_and_only_jobs_without_an_app_get_al
         closed_ports=((57000, 65535), (5000, 5000)),
         grants=(
             PortGrant(addresses=(A,), ports=((1, 2),)),
-            PortGrant(addresses=(D,), ports=((1, 65535),)),
             PortGrant(addresses=(A, B), ports=((3, 4),)),
         ),
     )
 
 
+def test_volume_backups_reach_only_the_backup_stores_and_no_app_can_pose_as_one() -> None:
+    jobs = [(network_app_id({"volume_backup": "x"}), A), (network_app_id({"volume_backup": "x", "app": "evil"}), B)]
+    store = AppNetwork(admitted_clients=(BACKUP_CLIENT,), ports=((15701, 15701), (9, 70000)))
+    for policy, ports in ((NetworkPolicy.of_apps({"store": store}), (15701, 15701)), (POLICY, (15700, 15955))):
+        rules = isolation_rules(policy, jobs, MEMBERS)
+        assert rules
+        assert rules.grants == (PortGrant(addresses=(A,), ports=(ports,)),)
+
+
+def addresses_in_rules() -> set[IPv4Address]:
+    rules = list_rules()
+    return {address for address in (A, B, C) if str(address) in rules}
+
+
+async def follow(isolation: JobIsolation, stand_in: StandInNode, nat: Nat) -> None:
+    async with supervise() as supervisor:
+        isolation.start(supervisor, Informers(stand_in.store, supervisor), lambda: isolation.install(nat, MEMBERS))
+        await asyncio.Event().wait()
+
+
+@pytest.mark.needs_root
+async def test_app_records_apply_after_the_switch_and_an_unreadable_one_keeps_its_rules(stand_in: StandInNode) -> None:
+    async def addresses_after_restart() -> set[IPv4Address]:
+        isolation = JobIsolation(stand_in.config)
+        for app_id, address in zip("abc", (A, B, C), strict=True):
+            isolation.add(app_id, app_id, address)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(follow(isolation, stand_in, nat), 1)
+        return addresses_in_rules()
+
+    store, record = stand_in.store, AppNetwork(clients=("team",), server_ports=(15700,))
+    with topology.node(), closing(open_nat(CONFIG, "nft")) as nat:
+        await nat.ensure_base_rules()
+        await NETWORK_POLICY.put(store, "", POLICY)
+        for app_id in "bc":
+            await APP_NETWORKS.put(store, app_id, record)
+        assert await addresses_after_restart() == {A, B}
+        await NETWORK_POLICY.put(store, "", NetworkPolicy(is_enabled=True, has_app_records=True))
+        assert await addresses_after_restart() == {B, C}
+        for app_id in "ab":
+            await store.put(APP_NETWORKS.key(app_id), b"{")
+        await APP_NETWORKS.delete(store, "c")
+        assert await addresses_after_restart() == {B}
+
+
 @pytest.mark.needs_root
 async def test_rules_follow_the_last_valid_policy_which_survives_a_restart(stand_in: StandInNode) -> None:
-    def addresses_in_rules() -> set[IPv4Address]:
-        rules = list_rules()
-        return {address for address in (A, B, C) if str(address) in rules}
-
     with topology.node(), closing(open_nat(CONFIG, "nft")) as nat:
         await nat.ensure_base_rules()
         await nat.set_isolation(isolation_rules(POLICY, [("a", C)], MEMBERS))
@@ -59,7 +102,7 @@ async def test_rules_follow_the_last_valid_policy_which_survives_a_restart(stand
         with pytest.raises(Unavailable, match="network policy"):
             await isolation.wait_for_policy()
         assert addresses_in_rules() == {C}, "the old rules stay while the policy is unknown"
-        stand_in.start(isolation.follow(lambda: isolation.install(nat, MEMBERS)))
+        stand_in.start(follow(isolation, stand_in, nat))
         await isolation.wait_for_policy()
         await asyncio.sleep(1)
         assert addresses_in_rules() == set()
@@ -72,5 +115,5 @@ async def test_rules_follow_the_last_valid_policy_which_survives_a_restart(stand
         await restarted.install(nat, MEMBERS)
         assert addresses_in_rules() == {B}
         await stand_in.store.delete(NETWORK_POLICY_KEY)
-        await asyncio.sleep(1)
+        await asyncio.sleep(2)
         assert addresses_in_rules() == set()
