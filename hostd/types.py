@@ -122,7 +122,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
     hostd logs a warning for a job that is not healthy `start_timeout_s` after its start. With `kills_on_start_timeout`
     it kills the job, and the restart policy applies. It also kills a job whose port has been down for `down_timeout_s`,
-    unless that is 0.
+    unless that is 0. Earlier downtime counts too, less the time for which the port has been healthy since.
     """
 
     kind: Literal["tcp", "udp", "http", "https", "http-any", "command", "none"] = "tcp"

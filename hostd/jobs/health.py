@@ -201,9 +201,12 @@ class HealthChecker:
             return
         if not self.is_up:
             await self._wait_until_up(has_been_up=False)
+        # An overloaded job passes a probe now and then. Uptime therefore offsets downtime instead of resetting it.
+        downtime_s = 0.0
         while True:
-            await self._wait_until_down()
-            await self._wait_until_up()
+            uptime_s = await self._wait_until_down()
+            downtime_s = max(0.0, downtime_s - uptime_s)
+            downtime_s += await self._wait_until_up(earlier_downtime_s=downtime_s)
 
     async def _probe(self, check: HealthCheck) -> str:
         """Probe once. On a shared port another job could respond, so first check that this job listens."""
@@ -225,7 +228,8 @@ class HealthChecker:
         probes = (probe(peer.host, peer.port, self.check) for peer in peers)
         return "" in await asyncio.gather(*probes, return_exceptions=True)
 
-    async def _wait_until_up(self, *, has_been_up: bool = True) -> None:
+    async def _wait_until_up(self, *, has_been_up: bool = True, earlier_downtime_s: float = 0) -> float:
+        """Return how long the port took to pass a probe, without the time that discovery took to register it."""
         started_at_s = clock.monotonic_s()
         next_report_s, has_reported_timeout, status_500_since_s = _FIRST_REPORT_DELAY_S, False, 0.0
         while problem := await self._probe(self.check):
@@ -247,24 +251,29 @@ class HealthChecker:
             elif waited_s > next_report_s and not has_reported_timeout:
                 next_report_s = 3 * waited_s
                 self.on_change(False, f"not up yet after {waited_s:.0f} s: {problem}")
-            if 0 < self.check.down_timeout_s < waited_s:
+            if 0 < self.check.down_timeout_s < earlier_downtime_s + waited_s:
                 self.on_timeout("down-timeout")
             # A refused connection costs the job nothing. Requests and commands do, and they fill its log.
             delay_s = (
                 waited_s * _REFUSED_BACKOFF_FRACTION if problem == _REASON_REFUSED else _RETRY_DELAY_S + waited_s / 3
             )
             await asyncio.sleep(max(PROBE_DELAY_MIN_S, min(delay_s, self.check.interval_s)))
+        downtime_s = clock.monotonic_s() - started_at_s
         await self.registry.register(self.instance)
         self.on_change(True, "")
+        return downtime_s
 
-    async def _wait_until_down(self) -> None:
+    async def _wait_until_down(self) -> float:
+        """Return the uptime, which is one interval for each passed probe."""
         check = msgspec.structs.replace(self.check, kind="tcp") if self.check.kind == "http-any" else self.check
-        failure_count = 0
+        failure_count, uptime_s = 0, 0.0
         while failure_count < self.check.failures_until_down:
             # Passing TCP checks share one wake-up. Requests and commands stay spread out, because they load the jobs.
             is_batched = check.kind == "tcp" and not failure_count
             await asyncio.sleep(clock.until_tick_s(check.interval_s) if is_batched else check.interval_s)
             problem = await self._probe(check)
             failure_count = failure_count + 1 if problem else 0
+            uptime_s += 0 if problem else check.interval_s
         await self.registry.deregister(self.instance.service, self.instance.id)
         self.on_change(False, problem)
+        return uptime_s

@@ -328,6 +328,12 @@ def test_only_consecutive_failures_take_a_port_down() -> None:
     assert health_timeline("+-----", is_up=True, down_timeout_s=2)[:2] == [(3, "bad"), (5, "down-timeout")]
 
 
+@pytest.mark.parametrize(("healthy_s", "is_killed"), [(2, True), (60, False)])
+def test_occasional_passing_probe_does_not_prevent_the_down_timeout(healthy_s: int, is_killed: bool) -> None:
+    reports = [report for _, report in health_timeline(("+" * healthy_s + "-" * 50) * 6, down_timeout_s=120)]
+    assert (reports.count("up"), "down-timeout" in reports) == (6, is_killed)
+
+
 def test_start_timeout_is_reported_once_and_kills_only_a_job_that_was_never_up() -> None:
     message, failures = "not up after 4 s: bad", "-" * 30
     assert health_timeline(failures, start_timeout_s=4) == [(4, message)]
