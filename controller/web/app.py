@@ -33,6 +33,7 @@ from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
 from controller.web.rendering import create_templates
 from controller.web.viewer import Viewer
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import DeadlineExceeded, Internal, Invalid, NotFound, ServiceError, Unauthorized
 from discovery.wire.http.forwarded import client_address
 from discovery.wire.http.server import (
@@ -65,15 +66,15 @@ def all_pages() -> list[WebPage]:
 class WebFrontend:
     """The dashboard's request pipeline. `key` only entitles it to state the browser's address to the controller."""
 
-    def __init__(self, pool: ControllerPool, key: str, assets_dir: Path) -> None:
+    def __init__(self, pool: ControllerPool, key: str, assets_dir: Path, supervisor: Supervisor) -> None:
         self._pool = pool
         self._key = key
         self._assets = StaticAssets(assets_dir)
         self._templates = create_templates(self._assets)
         self._origins = security.KnownOrigins(SessionApi(pool, {}))
-        self.tasks = DetachedTasks()
+        self.tasks = DetachedTasks(supervisor)
         self._pacer = UpdatePacer()
-        self.creations = AppCreations()
+        self.creations = AppCreations(supervisor)
         self._unfinished_forms = UnfinishedBodies()
         self._pages = all_pages()
         self._permissions = {page.path: page.permission for page in self._pages if page.method == "GET"}

@@ -21,8 +21,9 @@ import msgspec
 
 from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
 from discovery.client import resolve
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.errors import Conflict
 from discovery.wire.http.sync_client import SyncHttpClient
 
 log = logging.getLogger(__name__)
@@ -76,14 +77,10 @@ class AppCreation:
 class AppCreations:
     """The running and recent attempts of all users, oldest first."""
 
-    def __init__(self) -> None:
+    def __init__(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._creations: dict[str, AppCreation] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-
-    async def close(self) -> None:
-        for creation in list(self._creations.values()):
-            self._remove(creation)
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
 
     def owned_by(self, owner: str) -> list[AppCreation]:
         return [creation for creation in self._creations.values() if creation.owner == owner]
@@ -100,9 +97,15 @@ class AppCreations:
         self._make_space(self.owned_by(owner), KEPT_PER_OWNER_MAX)
         self._make_space(list(self._creations.values()), KEPT_MAX)
         self._creations[creation.id] = creation
-        self._tasks[creation.id] = asyncio.create_task(self._run(creation, access, origin), name="new app")  # noqa: TID251 — `close` ends it
-        self._tasks[creation.id].add_done_callback(lambda _: self._tasks.pop(creation.id))
+        self._tasks[creation.id] = self._supervisor.once("new app", lambda: self._run(creation, access, origin))
+        self._tasks[creation.id].add_done_callback(lambda _: self._forget(creation))
         return creation
+
+    def _forget(self, creation: AppCreation) -> None:
+        del self._tasks[creation.id]
+        self._creations.pop(creation.id, None)
+        if creation.result is None:
+            creation.finish(CreationResult(error="the deploy ended unexpectedly", hint="check the app"))
 
     def _make_space(self, creations: list[AppCreation], count_max: int) -> None:
         if len(creations) >= count_max:
@@ -113,16 +116,12 @@ class AppCreations:
         self._tasks[creation.id].cancel()
 
     async def _run(self, creation: AppCreation, access: ControllerAccess, origin: str) -> None:
-        try:
-            async with asyncio.TaskGroup() as group:
-                keep_awake = group.create_task(_keep_awake(origin))
-                creation.finish(creation.result or await _result_of(creation, access))
-                if creation.state != "failed":
-                    keep_awake.cancel()
-                await asyncio.sleep(RETENTION_S)
-                keep_awake.cancel()
-        finally:
-            self._creations.pop(creation.id, None)
+        async with supervise(self._supervisor.health) as supervisor:
+            supervisor.queue("keep awake", lambda _: _keep_awake(origin)).add_after(creation.id, KEEP_AWAKE_INTERVAL_S)
+            creation.finish(creation.result or await _result_of(creation, access))
+            if creation.state != "failed":
+                supervisor.cancel()
+            await asyncio.sleep(RETENTION_S)
 
 
 async def _result_of(creation: AppCreation, access: ControllerAccess) -> CreationResult:
@@ -164,15 +163,11 @@ def _import_path() -> str:
     return os.pathsep.join(str(Path(entry).absolute()) for entry in sys.path)
 
 
-async def _keep_awake(origin: str) -> None:
+async def _keep_awake(origin: str) -> float:
     """Request the dashboard through a router at intervals. Without an open page, it would be put to sleep."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # No secret is sent, and no response is used.
-    while True:
-        await asyncio.sleep(KEEP_AWAKE_INTERVAL_S)
-        try:
-            for host, _ in (await resolve("router"))[:1]:
-                client = SyncHttpClient(origin, connect_to=host, tls=context, timeout_s=5)
-                await asyncio.to_thread(client.request, "GET", "/ping")
-        except ServiceError as error:
-            log.warning("failed to keep the dashboard awake: %s", error.message)
+    for host, _ in (await resolve("router"))[:1]:
+        client = SyncHttpClient(origin, connect_to=host, tls=context, timeout_s=5)
+        await asyncio.to_thread(client.request, "GET", "/ping")
+    return KEEP_AWAKE_INTERVAL_S

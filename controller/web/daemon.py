@@ -21,6 +21,7 @@ from pathlib import Path
 
 from controller.web.api import ControllerPool
 from controller.web.app import WebFrontend
+from discovery.kit.supervisor import supervise
 from discovery.wire.http.server import listen_tcp
 from discovery.wire.logging import configure
 from discovery.wire.tls.services import ServicePeer, TlsFiles
@@ -34,15 +35,13 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
     tls = TlsFiles.from_environment(environment, is_server=True)
     assert tls is not None
     pool = ControllerPool(environment["CONTROLLER_URL"], ServicePeer.from_environment("controller", environment))
-    frontend = WebFrontend(pool, environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"]))
+    key, assets_dir = environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"])
     try:
-        async with (
-            frontend.tasks.running(),
-            listen_tcp(frontend.application(), bind_address, int(environment["PORT"]), tls.server_context) as port,
-        ):
-            yield port
+        async with supervise() as supervisor:
+            application = WebFrontend(pool, key, assets_dir, supervisor).application()
+            async with listen_tcp(application, bind_address, int(environment["PORT"]), tls.server_context) as port:
+                yield port
     finally:
-        await frontend.creations.close()
         await pool.close()
 
 

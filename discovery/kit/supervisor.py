@@ -40,6 +40,15 @@ class Supervisor:
         """
         return self._spawn(name, self._restart(name, key, run, backoff))
 
+    def once(self, name: str, run: Callable[[], Awaitable[object]], *, key: str = "") -> asyncio.Task[None]:
+        """Start work that is not safe to repeat. An exception is only logged and counted."""
+
+        async def attempt() -> None:
+            await self.health.attempt(name, key, run)
+            self.health.clear(name, key)
+
+        return self._spawn(name, attempt())
+
     def queue(
         self, name: str, reconcile: Reconciler, *, concurrency: int = 8, backoff: Backoff = DEFAULT_BACKOFF
     ) -> WorkQueue:

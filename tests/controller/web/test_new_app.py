@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from controller.model.auth import RoleGrant
 from controller.types import App, BuildEvent, BuildOutcome, GitBranch, NewBuild
 from controller.web import creations
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid
 from tests.support.browser import assert_accessible, browser_page
 from tests.support.dashboard_client import PageClient
@@ -95,15 +95,13 @@ def test_output_is_bounded_and_can_be_resumed() -> None:
 
 
 async def test_attempts_are_limited_for_each_owner_and_in_total() -> None:
-    attempts = creations.AppCreations()
-
     def start(owner: str, name: str) -> str:
         return attempts.start(
             owner, CreationOrder(name=name), ControllerAccess(url="", ca_file="", headers={}), ""
         ).state
 
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(attempts.close)  # No process starts, because the test never yields.
+    async with supervise() as supervisor:
+        attempts = creations.AppCreations(supervisor)  # No process starts, because the test never yields.
         assert [start("ann", name) for name in "abcdefghijk"] == ["planning"] * 2 + ["failed"] * 9
         assert "".join(item.order.name for item in attempts.owned_by("ann")) == "abdefghijk"
         with pytest.raises(Conflict):

@@ -23,7 +23,7 @@ pages = PageGroup()
 
 @pages.add("GET", "/apps/{app}/databases", Permission.RESOURCE_LIST)
 async def show_databases(request: PageRequest) -> Response:
-    api, app, awaited_names = request.api, request.app, request.tasks.names
+    api, app, awaited_names = request.api, request.app, set(request.tasks.names)
     resources = await api.get("/apps/{}/resources", app.id, into=list[ResourceInfo])
     attached = [item for item in resources if app.name in item.attachments]
     reports = {item.name: await api.get("/resources/{}/backups", item.name, into=BackupReport) for item in attached}
