@@ -26,6 +26,7 @@ import os
 import signal
 import socket
 from collections.abc import Mapping
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from controller.alerts.dispatcher import AlertDispatcher
@@ -174,11 +175,12 @@ class ControllerDaemon:
 
     async def run(self, *, started: asyncio.Event | None = None) -> None:
         """Serve the API and take part in leader elections until cancelled."""
-        async with supervise(self.health) as supervisor:
+        async with AsyncExitStack() as cleanup, supervise(self.health) as supervisor:
             self.backend.records.start(supervisor, self._settings.controller_id)
             report_task_failures(supervisor, self.store.raw, "controller", self._settings.controller_id)
             self.hosts.watch(supervisor)
-            supervisor.start("audit log", self.backend.audit.run)
+            self.backend.audit.start(supervisor)
+            cleanup.push_async_callback(self.backend.audit.flush)
             supervisor.start("change feed", self.backend.changes.run)
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:

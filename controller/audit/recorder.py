@@ -3,14 +3,17 @@
 An entry for the partition `history` is written before its request is answered. Each actor has a daily quota of such
 entries, and the remainder goes to `excess`. The entries of all other partitions are buffered, merged if they are
 identical, and written every `FLUSH_INTERVAL_S`.
+
+An actor can evict entries from `excess`. The history therefore also gets a *marker* for the first such entry of each
+actor, action and app in `MARKER_PERIOD_S`. A marker has no details, so its size does not depend on the request.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections import Counter
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -18,10 +21,10 @@ from msgspec.structs import replace
 from controller.audit import storage
 from controller.model.audit import ANONYMOUS_ACTOR, AuditEntry
 from discovery.client import Store
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.workqueue import WorkQueue
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-
-log = logging.getLogger(__name__)
 
 FLUSH_INTERVAL_S = 5.0
 WRITE_TIMEOUT_S = 2.0
@@ -29,6 +32,9 @@ BUFFER_ENTRIES_MAX = {"history": 500, "unsuccessful": 200, "anonymous": 50, "exc
 QUOTA_PERIOD_S = 86400.0
 ACTOR_QUOTA_BYTES, ACTION_QUOTA_BYTES = 384 * 1024, 64 * 1024
 """The uncompressed size of an actor's entries per period, partition and controller: in total, and for one action."""
+MARKER_PERIOD_S = 3600.0
+APP_MARKERS_MAX = 100
+"""The limit per actor and period. Further markers name only the team, because an actor may be able to create apps."""
 READ_PERIOD_S = 300.0
 """Identical reads are recorded once in this period, because pages and commands repeat them."""
 RECENT_READS_MAX = 1000
@@ -58,6 +64,11 @@ def _identity(entry: AuditEntry) -> bytes:
     return msgspec.json.encode(replace(entry, timestamp=0, count=1))
 
 
+def _payer(entry: AuditEntry) -> str:
+    # An admin can create any number of webhook actors, by creating or renaming apps.
+    return f"webhook:{entry.team_id}" if entry.actor.startswith("webhook:") else entry.actor
+
+
 class _PeriodCounter:
     """Counts that are reset after each period."""
 
@@ -79,10 +90,16 @@ class AuditRecorder:
         self._store = store
         self._buffers: dict[str, dict[bytes, AuditEntry]] = {partition: {} for partition in BUFFER_ENTRIES_MAX}
         self._unconfirmed_batches: dict[str, list[AuditEntry]] = {}
-        self._uncompacted_partitions: set[str] = set()
         self._used_bytes, self._recent_reads = _PeriodCounter(QUOTA_PERIOD_S), _PeriodCounter(READ_PERIOD_S)
-        self._has_work = asyncio.Event()
+        self._markers = _PeriodCounter(MARKER_PERIOD_S)
+        self._writer: WorkQueue | None = None
+        self._compactor: WorkQueue | None = None
         self._write_lock = asyncio.Lock()
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Write buffered entries and compact the log in the background. Call `flush` before the process ends."""
+        self._writer = supervisor.loop("audit log", self._write)
+        self._compactor = supervisor.queue("audit log compaction", lambda name: storage.compact(self._store, name))
 
     async def record(self, entry: AuditEntry, *, is_read: bool = False) -> None:
         """Add an entry, and wait until it is durable if it belongs to the history.
@@ -100,23 +117,39 @@ class AuditRecorder:
             await self.flush("history")
 
     def add(self, entry: AuditEntry) -> str:
-        """Buffer an entry, and return its partition."""
+        """Buffer an entry, and return its partition, or `history` if it needed a marker."""
         entry = _sanitized(entry)
         partition = self._choose_partition(entry)
+        self._buffer(partition, entry)
+        if partition == "excess" and (marker := self._new_marker(entry)):
+            self._buffer("history", marker)
+            return "history"
+        return partition
+
+    def _new_marker(self, entry: AuditEntry) -> AuditEntry | None:
+        markers, payer = self._markers.current(), _payer(entry)
+        if markers[payer] >= APP_MARKERS_MAX or not entry.app_id:
+            entry = replace(entry, app="", app_id="")
+        key = (payer, entry.action, entry.team_id, entry.app_id)
+        if key in markers:
+            return None
+        markers.update([key, payer])
+        return replace(entry, details={"quota": "exceeded"})
+
+    def _buffer(self, partition: str, entry: AuditEntry) -> None:
         buffer = self._buffers[partition]
         if _identity(entry) not in buffer and len(buffer) >= BUFFER_ENTRIES_MAX[partition]:
             entry = AuditEntry(timestamp=entry.timestamp, actor=entry.actor, action="omitted", outcome=entry.outcome)
         first = buffer.get(key := _identity(entry))
         buffer[key] = replace(first, count=first.count + 1) if first else entry
-        self._has_work.set()
-        return partition
+        if self._writer:
+            self._writer.add_after("", FLUSH_INTERVAL_S)
 
     def _choose_partition(self, entry: AuditEntry) -> str:
         if entry.actor == ANONYMOUS_ACTOR:
             return "anonymous"
         partition = "unsuccessful" if entry.outcome in ("refused", "failed") else "history"
-        # An admin can create any number of webhook actors, by creating or renaming apps.
-        payer = f"webhook:{entry.team_id}" if entry.actor.startswith("webhook:") else entry.actor
+        payer = _payer(entry)
         quotas = {
             (partition, payer): ACTOR_QUOTA_BYTES,
             (partition, payer, entry.action): ACTION_QUOTA_BYTES,
@@ -130,36 +163,22 @@ class AuditRecorder:
         return partition
 
     async def flush(self, *partitions: str) -> None:
-        """Write the buffered entries of the given partitions, or of all. After a failure, `run` retries."""
-        try:
-            async with asyncio.timeout(WRITE_TIMEOUT_S), self._write_lock:
-                for partition in partitions or self._buffers:
-                    await self._write_unconfirmed(partition)
-                    self._unconfirmed_batches[partition] = list(self._buffers[partition].values())
-                    self._buffers[partition].clear()
-                    await self._write_unconfirmed(partition)
-        except (ServiceError, TimeoutError) as error:
-            log.warning("failed to write the audit log, will retry: %s", str(error) or "timed out")
-            self._has_work.set()
+        """Try to write the buffered entries of the given partitions, or of all, within `WRITE_TIMEOUT_S`."""
+        with suppress(ServiceError, TimeoutError):  # The background task retries, and reports a lasting failure.
+            async with asyncio.timeout(WRITE_TIMEOUT_S):
+                await self._write(*partitions)
+
+    async def _write(self, *partitions: str) -> None:
+        for partition in partitions or self._buffers:
+            async with self._write_lock:
+                await self._write_unconfirmed(partition)
+                self._unconfirmed_batches[partition] = list(self._buffers[partition].values())
+                self._buffers[partition].clear()
+                await self._write_unconfirmed(partition)
 
     async def _write_unconfirmed(self, partition: str) -> None:
         if entries := self._unconfirmed_batches.get(partition):
             await storage.write_batch(self._store, partition, entries)
             del self._unconfirmed_batches[partition]
-            self._uncompacted_partitions.add(partition)
-
-    async def run(self) -> None:
-        """Write buffered entries and compact the log until cancelled."""
-        try:
-            while True:
-                await self._has_work.wait()
-                await asyncio.sleep(FLUSH_INTERVAL_S)
-                self._has_work.clear()
-                await self.flush()
-                try:
-                    while self._uncompacted_partitions:
-                        await storage.compact(self._store, self._uncompacted_partitions.pop())
-                except ServiceError as error:
-                    log.warning("failed to compact the audit log: %s", error.message)
-        finally:
-            await self.flush()
+            if self._compactor:
+                self._compactor.add_after(partition, FLUSH_INTERVAL_S)

@@ -15,9 +15,11 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from controller.model.audit import AuditEntry, AuditPage, SegmentSummary
-from controller.state.keyspace import AUDIT_PREFIX
+from controller.tables import AUDIT_BATCHES, AUDIT_INDEX, AUDIT_SEGMENTS
 from discovery.client import Store, compare_exists
 from discovery.types import Delete, KeyValue, Put
+from discovery.wire import clock
+from discovery.wire.fields import DECODE_ERRORS
 from hostd.types import MIB
 
 PARTITION_MAX_BYTES = {"history": 4 * MIB, "unsuccessful": MIB // 2, "anonymous": MIB // 4, "excess": MIB // 2}
@@ -25,30 +27,40 @@ PARTITION_MAX_BYTES = {"history": 4 * MIB, "unsuccessful": MIB // 2, "anonymous"
 SEGMENT_BATCHES_MAX = 120
 """A transaction is limited to 128 operations."""
 SEGMENT_INPUT_BYTES = 32 * 1024
-_BATCHES, _SEGMENTS, _INDEX = (f"{AUDIT_PREFIX}{name}/" for name in ("batches", "segments", "index"))
 
 
-def _pack(entries: Sequence[AuditEntry]) -> bytes:
+def _pack(entries: Sequence[AuditEntry | msgspec.Raw]) -> bytes:
     return zlib.compress(msgspec.json.encode(entries))
 
 
-def _unpack(item: KeyValue) -> list[AuditEntry]:
-    return msgspec.json.decode(zlib.decompress(item.value), type=list[AuditEntry])
+def _unpack(item: KeyValue) -> list[AuditEntry] | None:
+    """Return the entries of a batch or segment, or `None` if it is unreadable."""
+    try:
+        return msgspec.json.decode(zlib.decompress(item.value), type=list[AuditEntry])
+    except (zlib.error, *DECODE_ERRORS):
+        return None
+
+
+def _gap(key: str, timestamp: float) -> AuditEntry:
+    """Return the entry that shows cluster admins where entries are missing."""
+    return AuditEntry(timestamp=timestamp, actor="", action="unreadable", details={"key": key}, outcome="failed")
 
 
 async def _read_index(store: Store, prefix: str = "") -> list[SegmentSummary]:
-    return [msgspec.json.decode(item.value, type=SegmentSummary) for item in (await store.range(_INDEX + prefix)).items]
+    """Return the readable summaries. The segment of an unreadable one is neither read nor deleted."""
+    return list((await AUDIT_INDEX.list(store, prefix)).readable.values())
 
 
 async def write_batch(store: Store, partition: str, entries: Sequence[AuditEntry]) -> None:
     """Store entries durably. Repeating the call is harmless, because `read_page` omits duplicates."""
-    await store.put(f"{_BATCHES}{partition}/{secrets.token_hex(8)}", _pack(entries))
+    await store.put(AUDIT_BATCHES.key(f"{partition}/{secrets.token_hex(8)}"), _pack(entries))
 
 
 async def compact(store: Store, partition: str) -> None:
     """Merge a partition's batches into segments, and enforce its size limit. Controllers may do this concurrently."""
     batches: list[KeyValue] = []
-    for item in sorted((await store.range(f"{_BATCHES}{partition}/")).items, key=lambda item: item.mod_revision):
+    stored = await store.range(AUDIT_BATCHES.key(f"{partition}/"))
+    for item in sorted(filter(_unpack, stored.items), key=lambda item: item.mod_revision):
         batches.append(item)
         if len(batches) == SEGMENT_BATCHES_MAX or sum(len(batch.value) for batch in batches) >= SEGMENT_INPUT_BYTES:
             await _write_segment(store, partition, batches)
@@ -57,17 +69,19 @@ async def compact(store: Store, partition: str) -> None:
 
 async def _write_segment(store: Store, partition: str, batches: Sequence[KeyValue]) -> None:
     index = await _read_index(store, f"{partition}/")
-    entries = [entry for batch in batches for entry in _unpack(batch)]
-    value, timestamps = _pack(entries), [entry.timestamp for entry in entries]
+    timestamps = [entry.timestamp for batch in batches for entry in _unpack(batch) or ()]
+    # The entries are copied as they are, because a newer version may have added fields.
+    documents = [zlib.decompress(batch.value) for batch in batches]
+    value = _pack([raw for document in documents for raw in msgspec.json.decode(document, type=list[msgspec.Raw])])
     number = index[-1].number + 1 if index else 1
     name = f"{partition}/{number:010d}-{secrets.token_hex(4)}"
     summary = SegmentSummary(name, number, min(timestamps), max(timestamps), len(value))
-    writes = [Put(_SEGMENTS + name, value), Put(_INDEX + name, msgspec.json.encode(summary))]
+    writes = [Put(AUDIT_SEGMENTS.key(name), value), Put(AUDIT_INDEX.key(name), AUDIT_INDEX.encode(summary))]
     keys = [batch.key for batch in batches]
     if (await store.txn([*map(compare_exists, keys)], [*writes, *map(Delete, keys)])).succeeded:
         while index and sum(segment.size_bytes for segment in (*index, summary)) > PARTITION_MAX_BYTES[partition]:
             oldest = index.pop(0)
-            await store.txn([], [Delete(_SEGMENTS + oldest.name), Delete(_INDEX + oldest.name)])
+            await store.txn([], [Delete(AUDIT_SEGMENTS.key(oldest.name)), Delete(AUDIT_INDEX.key(oldest.name))])
 
 
 async def read_page(
@@ -80,19 +94,20 @@ async def read_page(
     found: list[AuditEntry] = []
     has_more = False
 
-    def merge(items: Sequence[KeyValue]) -> None:
+    def merge(items: Sequence[KeyValue], gap_at: float) -> None:
         nonlocal found, since, has_more
-        new = [entry for item in items for entry in _unpack(item) if since <= entry.timestamp < before]
-        unique = {(entry.timestamp, entry.actor, entry.action): entry for entry in (*found, *filter(matches, new))}
+        entries = (entry for item in items for entry in _unpack(item) or [_gap(item.key, gap_at)])
+        new = [entry for entry in entries if since <= entry.timestamp < before and matches(entry)]
+        unique = {(item.timestamp, item.actor, item.action, *item.details.items()): item for item in (*found, *new)}
         found = sorted(unique.values(), key=lambda entry: -entry.timestamp)
         if len(found) > limit:
             since, has_more = found[limit - 1].timestamp, True
             found = [entry for entry in found if entry.timestamp >= since]
 
     # Read the batches first. A concurrent compaction then causes duplicates instead of gaps.
-    merge((await store.range(_BATCHES)).items)
+    merge((await store.range(AUDIT_BATCHES.prefix)).items, clock.now_s())
     for segment in sorted(await _read_index(store), key=lambda segment: -segment.last_at):
         if segment.last_at >= since and segment.first_at < before:
-            if item := await store.get(_SEGMENTS + segment.name):
-                merge([item])
+            if item := await store.get(AUDIT_SEGMENTS.key(segment.name)):
+                merge([item], segment.last_at)
     return AuditPage(entries=found, next_cursor=repr(since) if has_more else "")

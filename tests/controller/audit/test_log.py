@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
+import zlib
 from contextlib import suppress
 from typing import Any
 
 import pytest
 
+from controller import tables
 from controller.admin.backup.save import portable_records
 from controller.audit import recorder as recorder_module
 from controller.audit import storage
@@ -18,7 +20,7 @@ from controller.audit.recorder import AuditRecorder
 from controller.model.audit import AuditEntry
 from controller.state import keyspace
 from discovery.client import Store
-from tests.controller.resources.test_primary import in_background
+from tests.controller.conftest import running_controller
 from tests.support.memory_store import MemoryDiscovery
 
 
@@ -107,13 +109,13 @@ async def test_webhooks_of_a_team_share_a_quota(raw_store: Store) -> None:
 
 
 async def test_buffered_entries_are_written_compacted_and_flushed_at_exit(
-    raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(storage, "SEGMENT_BATCHES_MAX", 1)
-    recorder = AuditRecorder(raw_store)
-    async with in_background(recorder.run()):
+    async with running_controller(discovery) as controller:
+        recorder = controller.backend.audit
         assert recorder.add(entry(1, outcome="failed")) == "unsuccessful"
-        await asyncio.sleep(2 * recorder_module.FLUSH_INTERVAL_S)
+        await asyncio.sleep(3 * recorder_module.FLUSH_INTERVAL_S)
         assert (await raw_store.range(keyspace.AUDIT_PREFIX + "segments/")).items
         recorder.add(entry(2, actor="\x1b", credential="\n", error="é"))
     page = await storage.read_page(raw_store, lambda _: True, 2, since=1)
@@ -150,3 +152,41 @@ async def test_draft_is_recorded_by_its_kind_actor_and_outcome(raw_store: Store)
         "finished": "ok",
         "bug": "failed",
     }
+
+
+@pytest.mark.parametrize(("decoy_count", "app_id"), [(1, "shop"), (500, "")])
+async def test_user_cannot_hide_an_action_between_two_floods(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch, decoy_count: int, app_id: str
+) -> None:
+    monkeypatch.setitem(storage.PARTITION_MAX_BYTES, "excess", 50_000)
+    recorder = AuditRecorder(raw_store)
+
+    async def flood(start_at: int) -> None:
+        for number in range(start_at, start_at + 1500):
+            decoy = entry(number, app_id=str(number % decoy_count), details={"name": secrets.token_hex(200)})
+            await recorder.record(decoy)
+            if number % 300 == 0:
+                await recorder.flush()
+                await storage.compact(raw_store, "excess")
+
+    await flood(1)
+    await recorder.record(entry(2000, app_id="shop", team_id="blue", details={"scale": "0"}))
+    await flood(3001)
+    found = await read_all(raw_store)
+    marker = entry(2000, app_id=app_id, team_id="blue", details={"quota": "exceeded"})
+    assert [item for item in found if item.team_id] == [marker]
+    assert sum("quota" in item.details for item in found) <= recorder_module.APP_MARKERS_MAX + 2
+
+
+async def test_compaction_keeps_unknown_fields_and_unreadable_batches(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(storage, "SEGMENT_BATCHES_MAX", 1)
+    newer = b'[{"timestamp":1,"actor":"alice","action":"scale_app","outcome":"ok","future":1}]'
+    await tables.AUDIT_BATCHES.put(raw_store, "history/a", b"damaged")
+    await tables.AUDIT_BATCHES.put(raw_store, "history/b", zlib.compress(newer))
+    await storage.compact(raw_store, "history")
+    (segment,) = (await tables.AUDIT_SEGMENTS.list(raw_store)).readable.values()
+    gap, kept = await read_all(raw_store)
+    assert (zlib.decompress(segment), kept) == (newer, entry(1))
+    assert (gap.action, gap.details) == ("unreadable", {"key": tables.AUDIT_BATCHES.key("history/a")})
