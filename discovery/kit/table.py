@@ -211,6 +211,11 @@ class Transaction:
         """Return whether a record exists, readable or not, and commit only if it is unchanged."""
         return await self._read(table.key(name)) is not None
 
+    async def lease_of(self, table: Table[Any], name: str = "") -> int:
+        """Return a record's lease, or 0 if there is none, and commit only if the record is unchanged."""
+        stored = await self._read(table.key(name))
+        return stored.lease if stored else 0
+
     async def put(self, table: Table[T], name: str, record: T, *, lease: int = 0) -> bool:
         """Write a record unless it is already stored like this. Return whether it differs.
 

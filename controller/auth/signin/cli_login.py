@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 
+from controller import tables
 from controller.auth.signin.accounts import SigninAccounts
 from controller.auth.signin.factors import normalize_code, random_code
 from controller.auth.signin.tickets import TicketKind, digest
@@ -11,8 +12,8 @@ from controller.errors import SigninExpired
 from controller.model.signin import CliLogin, CliLoginPoll, CliLoginSource, PendingLogin, SignedIn
 from discovery.client import Store
 
-_LOGINS = TicketKind("cli", PendingLogin, 600, "the code is wrong, used or expired", "run `flynn login` again")
-_APPROVING_SESSIONS = TicketKind("cli_approval", str, 600)
+_LOGINS = TicketKind(tables.CLI_LOGINS, 600, "the code is wrong, used or expired", "run `flynn login` again")
+_APPROVING_SESSIONS = TicketKind(tables.CLI_APPROVALS, 600)
 
 
 async def start(store: Store, source: CliLoginSource, origin: str) -> CliLogin:

@@ -9,6 +9,7 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.auth.signin import factors
 from controller.auth.signin.tickets import TicketKind
 from controller.auth.signin.worker import SigninWorkers
@@ -24,7 +25,7 @@ _COSE_ALGORITHMS = (-8, -7, -257)  # EdDSA, ES256, RS256
 CredentialsChange = Callable[[UserCredentials], UserCredentials]
 
 
-_OFFERS = TicketKind("offer", OfferedFactor, 1800, "this form has expired", "open the link or page again")
+_OFFERS = TicketKind(tables.FACTOR_OFFERS, 1800, "this form has expired", "open the link or page again")
 
 
 def base64url(data: bytes) -> str:

@@ -9,17 +9,17 @@ from __future__ import annotations
 import hmac
 import secrets
 
-from controller.auth.directory import check_name
+from controller import tables
+from controller.auth.directory import check_name, tokens_prefix
 from controller.auth.permissions import ROOT_GRANT
 from controller.auth.signin.accounts import SigninAccounts
 from controller.auth.signin.tickets import digest
 from controller.errors import SigninExpired
 from controller.model.auth import User
 from controller.model.signin import FIRST_ADMIN_SLOT, SetupLink, StoredLink, UserCredentials
-from controller.state import keyspace
-from controller.state.store import encode, new_id
-from discovery.client import compare_value
-from discovery.types import Delete, Put, WriteOperation
+from controller.state.store import new_id
+from discovery.kit.table import Transaction
+from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict
 
@@ -46,22 +46,23 @@ async def create(accounts: SigninAccounts, user: User | None, origin: str, creat
         expires_at=clock.now_s() + lifetime_s,
     )
     store = accounts.store.raw
-    await store.put(keyspace.SETUP_LINKS_PREFIX + link.slot, encode(link), lease=await store.lease_grant(lifetime_s))
+    await tables.SETUP_LINKS.put(store, link.slot, link, lease=await store.lease_grant(lifetime_s))
     return SetupLink(url=f"{origin}/setup#{link.slot}.{secret}", lifetime_s=lifetime_s)
 
 
 async def find(accounts: SigninAccounts, token: str) -> StoredLink:
     """Return the usable link that a token names. Raises `SigninExpired`."""
     slot, _, secret = token.partition(".")
-    stored = await accounts.store.get(keyspace.SETUP_LINKS_PREFIX + slot, StoredLink)
-    if not stored or not hmac.compare_digest(stored[0].secret_digest, digest(secret)):
+    stored = await tables.SETUP_LINKS.get(accounts.store.raw, slot)
+    if not stored or not hmac.compare_digest(stored.secret_digest, digest(secret)):
         raise _unusable()
-    await _check_usable(accounts, stored[0])
-    return stored[0]
+    await _check_usable(accounts, stored)
+    return stored
 
 
 async def _check_usable(accounts: SigninAccounts, link: StoredLink) -> None:
     if link.is_for_first_admin:
+        (await tables.USERS.list(accounts.store.raw)).complete()  # An unreadable user may be an administrator.
         is_allowed = not await accounts.administrators()
     elif link.creator_id:  # A departing administrator must not keep a way into another account.
         creator = await accounts.find_user(link.creator_id)
@@ -85,17 +86,19 @@ async def user_of(accounts: SigninAccounts, link: StoredLink, chosen_name: str) 
 async def redeem(accounts: SigninAccounts, link: StoredLink, user: User, credentials: UserCredentials) -> None:
     """Atomically delete the link, replace the credentials and revoke the user's tokens. Raises `SigninExpired`."""
     await _check_usable(accounts, link)
-    key = keyspace.SETUP_LINKS_PREFIX + link.slot
-    guards = [compare_value(key, encode(link))]
-    writes: list[WriteOperation] = [
-        Delete(key),
-        Put(keyspace.CREDENTIALS_PREFIX + user.id, encode(credentials)),
-        Delete(keyspace.tokens(user.id), is_prefix=True),
-    ]
+
+    async def reset(transaction: Transaction) -> None:
+        if await transaction.get(tables.SETUP_LINKS, link.slot) != link:
+            raise _unusable()
+        transaction.delete(tables.SETUP_LINKS, link.slot)
+        # Nothing of the old credentials may survive, not even an unknown field. This also replaces unreadable ones.
+        transaction.add(Put(tables.CREDENTIALS.key(user.id), tables.CREDENTIALS.encode(credentials)))
+        transaction.add(Delete(tokens_prefix(user.id), is_prefix=True))
+
     try:
         if link.is_for_first_admin:
-            await accounts.directory.add_user(user, guards, writes)
+            await accounts.directory.add_user(user, reset)
         else:
-            await accounts.directory.change(lambda _: writes, guards)
+            await accounts.directory.change(lambda _: [], reset)
     except Conflict:
         raise _unusable() from None

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.auth.directory import UserDirectory
 from controller.auth.signin import factors, links
 from controller.auth.signin.accounts import SigninAccounts
@@ -37,14 +38,13 @@ from controller.model.signin import (
     SignedIn,
     UserCredentials,
 )
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound
 
-_CHECKED_PASSWORDS = TicketKind("password", CheckedPassword, 300)
-_PASSKEY_CHALLENGES = TicketKind("passkey", bytes, 300)
-_OIDC_REQUESTS = TicketKind("oidc", OidcRequest, 600)
+_CHECKED_PASSWORDS = TicketKind(tables.CHECKED_PASSWORDS, 300)
+_PASSKEY_CHALLENGES = TicketKind(tables.PASSKEY_CHALLENGES, 300)
+_OIDC_REQUESTS = TicketKind(tables.OIDC_REQUESTS, 600)
 
 
 @dataclass(frozen=True)
@@ -149,8 +149,7 @@ class SigninService:
         return await self.accounts.open_session(await self.accounts.update(user_id, store_count), attempt.address)
 
     async def oidc_provider(self) -> OidcProvider | None:
-        stored = await self._store.get(keyspace.OIDC_PROVIDER_KEY, OidcProvider)
-        return stored[0] if stored else None
+        return await tables.OIDC_PROVIDER.get(self._store.raw)
 
     async def start_with_oidc(self, attempt: SigninAttempt, start: OidcStart) -> OidcRedirect:
         if (provider := await self.oidc_provider()) is None:

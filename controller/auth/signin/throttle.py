@@ -6,17 +6,19 @@ A refused attempt writes nothing and does not extend the wait.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
+from controller import tables
 from controller.auth.signin.tickets import digest
 from controller.errors import TooManyAttempts
-from controller.state import keyspace
-from discovery.client import Store, compare_revision
-from discovery.types import Put
+from discovery.client import Store
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 
 
@@ -46,6 +48,7 @@ def network_of(address: str) -> str:
 class SigninThrottle:
     def __init__(self, store: Store) -> None:
         self._store = store
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self._admitted_s: deque[float] = deque(maxlen=ADMISSIONS_PER_MINUTE_MAX)
 
     async def admit(self, address: str) -> None:
@@ -63,17 +66,19 @@ class SigninThrottle:
         await self._add(limit, subject, -1)
 
     async def _add(self, limit: AttemptLimit, subject: str, change: int) -> None:
-        key = f"{keyspace.SIGNIN_PREFIX}attempts/{limit.name}/{digest(subject)}"
-        while True:
-            stored = await self._store.get(key)
-            count = max(0, (int(stored.value) if stored else 0) + change)
+        name, new_lease = f"{limit.name}/{digest(subject)}", 0
+
+        async def add(transaction: Transaction) -> None:
+            nonlocal new_lease
+            count = max(0, (await transaction.get(tables.SIGNIN_ATTEMPTS, name) or 0) + change)
             if count > limit.attempts_max:
                 raise TooManyAttempts(
                     f"too many {limit.description}", hint=f"try again in {limit.window_s // 60} minutes"
                 )
-            lease = stored.lease if stored else await self._store.lease_grant(limit.window_s)
-            is_unchanged = compare_revision(key, stored.mod_revision if stored else 0)
-            if (await self._store.txn([is_unchanged], [Put(key, str(count).encode(), lease)])).succeeded:
-                return
-            if not stored:
-                await self._store.lease_revoke(lease)
+            lease = await transaction.lease_of(tables.SIGNIN_ATTEMPTS, name)
+            if not lease:
+                lease = new_lease = new_lease or await self._store.lease_grant(limit.window_s)
+            await transaction.put(tables.SIGNIN_ATTEMPTS, name, count, lease=lease)
+
+        async with self._locks.setdefault(name, asyncio.Lock()):  # A burst would otherwise exhaust the retries.
+            await transact(self._store, add)

@@ -10,11 +10,9 @@ import secrets
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-import msgspec
-
 from controller.errors import SigninExpired
-from controller.state import keyspace
 from discovery.client import Store
+from discovery.kit.table import Table
 
 T = TypeVar("T")
 
@@ -28,8 +26,7 @@ def digest(secret: str) -> str:
 class TicketKind(Generic[T]):
     """The tickets of one step. A ticket of one kind is never valid as another."""
 
-    name: str
-    value_type: type[T]
+    table: Table[T]
     lifetime_s: int
     expired_message: str = "this sign-in has expired or was already completed"
     expired_hint: str = "start again"
@@ -37,13 +34,12 @@ class TicketKind(Generic[T]):
     async def issue(self, store: Store, value: T, ticket: str = "") -> str:
         """Store a value and return its ticket, which is random by default."""
         ticket = ticket or secrets.token_urlsafe(32)
-        await store.put(self._key(ticket), msgspec.json.encode(value), lease=await store.lease_grant(self.lifetime_s))
+        await self.table.put(store, digest(ticket), value, lease=await store.lease_grant(self.lifetime_s))
         return ticket
 
     async def find(self, store: Store, ticket: str) -> T | None:
         """Return a ticket's value, if it exists."""
-        stored = await store.get(self._key(ticket))
-        return msgspec.json.decode(stored.value, type=self.value_type) if stored else None
+        return await self.table.get(store, digest(ticket))
 
     async def read(self, store: Store, ticket: str) -> T:
         """Return a ticket's value. Raises `SigninExpired`."""
@@ -54,9 +50,6 @@ class TicketKind(Generic[T]):
     async def consume(self, store: Store, ticket: str) -> T:
         """Delete a ticket and return its value. Only one caller succeeds. Raises `SigninExpired`."""
         value = await self.read(store, ticket)
-        if not await store.delete(self._key(ticket)):
+        if not await self.table.delete(store, digest(ticket)):
             raise SigninExpired(self.expired_message, hint=self.expired_hint)
         return value
-
-    def _key(self, ticket: str) -> str:
-        return f"{keyspace.SIGNIN_PREFIX}tickets/{self.name}/{digest(ticket)}"

@@ -9,13 +9,15 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.auth.authenticator import Authenticator
-from controller.auth.directory import UserDirectory
+from controller.auth.directory import REPAIR_CHECK_INTERVAL_S, UserDirectory, token_record_name
 from controller.errors import InvalidName, UserNotFound
 from controller.model.auth import RoleGrant, User
 from controller.state.store import ControllerStore
 from discovery.client import compare_exists
-from discovery.wire.errors import AlreadyExists, Conflict
+from discovery.kit.table import Transaction
+from discovery.wire.errors import AlreadyExists, Conflict, Unauthorized
 from tests.support.virtual_time import step_wall_clock
 
 VIEWER = RoleGrant(role="viewer")
@@ -49,8 +51,12 @@ async def test_changes_are_serialized_and_respect_their_guards(
 ) -> None:
     await asyncio.gather(*(UserDirectory(store).add_team(name) for name in "aabb"), return_exceptions=True)
     assert sorted(team.name for team in (await directory.read()).teams.values()) == ["a", "b"]
+
+    async def guard(transaction: Transaction) -> None:
+        transaction.require(compare_exists("/missing"))
+
     with pytest.raises(Conflict):
-        await directory.create_token("ANN", "cli", guards=[compare_exists("/missing")])
+        await directory.create_token("ANN", "cli", step=guard)
 
 
 async def test_limit_ends_the_oldest_login_but_no_api_token(
@@ -96,3 +102,37 @@ async def test_removal_of_a_team_or_user_keeps_other_access(directory: UserDirec
     snapshot = await directory.read()
     assert snapshot.user("ann").grants == (VIEWER,)
     assert [(token.user_id, token.limit) for token in snapshot.tokens.values()] == [("ANN", VIEWER)]
+
+
+@pytest.mark.parametrize("kind", ["user", "token"])
+async def test_unreadable_record_denies_only_its_own_access_until_it_is_repaired(
+    directory: UserDirectory, store: ControllerStore, kind: str
+) -> None:
+    async def caller(secret: str) -> str:
+        return (await Authenticator(directory, []).authenticate({"Authorization": f"Bearer {secret}"})).name
+
+    token, ann_secret = await directory.create_token("ANN", "cli")
+    stored = await store.raw.get(
+        tables.USERS.key("ANN") if kind == "user" else tables.TOKENS.key(token_record_name(token))
+    )
+    assert stored
+    await store.raw.put(stored.key, stored.value[:-1])
+    await store.raw.put(tables.TEAMS.key("1"), b'{"name":"shop"')
+    _, bob_secret = await directory.create_token("BOB", "cli")
+    assert await caller(bob_secret) == "bob"
+    assert [item.user_id for item in (await directory.read()).valid_tokens()] == ["BOB"]
+    with pytest.raises(Unauthorized):
+        await caller(ann_secret)
+    for duplicate in (directory.add_user(User(id="2", name="ann")), directory.add_team("shop")):
+        with pytest.raises(AlreadyExists):
+            await duplicate
+    await directory.add_team("blog")
+    await directory.read()
+
+    await store.raw.put(stored.key, stored.value[:-1] + b',"future":1}')
+    await asyncio.sleep(REPAIR_CHECK_INTERVAL_S)
+    assert await caller(ann_secret) == "ann"  # This also rewrites the token.
+    await directory.change_grants("ann", lambda _: [VIEWER])
+    rewritten = await store.raw.get(stored.key)
+    assert rewritten
+    assert b'"future":1' in rewritten.value

@@ -33,6 +33,8 @@ class ScopeNames:
         cls, request: ApiRequest[Any], snapshot: DirectorySnapshot, grants: Iterable[RoleGrant | None]
     ) -> ScopeNames:
         app_ids = {grant.app_id for grant in grants if grant and grant.app_id}
+        teams = {team.id: team.name for team in snapshot.teams.values()}
+        teams |= dict.fromkeys(filter(None, map(tables.TEAMS.name_of, snapshot.unreadable)), "(unreadable)")
         apps = {}
         for app_id in app_ids:
             try:
@@ -40,7 +42,7 @@ class ScopeNames:
                     apps[app_id] = app.name
             except RecordUnreadable:
                 apps[app_id] = "(unreadable)"
-        return cls({team.id: team.name for team in snapshot.teams.values()}, apps)
+        return cls(teams, apps)
 
     def describe(self, grant: RoleGrant) -> GrantInfo:
         team = grant.team_id and self.teams.get(grant.team_id, "(deleted)")

@@ -12,6 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from msgspec.structs import replace
 
+from controller import tables
 from controller.auth.directory import UserDirectory
 from controller.auth.permissions import ROOT_GRANT
 from controller.auth.signin import cli_login, links, strength, throttle
@@ -28,10 +29,8 @@ from controller.model.signin import (
     PasskeySignin,
     UserCredentials,
 )
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from discovery.client import Store
-from discovery.types import Put
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
 
 ORIGIN = "https://dashboard.test"
@@ -71,9 +70,8 @@ async def signin(store: ControllerStore, monkeypatch: pytest.MonkeyPatch) -> Sig
 
     monkeypatch.setattr(SigninWorkers, "in_process", call_directly)
     signin = SigninService(store, UserDirectory(store))
-    await signin.accounts.directory.add_user(
-        ANN, writes=[Put(keyspace.CREDENTIALS_PREFIX + ANN.id, encode(UserCredentials(user_id=ANN.id)))]
-    )
+    await signin.accounts.directory.add_user(ANN)
+    await tables.CREDENTIALS.put(store.raw, ANN.id, UserCredentials(user_id=ANN.id))
     return signin
 
 
