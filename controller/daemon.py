@@ -51,6 +51,7 @@ from controller.resources.manager import ResourceManager
 from controller.resources.network_policy import NetworkPolicyPublisher
 from controller.resources.volume_backups.manager import VolumeBackupManager
 from controller.scheduler.desired import DesiredState
+from controller.scheduler.gc import GarbageCollector
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.problems import AppProblems
@@ -207,12 +208,14 @@ class ControllerDaemon:
             await term.lost.wait()
 
     def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:
-        scheduler = Scheduler(self.store, self.desired, self.hosts, self.routes)
-        supervisor.start("scheduler", scheduler.run)
-        supervisor.start("deployer", Deployer(self.store, self.desired, self.hosts, scheduler).run)
+        scheduler = Scheduler(self.store, self.desired, self.hosts)
+        scheduler.start(supervisor, informers)
+        GarbageCollector(self.store, self.desired, self.hosts, scheduler.ports).start(supervisor, informers)
+        Deployer(self.store, self.desired, self.hosts, scheduler).start(supervisor)
         supervisor.start("deleted apps", lambda: self.backend.trash.run(self.desired, self.backend.audit))
         problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
-        supervisor.start("app problems", problems.run)
+        problems.start(supervisor)
+        scheduler.waiting_changes.add(problems.check)
         return scheduler
 
     def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:

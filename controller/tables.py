@@ -95,9 +95,13 @@ PARKED = CATALOG.add(Table("/controller/parked/", ParkedRecord, owner=Owner.APP,
 """A deleted app's routes and certificates, by the app's ID followed by their original key."""
 RESTORE_JOURNALS = CATALOG.add(Table("/controller/restoring/", RestoreJournal, owner=Owner.APP, backup=OMIT))
 WAITING_REASONS = CATALOG.add(
+    Table("/controller/waiting/", dict[str, str], owner=Owner.APP, backup=OMIT, is_derived=True)
+)
+"""Why an app's jobs cannot start, by process type. The records end with the leader's lease."""
+SHARED_WAITING_REASONS = CATALOG.add(
     Table("/controller/waiting", dict[str, dict[str, str]], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
-"""Why jobs cannot be placed, by app ID and process type."""
+"""The reasons of all apps, as version 0.3.0 writes them. A newer leader deletes the record."""
 PORT_RESERVATIONS = CATALOG.add(Table("/ports/", PortReservation, owner=Owner.CLUSTER, backup=OMIT))
 """By first port. They describe the routers of this cluster only."""
 REGISTRIES = CATALOG.add(

@@ -35,6 +35,8 @@ class SchedulerSimulation:
 
     def __init__(self, scale: float) -> None:
         self.fleet = Fleet()
+        self.changed_app_ids: set[str] = set()
+        self.fleet.app_changes.add(self.changed_app_ids.add)
         for number in range(round(NODE_COUNT * scale)):
             self.fleet.set_host(f"node-{number:04d}", HostInfo(memory_bytes=64 << 30, cpus=16))
         groups = [JobGroup(f"app-{number:05d}", "v1", "web") for number in range(round(APP_COUNT * scale))]
@@ -53,13 +55,13 @@ class SchedulerSimulation:
                     assert host_id is not None
                     self.fleet.put(ObservedJob(str(next(self._numbers)), start.group, host_id, "up"))
                     start_count += 1
-        self.fleet.changed_app_ids.clear()
+        self.changed_app_ids.clear()
         return start_count
 
     def replace_job(self) -> None:
         """Remove the oldest job and replace it."""
         self.fleet.remove(next(iter(self.fleet.jobs)))
-        assert self.reconcile(set(self.fleet.changed_app_ids)) == 1
+        assert self.reconcile(set(self.changed_app_ids)) == 1
 
     def lose_nodes(self) -> None:
         """Remove every tenth node and reschedule its jobs."""
@@ -67,7 +69,7 @@ class SchedulerSimulation:
         count = sum(len(self.fleet.hosts[host_id].job_ids) for host_id in lost_host_ids)
         for host_id in lost_host_ids:
             self.fleet.remove_host(host_id)
-        assert self.reconcile(set(self.fleet.changed_app_ids)) == count
+        assert self.reconcile(set(self.changed_app_ids)) == count
 
 
 def cpu_time_s(operation: Callable[[], object]) -> float:

@@ -11,14 +11,16 @@ from controller.apps.rollout import Rollout
 from controller.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
-from controller.scheduler.loop import UNKNOWN_HOST_TIMEOUT_S, Scheduler
+from controller.scheduler.loop import Scheduler
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import Deployment
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
-RETRY_DELAY_S = 1.0
+_BACKOFF = Backoff(min_s=0.5, max_s=4.0)
 
 
 class Deployer:
@@ -30,44 +32,36 @@ class Deployer:
         self._desired = desired
         self._hosts = hosts
         self._scheduler = scheduler
+        self._rollouts: dict[str, tuple[str, asyncio.Task[None]]] = {}
+        """By app ID, the ID of its deployment and the task that executes it."""
 
-    async def run(self) -> None:
-        """Execute deployments until cancelled."""
-        tasks_by_deployment: dict[str, asyncio.Task[None]] = {}
-        async with asyncio.TaskGroup() as group:
-            while True:
-                version = self._desired.notifier.version
-                for deployment in self._desired.active_deployments() if self._desired.is_current else []:
-                    if deployment.id not in tasks_by_deployment:
-                        tasks_by_deployment[deployment.id] = group.create_task(
-                            self._execute(deployment), name="deployment"
-                        )
-                for id in [
-                    id
-                    for id, task in tasks_by_deployment.items()
-                    if task.done() and id not in self._desired.deployments
-                ]:
-                    del tasks_by_deployment[id]
-                await self._desired.notifier.wait(version, 10.0)
+    def start(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._desired.subscribe(supervisor.queue("deployer", self._reconcile).add)
+
+    async def _reconcile(self, app_id: str) -> None:
+        """Execute an app's active deployment. It is paused while the app is held, as if there were no leader."""
+        await self._desired.wait_synced()
+        deployment = None if self._desired.is_held(app_id) else self._desired.active_deployment(app_id)
+        if app_id in self._rollouts:
+            deployment_id, task = self._rollouts[app_id]
+            if deployment and deployment.id == deployment_id:
+                return
+            task.cancel()
+            del self._rollouts[app_id]
+        if deployment:
+            task = self._supervisor.start("rollout", lambda: self._execute(deployment), key=app_id, backoff=_BACKOFF)
+            self._rollouts[app_id] = deployment.id, task
 
     async def _execute(self, deployment: Deployment) -> None:
-        """Execute one deployment, retrying while the store or a host is unreachable."""
         rollout_class = RestartRollout if deployment.restart else RenameRollout if deployment.rename else Rollout
-        # A new leader must not mistake the jobs that it has not seen yet for jobs that have ended.
-        await self._hosts.notifier.wait_until(
-            lambda: self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S), UNKNOWN_HOST_TIMEOUT_S
-        )
-        while True:
-            try:
-                await rollout_class(self._store, self._hosts, self._scheduler, deployment).run()
-                return
-            except (AppNotFound, DeploymentNotFound, DeploymentInProgress) as error:
-                log.info("deployment %s abandoned: %s", deployment.id, error.message)
-                return
-            except ServiceError as error:
-                log.warning("deployment %s interrupted, will retry: %s", deployment.id, error.message)
-                await asyncio.sleep(RETRY_DELAY_S)
-            except Exception:
-                log.exception("unexpected error in deployment %s", deployment.id)
-                await self._deployments.finish(deployment, error="internal error; see the controller's log")
-                return
+        await self._hosts.wait_reported()
+        try:
+            await rollout_class(self._store, self._hosts, self._scheduler, deployment).run()
+        except (AppNotFound, DeploymentNotFound, DeploymentInProgress) as error:
+            log.info("deployment %s abandoned: %s", deployment.id, error.message)
+        except ServiceError:
+            raise  # The next attempt resumes the rollout.
+        except Exception:  # Retrying a bug would keep the app locked forever.
+            log.exception("unexpected error in deployment %s", deployment.id)
+            await self._deployments.finish(deployment, error="internal error; see the controller's log")

@@ -66,7 +66,7 @@ async def begin_restart(store: ControllerStore, hosts: HostTracker, app: App, ta
         app, formations, guards = await deployments.read_for_planning(app.id, "")
         if not formations:
             raise NothingToRestart(f"{app.name} has no release yet", hint="deploy it with `git push flynn main`")
-        jobs = [app_job_of(job) for job in hosts.jobs() if job.spec.labels.get("app") == app.id and _is_active(job)]
+        jobs = [app_job_of(job) for job in hosts.jobs_of(app.id) if _is_active(job)]
         counts, plan = plan_restart(await store.release(app.id, app.release_id), formations[0], jobs, target)
         deployment = Deployment(
             id=new_id(),

@@ -21,14 +21,14 @@ from controller.errors import ArtifactNotFound
 from controller.scheduler import translate
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker, group_of
-from controller.scheduler.loop import Scheduler
+from controller.scheduler.loop import Scheduler, startable_artifacts
 from controller.scheduler.observed import fixed_ports
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
 from controller.state.validation import check_base_release, process_count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
@@ -128,6 +128,9 @@ class Rollout:
             await self._deployments.finish(deployment, error="the new release no longer exists")
             return
         old = await self._release(deployment.old_release_id)
+        if old:  # While an artifact is unreadable, the scheduler does not act, so the rollout must not time out.
+            with suppress(ArtifactNotFound, Invalid):
+                await startable_artifacts(self._store, old)
         await self._read_settings(new)
         log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
         self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
@@ -145,8 +148,8 @@ class Rollout:
 
     async def _read_settings(self, new: Release) -> None:
         try:
-            config = translate.config_of(await self._store.artifacts(new.artifact_ids))
-        except ArtifactNotFound:  # No job can start, so the deployment will time out.
+            config = translate.config_of(await startable_artifacts(self._store, new))
+        except (ArtifactNotFound, Invalid):  # No job can start, so the deployment will time out.
             config = translate.config_of([])
         self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
         for type, process in new.processes.items():
@@ -223,7 +226,7 @@ class Rollout:
 
     def _jobs(self, release_id: str, type: str) -> list[Job]:
         group = JobGroup(self._deployment.app_id, release_id, type)
-        return [job for job in self._hosts.jobs() if group_of(job) == group]
+        return [job for job in self._hosts.jobs_of(group.app_id) if group_of(job) == group]
 
     async def _wait_up(self, release_id: str, type: str, count: int) -> None:
         """Wait until `count` jobs are up (for a global type, one per node) and the first is stable.
@@ -377,7 +380,11 @@ class Rollout:
         """Return a line of advice if a failed job shared a volume with an old job, which may hold a lock on it."""
         type, volumes = job.spec.labels.get("type", ""), {mount.name for mount in job.spec.volumes}
         old_group = JobGroup(self._deployment.app_id, self._deployment.old_release_id, type)
-        old_jobs = [old_job for old_job in self._hosts.jobs() if group_of(old_job) == old_group and _is_up(old_job)]
+        old_jobs = [
+            old_job
+            for old_job in self._hosts.jobs_of(old_group.app_id)
+            if group_of(old_job) == old_group and _is_up(old_job)
+        ]
         if not any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes):
             return ""
         return (

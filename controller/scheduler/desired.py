@@ -90,9 +90,12 @@ class DesiredState:
     def subscribe(self, handler: Callable[[str], object]) -> None:
         """Call `handler` with the ID of each app that has records, and again after each change to one of them."""
         self._subscribers.add(handler)
-        app_ids = {informer.table.owner_id(name) for informer in self._app_informers for name in informer.revisions}
-        for app_id in sorted(app_ids):
+        for app_id in sorted(self.app_ids()):
             handler(app_id)
+
+    def app_ids(self) -> set[str]:
+        """Return the IDs of the apps that have any record, including unreadable records and tombstones."""
+        return {informer.table.owner_id(name) for informer in self._app_informers for name in informer.revisions}
 
     def exists(self, app_id: str) -> bool:
         """Return whether an app has a record or is in the trash, readable or not."""

@@ -62,7 +62,7 @@ class StartAction:
     host_id: str = ""
 
 
-StopReason = Literal["surplus", "unwanted", "moved", "app deleted"]
+StopReason = Literal["surplus", "unwanted", "moved", "app deleted or suspended"]
 
 
 @dataclass(frozen=True)
@@ -116,7 +116,9 @@ def diff(
     for group in sorted(desired.keys() | active_jobs.keys()):
         jobs = active_jobs[group]
         if group.app_id in deleted_apps:
-            stops.extend(StopAction(job.id, job.host_id, "app deleted") for job in _sort_for_stopping(jobs))
+            stops.extend(
+                StopAction(job.id, job.host_id, "app deleted or suspended") for job in _sort_for_stopping(jobs)
+            )
             continue
         if not group.type:
             continue

@@ -95,15 +95,14 @@ def _add_count(counts: dict[T, int], key: T, number: int) -> None:
 class Fleet:
     """All hosts, and all jobs that have not ended.
 
-    `changed_app_ids` holds the IDs of apps whose jobs changed. `has_new_capacity` is set when a job ends or a host
-    changes, because a waiting job may then fit. The scheduler resets both attributes.
+    `app_changes` reports the ID of an app whose jobs changed. `capacity_changes` reports that a job ended or a host
+    changed, because a waiting job may then fit.
     """
 
     def __init__(self, hosts: Iterable[HostLoad] = ()) -> None:
         self.hosts = {host.id: host for host in hosts}
         self.jobs: dict[str, ObservedJob] = {}
-        self.changed_app_ids: set[str] = set()
-        self.has_new_capacity = True
+        self.capacity_changes: Subscribers[[]] = Subscribers()
         self.app_changes: Subscribers[[str]] = Subscribers()
         self._job_ids_by_app: defaultdict[str, set[str]] = defaultdict(set)
         self._sorted_ranks = sorted(host.rank for host in self.hosts.values())
@@ -115,7 +114,7 @@ class Fleet:
         return (self.hosts[id] for _, id in self._sorted_ranks if only_id in ("", id))
 
     def jobs_of(self, app_id: str) -> list[ObservedJob]:
-        return [self.jobs[id] for id in self._job_ids_by_app.get(app_id, ())]
+        return [self.jobs[id] for id in sorted(self._job_ids_by_app.get(app_id, ()))]
 
     def app_ids(self) -> set[str]:
         """Return the IDs of the apps that have jobs."""
@@ -145,19 +144,18 @@ class Fleet:
         elif host.info != info:
             before, host.info = host.rank, info
             self._reorder(before, host)
-            self.changed_app_ids |= {self.jobs[id].group.app_id for id in host.job_ids}
             for app_id in sorted({self.jobs[id].group.app_id for id in host.job_ids}):
                 self.app_changes.notify(app_id)
         else:
             return
-        self.has_new_capacity = True
+        self.capacity_changes.notify()
 
     def remove_host(self, id: str) -> None:
         """Remove a host and all its jobs."""
-        for job_id in list(self.hosts[id].job_ids):
+        for job_id in sorted(self.hosts[id].job_ids):
             self.remove(job_id)
         del self._sorted_ranks[bisect_left(self._sorted_ranks, self.hosts.pop(id).rank)]
-        self.has_new_capacity = True
+        self.capacity_changes.notify()
 
     def put(self, job: ObservedJob) -> None:
         """Add or update a job. Its host must have been added."""
@@ -165,7 +163,6 @@ class Fleet:
             self._job_ids_by_app[job.group.app_id].add(job.id)
             self._account(job, 1)
         self.jobs[job.id] = job
-        self.changed_app_ids.add(job.group.app_id)
         self.app_changes.notify(job.group.app_id)
 
     def remove(self, job_id: str) -> None:
@@ -178,9 +175,8 @@ class Fleet:
         ids.discard(job_id)
         if not ids:
             del self._job_ids_by_app[job.group.app_id]
-        self.changed_app_ids.add(job.group.app_id)
         self.app_changes.notify(job.group.app_id)
-        self.has_new_capacity = True
+        self.capacity_changes.notify()
 
     def _account(self, job: ObservedJob, sign: int) -> None:
         host = self.hosts[job.host_id]

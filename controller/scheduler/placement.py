@@ -59,7 +59,7 @@ def place(constraints: PlacementConstraints, hosts: Iterable[HostLoad]) -> str |
     lowest_cost = (False, 0, 0)
     for host in hosts:
         cost = (
-            host.info.is_unhealthy,
+            host.info.is_unhealthy or host.info.has_unknown_tags,  # It may be draining.
             constraints.failures.get(host.id, 0),
             host.jobs_by_workload.get(constraints.workload, 0),
         )
@@ -72,7 +72,7 @@ def place(constraints: PlacementConstraints, hosts: Iterable[HostLoad]) -> str |
 
 def is_last_resort(constraints: PlacementConstraints, host: HostLoad) -> bool:
     """Return whether a host is only a last resort for this job."""
-    return host.info.is_unhealthy or bool(constraints.failures.get(host.id))
+    return host.info.is_unhealthy or host.info.has_unknown_tags or bool(constraints.failures.get(host.id))
 
 
 def improves_balance(job: ObservedJob, source: HostLoad, target: HostLoad, cpu_weight: Mapping[str, int]) -> bool:

@@ -18,6 +18,7 @@ import asyncio
 import logging
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -26,6 +27,7 @@ from controller.scheduler.hosts import HostTracker, TrackedHost
 from controller.scheduler.volumes import without_move
 from controller.state.store import ControllerStore
 from controller.types import NodeState
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError, Unavailable
 from hostd.errors import VolumeInUse
@@ -41,10 +43,11 @@ from hostd.types import (
 
 log = logging.getLogger(__name__)
 INVENTORY_INTERVAL_S = 5.0
-"""How often the hosts' volumes are listed. They are also listed whenever a host or a volume record changes."""
+"""How often the hosts' volumes are listed while one is missing or needs cleaning up."""
+IDLE_INVENTORY_INTERVAL_S = 60.0
+"""How often they are listed otherwise. They are also listed whenever a host or a volume record changes."""
 POLL_INTERVAL_S = 0.2
 HOST_TIMEOUT_S = 5.0
-UNKNOWN_HOST_TIMEOUT_S = 30.0
 
 
 def locate_volume(
@@ -82,61 +85,74 @@ class VolumeManager:
         self._store = store
         self._desired = desired
         self._hosts = hosts
-        self._moves: dict[str, asyncio.Task[None]] = {}
+        self._moves: dict[str, dict[str, asyncio.Task[None]]] = {}
+        """By app ID and move ID."""
+        self._seen_volumes: dict[str, dict[str, VolumeRecord]] = {}
 
-    async def run(self) -> None:
-        """Reconcile until cancelled."""
-        checked_state, checked_s = None, 0.0
-        async with asyncio.TaskGroup() as group:
-            while True:
-                version = self._hosts.notifier.version
-                if (
-                    self._desired.is_current
-                    and self._desired.volumes
-                    and self._hosts.have_all_hosts_reported(UNKNOWN_HOST_TIMEOUT_S)
-                ):
-                    self._supervise_moves(group)
-                    await self._stop_jobs_of_replaced_copies()
-                    state = (dict(self._desired.volumes), self._reachable_hosts())
-                    if state != checked_state or clock.monotonic_s() - checked_s >= INVENTORY_INTERVAL_S:
-                        checked_state, checked_s = state, clock.monotonic_s()
-                        await self._check_inventory(*state)
-                await self._hosts.notifier.wait(version, INVENTORY_INTERVAL_S)
-                await asyncio.sleep(POLL_INTERVAL_S)  # job events come in bursts
+    def start(self, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
+        self._inventory_loop = supervisor.loop("volume inventory", self._check_inventory)
+        self._queue = supervisor.queue("volumes", self._reconcile)
+        self._desired.subscribe(self._app_changed)
+        self._hosts.subscribe_apps(supervisor, self._app_changed)
+        self._hosts.subscribe_hosts(supervisor, lambda _: self.check_soon())
 
-    def _reachable_hosts(self) -> list[TrackedHost]:
-        return [host for host in self._hosts.by_id.values() if host.is_current]
+    def check_soon(self) -> None:
+        """List the hosts' volumes, once a burst of changes has ended."""
+        self._inventory_loop.add_after("", POLL_INTERVAL_S)
 
-    async def _stop_jobs_of_replaced_copies(self) -> None:
-        for job in [job for host in self._reachable_hosts() for job in host.jobs.values()]:
-            if (
-                job.status in TERMINAL_JOB_STATUSES
-                or job.status == "stopping"
-                or not _mounts_replaced_copy(job, self._desired.volumes)
-            ):
-                continue
-            try:
-                async with asyncio.timeout(HOST_TIMEOUT_S):
-                    # The job may be newer than the last watch event.
-                    if _mounts_replaced_copy(job, await self._store.volumes(job.spec.labels["app"])):
-                        log.info(
-                            "stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id
-                        )
-                        await self._hosts.stop(job.spec.id)
-            except (ServiceError, TimeoutError) as error:
-                log.warning("failed to stop %s: %s", job.spec.id, error)
+    def _app_changed(self, app_id: str) -> None:
+        if app_id in self._seen_volumes or self._desired.volumes_of(app_id):
+            self._queue.add(app_id)
+
+    def _is_managed(self, app_id: str) -> bool:
+        return app_id in self._desired.apps and not self._desired.is_held(app_id)
+
+    async def _reconcile(self, app_id: str) -> float | None:
+        await self._hosts.wait_reported()
+        await self._desired.wait_synced()
+        volumes = self._desired.volumes_of(app_id) if self._is_managed(app_id) else {}
+        if volumes != self._seen_volumes.pop(app_id, {}):
+            self.check_soon()
+        if volumes:
+            self._seen_volumes[app_id] = volumes
+        self._supervise_moves(app_id, volumes.values())
+        for job in self._hosts.jobs_of(app_id):
+            is_active = job.status not in TERMINAL_JOB_STATUSES and job.status != "stopping"
+            if is_active and self._hosts.node_state(job.host_id) == "up" and _mounts_replaced_copy(job, volumes):
+                await self._stop_if_replaced(app_id, job)
+        return INVENTORY_INTERVAL_S if app_id in self._moves else None
+
+    async def _stop_if_replaced(self, app_id: str, job: Job) -> None:
+        if not _mounts_replaced_copy(job, await self._store.volumes(app_id)):
+            return  # The job is newer than the last watch event.
+        log.info("stopping %s on %s: its volume is being moved or was replaced", job.spec.id, job.host_id)
+        try:
+            async with asyncio.timeout(HOST_TIMEOUT_S):
+                await self._hosts.stop(job.spec.id)
+        except TimeoutError:
+            raise DeadlineExceeded(f"host {job.host_id} did not acknowledge the stop of {job.spec.id}") from None
 
     # Locating volumes
 
-    async def _check_inventory(self, volumes: Mapping[str, VolumeRecord], hosts: Collection[TrackedHost]) -> None:
-        """Compare records with the hosts' volumes. The records were read first, so a new volume is not missed."""
+    async def _check_inventory(self) -> float | None:
+        """Compare records with the hosts' volumes. The records are read first, so a new volume is not missed."""
+        await self._hosts.wait_reported()
+        await self._desired.wait_synced()
+        volumes = list(self._desired.volumes.values())
+        if not volumes:
+            return None
+        hosts = [host for host in self._hosts.by_id.values() if host.is_current]
         responses = await asyncio.gather(*map(_list_volume_names, hosts))
         names_by_host = {host: names for host, names in zip(hosts, responses, strict=True) if names is not None}
         inventory = {host.id: {name.id for name in names} for host, names in names_by_host.items()}
         sealed = {name.id: (host, name) for host, names in names_by_host.items() for name in names if name.move_id}
-        for volume in volumes.values():
-            if volume.move or volume.app_id not in self._desired.apps:
+        is_settled = len(names_by_host) == len(hosts)
+        for volume in volumes:
+            if volume.move or not self._is_managed(volume.app_id):
                 continue
+            if (volume.has_data and volume.state == "missing") or inventory.keys() & volume.obsolete_copies.values():
+                is_settled = False
             try:
                 if volume.id in sealed:
                     await self._unseal(volume, *sealed[volume.id])
@@ -148,6 +164,8 @@ class VolumeManager:
                     log.info("volume %s on %s is %s", after.name_on_host, after.host_id or "no node", after.state)
             except ServiceError as error:
                 log.warning("failed to reconcile volume %s: %s", volume.name_on_host, error.message)
+                is_settled = False
+        return clock.until_tick_s(IDLE_INVENTORY_INTERVAL_S) if is_settled else INVENTORY_INTERVAL_S
 
     async def _unseal(self, volume: VolumeRecord, host: TrackedHost, sealed: VolumeName) -> None:
         """Rename the original back if its move was aborted.
@@ -180,21 +198,23 @@ class VolumeManager:
 
     # Moving volumes
 
-    def _supervise_moves(self, group: asyncio.TaskGroup) -> None:
-        moving = {
-            volume.move.id: volume
-            for volume in self._desired.volumes.values()
-            if volume.move and volume.app_id in self._desired.apps
-        }
-        for id, task in list(self._moves.items()):
+    def _supervise_moves(self, app_id: str, volumes: Collection[VolumeRecord]) -> None:
+        """Run one task for each recorded move. A move whose result lost against another write starts again."""
+        moving = {volume.move.id: volume for volume in volumes if volume.move}
+        tasks = self._moves.pop(app_id, {})
+        for id, task in list(tasks.items()):
             if id not in moving or task.done():
-                self._moves.pop(id).cancel()
+                tasks.pop(id).cancel()
         for id, volume in moving.items():
-            if id not in self._moves:
-                self._moves[id] = group.create_task(self._move(volume), name="volume move")
+            if id not in tasks:
+                tasks[id] = self._supervisor.start("volume move", partial(self._move, volume), key=volume.name_on_host)
+        if tasks:
+            self._moves[app_id] = tasks
 
     async def _move(self, volume: VolumeRecord) -> None:
         assert volume.move is not None
+        if volume not in (await self._store.volumes(volume.app_id)).values():
+            return  # The watch lags, or the previous attempt has recorded its result.
         move, sealed = volume.move, VolumeName(volume.app_on_host, volume.name, volume.id, volume.move.id)
         log.info("moving volume %s from %s to %s", volume.name_on_host, volume.host_id, move.host_id)
         error = await self._copy_while_hosts_are_up(volume, move, str(sealed))
@@ -204,10 +224,7 @@ class VolumeManager:
         else:
             obsolete = volume.obsolete_copies | {str(sealed): volume.host_id}
             after = replace(volume, id=move.id, host_id=move.host_id, move=None, obsolete_copies=obsolete)
-        try:
-            await self._store.swap_volumes((volume, after))
-        except ServiceError as failure:  # `_supervise_moves` restarts the move
-            log.warning("failed to record the move of volume %s, will retry: %s", volume.name_on_host, failure.message)
+        await self._store.swap_volumes((volume, after))
 
     async def _copy_while_hosts_are_up(self, volume: VolumeRecord, move: VolumeMove, sealed: str) -> str:
         """Seal and copy the volume. Return an error message, or an empty string on success.

@@ -27,7 +27,7 @@ from controller.errors import (
     SshKeyNotFound,
 )
 from controller.model.apps import BundleChain
-from controller.state import keyspace, ownership
+from controller.state import ownership
 from controller.state.owned_records import owned_deletes
 from controller.types import (
     App,
@@ -332,26 +332,32 @@ class ControllerStore:
         return list((await tables.ARTIFACTS.list(self.raw)).readable.values())
 
     async def delete_unused_slugs(self, candidates: Collection[str]) -> int:
-        """Delete the `candidates` that are slugs and that no release uses. Return their number."""
-        used = await self._used_artifacts()
-        artifacts = await self.all_artifacts()
-        unused = [
-            artifact
-            for artifact in artifacts
-            if artifact.kind == "slug" and artifact.id not in used and artifact.id in candidates
-        ]
-        for artifact in unused:
-            await self.raw.delete(keyspace.artifact(artifact.id))
-            self._cache.pop(keyspace.artifact(artifact.id), None)
-        used = await self._used_artifacts() if unused else used
-        for artifact in unused:
-            # A release was created concurrently. Any later one is rejected by `create_release`.
-            if artifact.id in used:
-                await self.raw.put(keyspace.artifact(artifact.id), encode(artifact))
-        return len(unused)
+        """Delete the `candidates` that are slugs and that no release uses. Return their number.
 
-    async def _used_artifacts(self) -> set[str]:
-        return {id for release in await self.list_of(keyspace.RELEASES_PREFIX, Release) for id in release.artifact_ids}
+        Raises `RecordUnreadable` if a release is unreadable, because it may use any slug.
+        """
+        deleted_values: dict[str, bytes] = {}
+        unused_ids: set[str] = set()
+        try:
+            for id in sorted(await self._unused_artifacts(candidates)):
+                stored = await self.raw.get(tables.ARTIFACTS.key(id))
+                if stored and tables.ARTIFACTS.decode(id, stored.value).kind == "slug":
+                    deleted_values[id] = stored.value
+                    await self.raw.delete(stored.key)
+                    self._cache.pop(stored.key, None)
+            # A release may have been created concurrently. Any later one is rejected by `create_release`.
+            unused_ids = await self._unused_artifacts(deleted_values)
+        finally:
+            for id in sorted(deleted_values.keys() - unused_ids):
+                await self.raw.put(tables.ARTIFACTS.key(id), deleted_values[id])
+        return len(unused_ids)
+
+    async def _unused_artifacts(self, ids: Collection[str]) -> set[str]:
+        unused_ids = set(ids)
+        async for page in self.raw.pages(tables.RELEASES.prefix):
+            for release in tables.RELEASES.decode_all(page.items).complete().values():
+                unused_ids.difference_update(release.artifact_ids)
+        return unused_ids
 
     async def artifacts(self, ids: Sequence[str]) -> list[Artifact]:
         return [await self.artifact(id) for id in ids]
@@ -507,14 +513,9 @@ class ControllerStore:
         """Start an app's web processes again if it is asleep."""
         await SLEEP_STATES.delete(self.raw, app_id)
 
-    async def set_waiting_reasons(self, waiting: dict[str, dict[str, str]]) -> None:
-        """Publish the reasons why jobs are waiting, by app ID and process type."""
-        await self.raw.put(keyspace.WAITING_REASONS_KEY, encode(waiting))
-
     async def waiting_reasons(self, app_id: str) -> dict[str, str]:
         """Return why an app's jobs are waiting, by process type."""
-        stored = await self.get(keyspace.WAITING_REASONS_KEY, dict[str, dict[str, str]])
-        return stored[0].get(app_id, {}) if stored else {}
+        return await tables.WAITING_REASONS.get(self.raw, app_id) or {}
 
     async def raise_guard_failure(self, app_id: str, deployment_id: str) -> None:
         """Raise the error that explains a failed guarded write. Return if the write only lost a race."""
@@ -600,7 +601,7 @@ class ControllerStore:
 
     async def prune_events(self) -> None:
         """Drop the oldest events beyond `EVENTS_MAX`."""
-        stored = await self.raw.range(keyspace.EVENTS_PREFIX)
+        stored = await self.raw.range(tables.EVENTS.prefix)
         oldest_first = sorted(stored.items, key=lambda item: item.mod_revision)
         surplus = [Delete(item.key) for item in oldest_first[: max(0, len(stored.items) - EVENTS_MAX)]]
         for start in range(0, len(surplus), 100):

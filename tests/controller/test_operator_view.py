@@ -5,17 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-import msgspec
 import pytest
 
 from controller.apps import logs
 from controller.daemon import ControllerDaemon
 from controller.errors import AppJobNotFound
-from controller.scheduler import problems
 from controller.types import NewRoute
 from discovery.client import Store
 from hostd.client import NodeRecords
-from hostd.types import Condition, LogLine, Node
+from hostd.tables import PROBLEMS
+from hostd.types import LogLine, Node
 from router.errors import InvalidRoute
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -30,9 +29,9 @@ async def test_failing_and_waiting_apps_are_published_as_conditions(
 ) -> None:
     async def wait_for_conditions(expected: set[tuple[str, str]]) -> None:
         async with asyncio.timeout(20):
-            async for event in raw_store.watch(problems.PROBLEMS_KEY):
-                conditions = msgspec.json.decode(event.value or b"[]", type=list[Condition])
-                if event.value and {(condition.kind, condition.app) for condition in conditions} == expected:
+            async for _ in raw_store.watch(PROBLEMS.key("controller/")):
+                by_app = (await PROBLEMS.list(raw_store, "controller/")).complete().values()
+                if {(condition.kind, condition.app) for (condition,) in by_app} == expected:
                     return
 
     await running_app(client, host)

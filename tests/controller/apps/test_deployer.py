@@ -19,9 +19,8 @@ from controller.state.store import ControllerStore, encode
 from controller.types import Release
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
-from router.client import Routes
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import running_loop, tracking
+from tests.controller.scheduler.test_hosts import started, tracking
 from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE
 
 
@@ -55,7 +54,7 @@ async def test_outage_is_retried_a_bug_fails_and_a_lost_lock_abandons(
     store.error = error
     async with (
         tracking(store, host) as state,
-        running_loop(Deployer(store, *state, Scheduler(store, *state, Routes(raw_store))).run()),
+        started(Deployer(store, *state, Scheduler(store, *state)).start),
     ):
         await asyncio.sleep(25)
     assert ((await deployments.get(DEPLOYMENT.id)).status, (await store.app(APP.id)).release_id) == (status, release_id)
@@ -76,5 +75,5 @@ async def test_finished_deployment_is_left_alone_and_one_without_a_release_fails
     await DeploymentStore(store).begin(await store.create_app(APP), DEPLOYMENT, [])
     await store.raw.put(keyspace.deployment(DEPLOYMENT.id), encode(replace(DEPLOYMENT, finished_at=finished_at)))
     async with tracking(store, host) as (desired, hosts):
-        await rollout_class(store, hosts, Scheduler(store, desired, hosts, Routes(store.raw)), DEPLOYMENT).run()
+        await rollout_class(store, hosts, Scheduler(store, desired, hosts), DEPLOYMENT).run()
     assert (await DeploymentStore(store).get(DEPLOYMENT.id)).error == error

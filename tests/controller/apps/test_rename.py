@@ -41,7 +41,7 @@ from tests.controller.apps.test_rollout import wait_finished
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, started, tracking, web_job
 from tests.controller.state.test_store import APP, RELEASE, VOLUME, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -195,7 +195,7 @@ async def deploying(store: ControllerStore, host: FakeHost) -> AsyncIterator[Non
     async with (
         Store(host.discoverd) as own_store,
         tracking(ControllerStore(own_store), host) as state,
-        running_loop(Deployer(store, *state, Scheduler(store, *state, Routes(store.raw))).run()),
+        started(Deployer(store, *state, Scheduler(store, *state)).start),
     ):
         yield
 

@@ -38,11 +38,10 @@ from controller.types import (
 from discovery.types import Put
 from discovery.wire.errors import Invalid
 from hostd.types import Condition, HealthCheck, Port, VolumeMount
-from router.client import Routes
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, started, tracking, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE, racing
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -383,8 +382,8 @@ async def rolling_out(
         app, replace(DEPLOYMENT, processes={"web": 1}, old_processes=old.processes, timeout_s=5), []
     )
     async with tracking(store, host) as state:
-        deployer = Deployer(store, *state, Scheduler(store, *state, Routes(store.raw)))
-        async with running_loop(deployer.run()), asyncio.timeout(300):
+        deployer = Deployer(store, *state, Scheduler(store, *state))
+        async with started(deployer.start), asyncio.timeout(300):
             yield
             async for _ in deployments.watch_events(DEPLOYMENT.id):
                 pass

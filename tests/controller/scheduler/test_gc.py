@@ -12,6 +12,7 @@ from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
+from controller.scheduler.ports import PortReservations
 from controller.state import keyspace
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.types import (
@@ -31,7 +32,13 @@ from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import DIGEST, FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, unsynced_state, web_job
+from tests.controller.scheduler.test_hosts import (
+    leader_term,
+    report_jobs,
+    tracking,
+    unsynced_state,
+    web_job,
+)
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -150,7 +157,7 @@ async def test_old_releases_are_deleted_with_their_slugs(
     await async_wait_until(
         "the controller sees the release", lambda: controller.desired.apps[app.id].release_id == release.id
     )
-    collector = gc.GarbageCollector(controller.store, controller.desired, controller.hosts)
+    collector = gc.ReleaseCollector(controller.store, controller.desired)
     await collector.sweep()
     await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
     await collector.sweep()
@@ -170,7 +177,9 @@ async def test_cleanup_waits_for_jobs_and_nodes_and_spares_other_data(
     others = {successor, f"{APP.id}2.local", "gitreceive"}
     host.volumes = others | {volume.name_on_host, old, copy, f"{APP.id}.local"}
     await report_jobs(host, web_job("last"))
-    async with tracking(store, host) as tracked, running_loop(gc.GarbageCollector(store, *tracked).run()):
+    async with leader_term(store, host) as term:
+        collector = gc.GarbageCollector(store, term.desired, term.hosts, PortReservations(store.raw))
+        collector.start(term.supervisor, term.informers)
         await asyncio.sleep(3 * gc.GC_INTERVAL_S)
         assert len(host.volumes) == 7
         host.end("last")
@@ -189,7 +198,9 @@ async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
     manual_job = replace(jobs[0], spec=replace(jobs[0].spec, id="manual", labels={"app": "purged"}))
     await report_jobs(host, web_job("running", {"app": "purged"}), manual_job, *jobs)
     async with tracking(store, host) as (_, hosts):
-        await gc.GarbageCollector(store, await unsynced_state(store), hosts).collect_deleted_apps()
+        collector = gc.GarbageCollector(store, await unsynced_state(store), hosts, PortReservations(store.raw))
+        for app_id in (APP.id, OTHER_APP.id, "purged"):
+            await collector.collect_purged_app(app_id)
     assert host.jobs.keys() == {APP.id, OTHER_APP.id, "running", "manual"}
 
 
@@ -206,11 +217,11 @@ async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
         await push(id, "crashed" if id == "rejected" else "")
     await store.set_formation(APP.id, "scaled", lambda _: {"web": 1})
     await store.set_formation(APP.id, "old", lambda _: {})
-    async with tracking(store, host) as state:
-        collector = gc.GarbageCollector(store, *state)
-    await collector.sweep()
-    await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
-    await push("new")
-    await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
-    await collector.sweep()
+    async with tracking(store, host) as (desired, _):
+        collector = gc.ReleaseCollector(store, desired)
+        await collector.sweep()
+        await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+        await push("new")
+        await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
+        await collector.sweep()
     assert {item.id for item in await store.all_artifacts()} == {"scaled", "previous", "current", "new", "uploaded"}

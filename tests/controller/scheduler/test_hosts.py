@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, NamedTuple
 
@@ -33,6 +33,15 @@ from tests.support.memory_store import MemoryDiscovery
 async def running_loop(work: Coroutine[None, None, None]) -> AsyncIterator[None]:
     """Run a loop until the block ends. It gets one virtual second to load its state."""
     async with in_background(work):
+        await asyncio.sleep(1)
+        yield
+
+
+@asynccontextmanager
+async def started(start: Callable[[Supervisor], object]) -> AsyncIterator[None]:
+    """Run a component until the block ends. It gets one virtual second to load its state."""
+    async with supervise() as supervisor:
+        start(supervisor)
         await asyncio.sleep(1)
         yield
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
-from controller.scheduler import loop
+from controller.scheduler import balance, gc, loop
 from controller.scheduler.diff import JobGroup
 from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
@@ -31,7 +31,13 @@ from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, unsynced_state, web_job
+from tests.controller.scheduler.test_hosts import (
+    LeaderTerm,
+    leader_term,
+    report_jobs,
+    unsynced_state,
+    web_job,
+)
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -223,11 +229,10 @@ async def test_old_events_are_pruned(
     client: FullControllerClient, host: FakeHost, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await running_app(client, host, count=1)
-    scheduler = loop.Scheduler(controller.store, controller.desired, controller.hosts, controller.routes)
     monkeypatch.setattr("controller.state.store.EVENTS_MAX", 3)
 
     async def event_count_after_sweep() -> int:
-        await scheduler.sweep()
+        await asyncio.sleep(gc.SWEEP_INTERVAL_S)
         kinds = Counter[str]()
         async for event in client.events(since=0):
             kinds[event.kind] += 1
@@ -235,9 +240,6 @@ async def test_old_events_are_pruned(
                 break
         return kinds.total()
 
-    for _ in range(50):  # an event that is written after one sweep is pruned by the next
-        if await event_count_after_sweep() == 4:
-            break
     assert await event_count_after_sweep() == 4
 
 
@@ -265,10 +267,17 @@ async def scheduling(
         replace(RELEASE, artifact_ids=("a",), processes={"web": ProcessType(args=("serve",), **fields)})
     )
     await store.set_formation(APP.id, "r1", lambda _: {"web": count})
-    async with tracking(store, host) as state:
-        scheduler = loop.Scheduler(store, *state, Routes(store.raw))
-        async with running_loop(scheduler.run()):
-            yield scheduler
+    async with leader_term(store, host) as term:
+        scheduler = start_scheduler(store, term)
+        await asyncio.sleep(1)
+        yield scheduler
+
+
+def start_scheduler(store: ControllerStore, term: LeaderTerm) -> loop.Scheduler:
+    scheduler = loop.Scheduler(store, term.desired, term.hosts)
+    scheduler.start(term.supervisor, term.informers)
+    gc.GarbageCollector(store, term.desired, term.hosts, scheduler.ports).start(term.supervisor, term.informers)
+    return scheduler
 
 
 @pytest.mark.parametrize(("failure_count", "is_singleton", "crash_count"), [(3, False, 0), (4, False, 1), (5, True, 0)])
@@ -346,11 +355,11 @@ async def test_only_routes_that_stay_without_an_app_are_removed(store: Controlle
     for owner in owners:
         await routes.add(Route(id=f"r{owner}", kind="tcp", service="shop-web", owner=owner))
     await store.raw.put(keyspace.route_move("parking"), b"1")
-    async with scheduling(store, host) as scheduler:
+    async with scheduling(store, host):
         assert host.starts[0].ports[0].check.kind == "tcp"
-        await scheduler.sweep()
+        await asyncio.sleep(gc.SWEEP_INTERVAL_S / 2)
         assert {route.owner for route in await routes.list()} == owners
-        await asyncio.sleep(2 * loop.SWEEP_INTERVAL_S)
+        await asyncio.sleep(2 * gc.SWEEP_INTERVAL_S)
         assert {route.owner for route in await routes.list()} == owners - {"orphan"}
 
 
@@ -358,11 +367,9 @@ async def test_nothing_is_stopped_before_the_desired_state_is_loaded(store: Cont
     routes = Routes(store.raw)
     await routes.add(Route(id="r", kind="tcp", service="shop-web", owner=APP.id))
     await report_jobs(host, web_job("a"))
-    async with (
-        tracking(store, host) as (_, hosts),
-        running_loop(loop.Scheduler(store, await unsynced_state(store), hosts, routes).run()),
-    ):
-        await asyncio.sleep(3 * loop.SWEEP_INTERVAL_S)
+    async with leader_term(store, host) as term:
+        start_scheduler(store, term._replace(desired=await unsynced_state(store)))
+        await asyncio.sleep(3 * gc.SWEEP_INTERVAL_S)
     assert (host.stops, len(await routes.list())) == ([], 1)
 
 
@@ -370,14 +377,14 @@ async def test_nothing_is_stopped_before_the_desired_state_is_loaded(store: Cont
 async def test_jobs_are_not_moved_while_that_is_risky(store: ControllerStore, host: FakeHost, obstacle: str) -> None:
     idle_host = FakeHost("two", host.run_dir / "two", host.discoverd)
     async with idle_host.serve(), scheduling(store, host, 3), idle_host.register():
-        await asyncio.sleep(loop.STABLE_AFTER_S / 2)  # New jobs are not moved either.
+        await asyncio.sleep(balance.STABLE_AFTER_S / 2)  # New jobs are not moved either.
         if obstacle == "deployment":
             await DeploymentStore(store).begin(APP, DEPLOYMENT, [])
         elif obstacle == "unhealthy job":
             await report_jobs(host, replace(host.up_jobs()[0], is_up=False))
         else:
             await idle_host.report_conditions(Condition("disk", "full", blocks_placement=True))
-        await asyncio.sleep(2 * loop.STABLE_AFTER_S)
+        await asyncio.sleep(2 * balance.STABLE_AFTER_S)
         assert (len(host.starts), idle_host.starts) == (3, [])
 
 
@@ -436,11 +443,11 @@ async def test_move_whose_replacement_hangs_is_abandoned_and_not_repeated(
         singletons = dict.fromkeys("abc", ProcessType(args=("serve",), is_singleton=True))
         await store.create_release(replace(RELEASE, app_id=OTHER_APP.id, artifact_ids=("a",), processes=singletons))
         await store.set_formation(OTHER_APP.id, "r1", lambda _: dict.fromkeys(singletons, 1))
-        await asyncio.sleep(loop.STABLE_AFTER_S + 10)
+        await asyncio.sleep(balance.STABLE_AFTER_S + 10)
         async with idle_host.register():
-            await asyncio.sleep(loop.STABLE_AFTER_S - 5)
+            await asyncio.sleep(balance.STABLE_AFTER_S - 5)
             assert not idle_host.starts, "a node that has just joined may be flapping"
-            await asyncio.sleep(loop.MOVE_TIMEOUT_S)
+            await asyncio.sleep(balance.MOVE_TIMEOUT_S)
             assert ([spec.labels["type"] for spec in idle_host.starts], idle_host.stops) == (["web"], [])
             await asyncio.sleep(60)
             assert (idle_host.stops, host.stops) == ([spec.id for spec in idle_host.starts], [])

@@ -11,7 +11,7 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.errors import VolumeUnavailable
-from controller.scheduler import loop
+from controller.scheduler import balance
 from controller.scheduler.hosts import SINGLETON_GRACE_S
 from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Scale
 from discovery.client import Store
@@ -260,7 +260,7 @@ async def test_jobs_are_rebalanced_to_a_host_that_rejoins_without_jobs(
     await async_wait_until("host one runs all jobs", lambda: up_counts(host, other_host) == (4, 0))
     await registration.enter_async_context(other_host.register())
     await async_wait_until("each host runs two jobs", lambda: up_counts(host, other_host) == (2, 2), 120)
-    await asyncio.sleep(loop.STABLE_AFTER_S + 2 * loop.RESYNC_INTERVAL_S)  # allow time for an unexpected move
+    await asyncio.sleep(balance.STABLE_AFTER_S + 2 * balance.CHECK_INTERVAL_S)  # allow time for an unexpected move
     assert up_counts(host, other_host) == (2, 2)
     assert (len(host.starts), len(other_host.starts)) == (4, 2)
 
@@ -365,6 +365,6 @@ async def test_apps_with_one_job_are_rebalanced_to_a_node_that_rejoins(
         while up_counts(host, other_host) != (5, 3):
             assert sum(up_counts(host, other_host)) in (8, 9)
             await asyncio.sleep(0.02)
-    await asyncio.sleep(loop.STABLE_AFTER_S + 2 * loop.RESYNC_INTERVAL_S)  # allow time for an unexpected move
+    await asyncio.sleep(balance.STABLE_AFTER_S + 2 * balance.CHECK_INTERVAL_S)  # allow time for an unexpected move
     assert (len(host.starts), len(other_host.starts)) == (8, 3)
     assert not any(spec.volumes for spec in other_host.starts)

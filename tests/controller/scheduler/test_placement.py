@@ -222,10 +222,15 @@ def test_move_must_improve_the_load_and_keep_the_spread(
 
 def test_fleet_reports_changed_apps_and_new_capacity() -> None:
     fleet = Fleet([HostLoad("a"), HostLoad("b")])
+    app_ids: set[str] = set()
+    capacity_changes: list[None] = []
+    fleet.app_changes.add(app_ids.add)
+    fleet.capacity_changes.add(lambda: capacity_changes.append(None))
 
     def take_changes() -> tuple[set[str], bool]:
-        result = fleet.changed_app_ids, fleet.has_new_capacity
-        fleet.changed_app_ids, fleet.has_new_capacity = set(), False
+        result = set(app_ids), bool(capacity_changes)
+        app_ids.clear()
+        capacity_changes.clear()
         return result
 
     take_changes()

@@ -7,20 +7,21 @@ import asyncio
 from msgspec.structs import replace
 
 from controller.scheduler.diff import JobGroup
-from controller.scheduler.problems import FAILURE_HOLD_S, FAILURE_WINDOW_S, PROBLEMS_KEY, AppProblems
+from controller.scheduler.problems import FAILURE_HOLD_S, FAILURE_WINDOW_S, AppProblems
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import ProcessType
-from hostd.types import Condition, HealthCheck, Port
+from hostd.tables import PROBLEMS
+from hostd.types import HealthCheck, Port
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, started, tracking, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, RELEASE
 
 
 async def problems_after(store: ControllerStore, delay_s: float) -> dict[str, str]:
     """Return the messages by process type."""
     await asyncio.sleep(delay_s)
-    (conditions,) = await store.list_of(PROBLEMS_KEY, list[Condition])
+    conditions = await PROBLEMS.get(store.raw, f"controller/{APP.id}") or []
     return {item.subject: item.message.partition("app shop ")[2] for item in conditions}
 
 
@@ -30,7 +31,7 @@ async def test_missing_jobs_are_reported_after_their_start_timeout(store: Contro
     await store.create_release(replace(RELEASE, processes={"web": ProcessType(is_global=True), "slow": slow}))
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "slow": 3})
     await report_jobs(host, web_job("a", is_up=True), web_job("b"), web_job("c", {"release": "old"}, is_up=True))
-    async with tracking(store, host) as state, running_loop(AppProblems(store, *state, dict).run()):
+    async with tracking(store, host) as state, started(AppProblems(store, *state, dict).start):
         assert await problems_after(store, 50) == {}
         assert await problems_after(store, 20) == {"web": "has only 1 of 2 jobs up."}
         await report_jobs(host, web_job("b", is_up=True))
@@ -43,7 +44,7 @@ async def test_three_recent_unrequested_exits_are_a_crash_loop(store: Controller
     await store.create_app(APP)
     await store.create_release(RELEASE)
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
-    async with tracking(store, host) as state, running_loop(AppProblems(store, *state, dict).run()):
+    async with tracking(store, host) as state, started(AppProblems(store, *state, dict).start):
         await report_jobs(host, web_job("up", is_up=True), *(web_job(id, status="crashed") for id in "ab"))
         await report_jobs(
             host, web_job("c", status="done", is_stop_requested=True), web_job("d", status="crashed", end_reason="lost")
@@ -63,6 +64,6 @@ async def test_global_type_that_waits_for_one_node_is_reported(store: Controller
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
     await report_jobs(host, web_job("up", is_up=True))
     waiting = {APP.id: {JobGroup(APP.id, "r1", "web"): "no memory"}}
-    async with tracking(store, host) as state, running_loop(AppProblems(store, *state, lambda: waiting).run()):
+    async with tracking(store, host) as state, started(AppProblems(store, *state, lambda: waiting).start):
         assert await problems_after(store, 0) == {}
         assert await problems_after(store, 11) == {"web": "is waiting: no memory."}

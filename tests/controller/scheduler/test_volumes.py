@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
-from controller.scheduler import problems, volume_manager
+from controller.scheduler import volume_manager
 from controller.scheduler.volumes import AppVolumes, mounted_together, problem_of
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
@@ -21,11 +21,12 @@ from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
+from hostd.tables import PROBLEMS
 from hostd.types import DATABASE_MEMBER_PREFIX, Node, Volume, VolumeMount, VolumeMove, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import report_jobs, started, tracking, web_job
 from tests.controller.state.test_store import APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -326,14 +327,16 @@ async def test_volume_deleted_under_a_running_job_is_reported(
     cluster: FakeCluster, shop: App, raw_store: Store
 ) -> None:
     async def is_missing_volume_reported() -> bool:
-        report = await raw_store.get(problems.PROBLEMS_KEY)
+        report = await raw_store.get(PROBLEMS.key(f"controller/{shop.id}"))
         return report is not None and b"of app shop is missing from node two" in report.value
 
     async def is_report_cleared() -> bool:
         return not await is_missing_volume_reported()
 
     original = cluster.two.volumes.pop()
-    await async_wait_until("the missing volume is reported", is_missing_volume_reported, 20)
+    await async_wait_until(
+        "the missing volume is reported", is_missing_volume_reported, volume_manager.IDLE_INVENTORY_INTERVAL_S + 5
+    )
     assert cluster.two.up_jobs()
     cluster.two.volumes.add(original)
     await async_wait_until("the report is cleared", is_report_cleared, 20)
@@ -453,7 +456,7 @@ async def test_manager_stops_jobs_on_replaced_copies_and_retries_deletions(
         spec = replace(web_job(id).spec, volumes=(VolumeMount(name=volume.name_on_host, path="/data"),))
         await report_jobs(host, web_job(id, spec=spec))
     host.stop_delay_s = 3
-    async with tracking(store, host) as state, running_loop(volume_manager.VolumeManager(store, *state).run()):
+    async with tracking(store, host) as state, started(volume_manager.VolumeManager(store, *state).start):
         await asyncio.sleep(6)
     assert (host.stops, host.volumes) == (["old", "elsewhere"], {current.name_on_host})
     assert list((await store.volumes(APP.id)).values()) == [
@@ -485,7 +488,7 @@ async def test_failed_copy_restores_the_original_and_a_failed_listing_loses_noth
         target.serve(),
         target.register(),
         tracking(store, host) as state,
-        running_loop(volume_manager.VolumeManager(store, *state).run()),
+        started(volume_manager.VolumeManager(store, *state).start),
     ):
         await asyncio.sleep(12)
     data, logs = (await store.volumes(APP.id)).values()
