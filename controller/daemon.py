@@ -30,6 +30,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from controller.alerts.dispatcher import AlertDispatcher
+from controller.alerts.fallback import FallbackAlerts
 from controller.alerts.monitor import ProblemMonitor
 from controller.api.app import create_application
 from controller.api.routing import ApiBackend
@@ -55,7 +56,7 @@ from controller.scheduler.gc import GarbageCollector
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.loop import Scheduler
 from controller.scheduler.problems import AppProblems
-from controller.state.leader import FencedStore, Leadership
+from controller.state.leader import RETRY_BACKOFF, FencedStore, Leadership
 from controller.state.missing_blobs import MissingBlobs
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore
 from discovery.client import Services
@@ -139,6 +140,8 @@ class ControllerDaemon:
             self.jobs,
             self.routes,
             builds=BuildClient(services, next(iter(settings.push_keys), ""), settings.tls),
+            health=self.health,
+            controller_id=settings.controller_id,
             domain=settings.domain,
             git_address=settings.git_address,
             dashboard_keys=settings.dashboard_keys,
@@ -154,9 +157,6 @@ class ControllerDaemon:
         )
         authenticator = Authenticator(self.backend.directory, settings.keys, settings.push_keys)
         self.application = create_application(self.backend, authenticator)
-        self.leadership = Leadership(
-            store, settings.controller_id, has_ended=self._has_ended, reason_to_defer=self._reason_to_defer
-        )
 
     def _has_ended(self, job_id: str) -> bool:
         job = self.hosts.job(job_id)
@@ -182,7 +182,8 @@ class ControllerDaemon:
             self.hosts.watch(supervisor)
             self.backend.audit.start(supervisor)
             cleanup.push_async_callback(self.backend.audit.flush)
-            supervisor.start("change feed", self.backend.changes.run)
+            self.backend.changes.start(supervisor)
+            FallbackAlerts(self.backend.alert_channels, self.backend.failing_tasks).start(supervisor)
             context = self._settings.tls.server_context if self._settings.tls else None
             async with listen_tcp(self.application, self._settings.bind_address, self._settings.port, context) as port:
                 log.info("controller listening on port %d", port)
@@ -191,12 +192,28 @@ class ControllerDaemon:
                 gc.freeze()  # Startup objects are long-lived, so later collections can skip them.
                 if started is not None:
                     started.set()
-                while True:
-                    await self._lead()
+                await self._start_election(supervisor)
 
-    async def _lead(self) -> None:
+    def _start_election(self, supervisor: Supervisor) -> asyncio.Task[None]:
+        leadership = Leadership(
+            self.store.raw,
+            Informers(self.store.raw, supervisor),
+            self._settings.controller_id,
+            has_ended=self._has_ended,
+            reason_to_defer=self._reason_to_defer,
+        )
+        self.hosts.subscribe_jobs(supervisor, leadership.wake)
+        self.hosts.subscribe_hosts(supervisor, leadership.wake)
+
+        async def campaign() -> None:
+            while True:
+                await self._lead(leadership)
+
+        return supervisor.start("leader election", campaign, backoff=RETRY_BACKOFF)
+
+    async def _lead(self, leadership: Leadership) -> None:
         """Wait to be elected, then run the leader's tasks until leadership is lost."""
-        async with self.leadership.lead() as term, supervise(self.health) as supervisor:
+        async with leadership.lead() as term, supervise(self.health) as supervisor:
             await self.hosts.fence()
             # Reload for each term, because a watch from before the election may lag behind the previous leader.
             informers = Informers(self.store.raw, supervisor)
@@ -235,11 +252,11 @@ class ControllerDaemon:
         VolumeBackupManager(self.store, informers, self.desired, self.hosts).start(supervisor)
 
     def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:
-        monitor = ProblemMonitor(self.store, self.desired, self.hosts, self._settings.controller_id)
-        supervisor.start("problem monitor", monitor.run)
-        supervisor.start("alerts", AlertDispatcher(self.backend.alert_channels, monitor.debouncer).run)
-        supervisor.start("log drains", lambda: log_drains.report_failures(self.store, self.hosts))
-        supervisor.start("webhook deliveries", self._deliveries.run)
+        monitor = ProblemMonitor(self.store, informers, self.hosts, self._settings.controller_id)
+        monitor.start(supervisor)
+        AlertDispatcher(self.backend.alert_channels, monitor.debouncer, monitor.tenant_of).start(supervisor, informers)
+        log_drains.report_failures(supervisor, informers, self.store, self.hosts)
+        self._deliveries.start(supervisor, informers, self.desired)
         if self._missing_blobs:
             supervisor.start("missing blobs", self._missing_blobs.run)
 

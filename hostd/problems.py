@@ -73,12 +73,18 @@ def report_conditions(
     return supervisor.loop(task, report)
 
 
+def job_task_conditions(health: TaskHealth, app: str, job_id: str) -> list[Condition]:
+    """Return `task_conditions` for a daemon that runs as a job of a system app."""
+    return task_conditions(
+        health, app, f"It is retried automatically. `hostd log {job_id}` on its node shows the error."
+    )
+
+
 def report_task_failures(supervisor: Supervisor, store: Store, app: str, job_id: str) -> None:
     """Publish the failing tasks of a daemon that runs as the job `job_id` of the system app `app`."""
-    hint = f"It is retried automatically. `hostd log {job_id}` on its node shows the error."
 
     def conditions() -> list[Condition]:
-        return task_conditions(supervisor.health, app, hint)
+        return job_task_conditions(supervisor.health, app, job_id)
 
     queue = report_conditions(supervisor, REPORT_TASK, store, f"tasks/{app}/{job_id}", conditions)
     supervisor.health.subscribe(queue.wake)

@@ -9,10 +9,12 @@ import secrets
 import ssl
 import sys
 from contextlib import suppress
+from typing import TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
 
+from controller import tables
 from controller.apps.provisioning import AppProvisioner
 from controller.edge.dashboard import dashboard_origins
 from controller.model.alerts import (
@@ -24,13 +26,17 @@ from controller.model.alerts import (
     SendRequest,
     SendResult,
 )
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode, event_put, new_id
-from discovery.client import compare_missing, compare_revision
-from discovery.types import Delete, Put, WriteOperation
+from controller.state.store import ControllerStore, event_put, new_id
+from discovery.client import compare_missing
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Table, Transaction, transact
+from discovery.types import Delete, Put
 from discovery.wire import clock
-from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
+from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
+from hostd.tables import PROBLEMS
 from hostd.types import Condition
+
+T = TypeVar("T")
 
 CHANNELS_MAX = 10
 SEND_TIMEOUT_S = 20.0
@@ -76,9 +82,12 @@ def _validate_email(new: NewAlertChannel, scheme: str) -> None:
         raise Invalid("a password is never sent without TLS", hint="use smtp:// or smtps://")
 
 
-def alerts_prefix(channel: AlertChannel) -> str:
-    """Return the prefix under which a channel has one `Alert` for each problem ID."""
-    return f"{keyspace.ALERTS_PREFIX}{channel.id}/"
+def _health_source(name: str) -> str:
+    return f"alert-channels/{name}"
+
+
+def _not_found(name: str) -> NotFound:
+    return NotFound(f"alert channel {name[:40]!r} not found", hint="run `flynn alert list` to list the channels")
 
 
 def failure_condition(name: str, error: str) -> Condition:
@@ -95,37 +104,30 @@ class AlertChannels:
         self._provisioner = provisioner
 
     async def describe_all(self) -> list[AlertChannelInfo]:
-        """Return all channels without their secrets, sorted by name."""
-        return [
-            await self._describe(item)
-            for item in await self.store.list_of(keyspace.ALERT_CHANNELS_PREFIX, AlertChannel)
-        ]
+        """Return the readable channels without their secrets, sorted by name."""
+        channels = await tables.ALERT_CHANNELS.list(self.store.raw)
+        return [await self._describe(channel) for channel in channels.readable.values()]
 
     async def _describe(self, channel: AlertChannel) -> AlertChannelInfo:
         url = urlsplit(channel.url)
         server = f"{url.scheme}://{url.netloc}"
-        failure = await self.store.get(keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX + channel.name, list[Condition])
+        source = _health_source(channel.name)
+        failures = (await PROBLEMS.list(self.store.raw, source)).readable.get(source)
+        alerts = await tables.ALERTS.list(self.store.raw, f"{channel.id}/")
         return AlertChannelInfo(
             name=channel.name,
             kind="webhook" if channel.is_webhook else "email",
             destination=server if channel.is_webhook else f"{', '.join(channel.recipients)} via {server}",
-            error=failure[0][0].message if failure else "",
-            pending_count=sum(
-                not item.is_delivered for item in await self.store.list_of(alerts_prefix(channel), Alert)
-            ),
+            error=failures[0].message if failures else "",
+            pending_count=sum(not alert.is_delivered for alert in alerts.readable.values()),
         )
-
-    async def _get(self, name: str) -> tuple[AlertChannel, int]:
-        if stored := await self.store.get(keyspace.ALERT_CHANNELS_PREFIX + name, AlertChannel):
-            return stored
-        raise NotFound(f"alert channel {name[:40]!r} not found", hint="run `flynn alert list` to list the channels")
 
     async def add(self, new: NewAlertChannel) -> AlertChannelInfo:
         """Test and store a channel. Raises `Invalid`, `AlreadyExists`, or `Conflict` if there are too many."""
         validate_channel(new)
-        key = keyspace.ALERT_CHANNELS_PREFIX + new.name
+        key = tables.ALERT_CHANNELS.key(new.name)
         exists = AlreadyExists(f"alert channel {new.name} already exists", hint="remove it, or choose another name")
-        keys = [item.key for item in (await self.store.raw.range(keyspace.ALERT_CHANNELS_PREFIX)).items]
+        keys = [item.key for item in (await self.store.raw.range(tables.ALERT_CHANNELS.prefix)).items]
         if key in keys:
             raise exists
         if len(keys) >= CHANNELS_MAX:
@@ -135,55 +137,64 @@ class AlertChannels:
         if not new.skips_test and (error := (await self.send(channel, _test_alert())).error):
             message = f"alert channel {new.name} was not added, because the test message failed: {error}"
             raise Invalid(message, hint="check the settings and the receiver")
-        writes = [Put(key, encode(channel)), event_put("alert_channel", "", new.name)]
+        writes = [Put(key, tables.ALERT_CHANNELS.encode(channel)), event_put("alert_channel", "", new.name)]
         if not (await self.store.raw.txn([compare_missing(key)], writes)).succeeded:
             raise exists
         return msgspec.structs.replace(await self._describe(channel), signing_secret=secret)
 
     async def remove(self, name: str) -> None:
-        """Remove a channel with its undelivered messages. Raises `NotFound`."""
-        channel, revision = await self._get(name)
-        await self.write(
-            channel,
-            revision,
-            Delete(keyspace.ALERT_CHANNELS_PREFIX + name),
-            Delete(keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX + name),
-            Delete(alerts_prefix(channel), is_prefix=True),
-            event_put("alert_channel_deleted", "", name),
-        )
+        """Remove a channel, even an unreadable one, with its undelivered messages. Raises `NotFound`."""
+
+        async def remove(transaction: Transaction) -> None:
+            with suppress(RecordUnreadable):
+                if (channel := await transaction.get(tables.ALERT_CHANNELS, name)) is None:
+                    raise _not_found(name)
+                transaction.add(Delete(tables.ALERTS.key(f"{channel.id}/"), is_prefix=True))
+            transaction.delete(tables.ALERT_CHANNELS, name)
+            transaction.delete(PROBLEMS, _health_source(name))
+            transaction.add(event_put("alert_channel_deleted", "", name))
+
+        await transact(self.store.raw, remove)
 
     async def test(self, name: str) -> None:
         """Send a test message and record the result. Raises `NotFound`, or `Conflict` if the delivery fails."""
-        channel, revision = await self._get(name)
+        if (channel := await tables.ALERT_CHANNELS.get(self.store.raw, name)) is None:
+            raise _not_found(name)
         error = (await self.send(channel, _test_alert())).error
-        await self.record_health(channel, revision, error)
+        await self.record_health(channel, error)
         if error:
             hint = "check the receiver. To change the settings, remove the channel and add it again"
             raise Conflict(f"the test message to alert channel {name} failed: {error}", hint=hint)
 
-    async def write(self, channel: AlertChannel, revision: int, *writes: WriteOperation) -> None:
-        """Apply the writes, unless the channel that was stored at `revision` has been removed."""
-        await self.store.raw.txn([compare_revision(keyspace.ALERT_CHANNELS_PREFIX + channel.name, revision)], writes)
+    async def write(self, channel: AlertChannel, table: Table[T], name: str, record: T | None) -> None:
+        """Store or delete a record that belongs to a channel, unless the channel has been removed."""
 
-    async def record_health(self, channel: AlertChannel, revision: int, error: str) -> None:
+        async def write(transaction: Transaction) -> None:
+            if await transaction.get(tables.ALERT_CHANNELS, channel.name) != channel:
+                return
+            if record is not None:
+                has_changed = await transaction.put(table, name, record)
+            elif has_changed := await transaction.exists(table, name):
+                transaction.delete(table, name)
+            if has_changed:
+                transaction.add(event_put("alert_channel", "", channel.name))
+
+        await transact(self.store.raw, write)
+
+    async def record_health(self, channel: AlertChannel, error: str) -> None:
         """Publish the error of a channel's last delivery, or clear it."""
-        key = keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX + channel.name
-        value = encode([failure_condition(channel.name, error)]) if error else None
-        stored = await self.store.raw.get(key)
-        if value != (stored.value if stored else None):
-            event = event_put("alert_channel", "", channel.name)
-            await self.write(channel, revision, Put(key, value) if value else Delete(key), event)
+        conditions = [failure_condition(channel.name, error)] if error else None
+        await self.write(channel, PROBLEMS, _health_source(channel.name), conditions)
 
     async def send(self, channel: AlertChannel, alert: Alert) -> SendResult:
         """Make one delivery attempt, which takes at most `SEND_TIMEOUT_S`."""
-        request = SendRequest(
-            channel=channel,
-            alert=alert,
-            cluster=(await self._provisioner.edge_settings()).domain or "localhost",
-            dashboard_url=next(iter(await dashboard_origins(self.store)), ""),
-        )
+        cluster, dashboard_url = "localhost", ""
+        with suppress(ServiceError):  # The alert may be about one of these records.
+            cluster = (await self._provisioner.edge_settings()).domain or cluster
+            dashboard_url = next(iter(await dashboard_origins(self.store)), "")
+        request = SendRequest(channel=channel, alert=alert, cluster=cluster, dashboard_url=dashboard_url)
         try:
-            return msgspec.json.decode(await _run_sender(encode(request)), type=SendResult)
+            return msgspec.json.decode(await _run_sender(msgspec.json.encode(request)), type=SendResult)
         except TimeoutError:
             return SendResult(False, f"no complete response within {SEND_TIMEOUT_S:g} s")
         except (OSError, msgspec.DecodeError) as error:

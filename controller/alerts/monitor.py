@@ -2,30 +2,36 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
+from controller import tables
 from controller.alerts import problems
 from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.nodes import NodeChecker
 from controller.model.alerts import Problem
-from controller.model.ci import Delivery, DeliveryQueue
-from controller.scheduler.desired import DesiredState
+from controller.model.ci import DeliveryQueue
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode, event_put
-from discovery.types import Delete, Put
+from controller.state.store import ControllerStore, event_put
+from controller.types import REVIEW_PARENT_META_KEY
+from discovery.errors import RecordUnreadable
+from discovery.kit.health import TaskHealth
+from discovery.kit.index import RecordIndex
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
-from hostd.diagnosis import decode_conditions
-from hostd.types import PROBLEMS_PREFIX, Condition
+from hostd.problems import job_task_conditions
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
+from hostd.types import Condition
 
-log = logging.getLogger(__name__)
-
-INTERVAL_S = 1.0
+SOURCE_WAIT_S = 10.0
+_CLUSTER = ""
+_SOURCES: tuple[Table[Any], ...] = (PROBLEMS, tables.APPS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.WEBHOOK_QUEUES)
 _NO_LEADER = Condition(
     "leader",
     "No controller is the leader, so no jobs are scheduled and this list is not updated.",
@@ -33,92 +39,147 @@ _NO_LEADER = Condition(
 )
 
 
-async def current_problems(store: ControllerStore) -> list[Problem]:
-    """Return all problems: the critical ones first, and then the newest. Raises `Unavailable` without a quorum."""
-    found = await store.list_of(keyspace.CURRENT_PROBLEMS_PREFIX, Problem)
-    if await store.raw.get(keyspace.LEADER_KEY) is None:
-        found.append(replace(problems.from_condition(_NO_LEADER), started_at=clock.now_s()))
-    return sorted(found, key=lambda problem: (problem.severity != "critical", -problem.started_at))
+async def current_problems(store: ControllerStore, own_conditions: Iterable[Condition] = ()) -> list[Problem]:
+    """Return all problems: the critical ones first, and then the newest. Raises `Unavailable` without a quorum.
+
+    `own_conditions` are those of this controller. The stored list lacks them if the monitor is what fails.
+    """
+    found = (await tables.CURRENT_PROBLEMS.list(store.raw)).readable
+    if await store.raw.get(CONTROLLER_LEADER.key()) is None:
+        own_conditions = [_NO_LEADER, *own_conditions]
+    for problem in map(problems.from_condition, own_conditions):
+        found.setdefault(problem.id, replace(problem, started_at=clock.now_s()))
+    return sorted(found.values(), key=lambda problem: (problem.severity != "critical", -problem.started_at))
 
 
 class ProblemMonitor:
-    """Collects the problems during one leader term. It recomputes them only after one of their sources has changed."""
+    """Collects the problems during one leader term, separately for each app and for the cluster.
 
-    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, controller_id: str) -> None:
+    It never waits for a source, because it must report that source's failure. It uses the last known records instead,
+    so a source that becomes unknown keeps its problems. A problem that only an earlier leader has found is kept until
+    every source that could have caused it is known.
+    """
+
+    def __init__(self, store: ControllerStore, informers: Informers, hosts: HostTracker, controller_id: str) -> None:
         self._store = store
-        self._desired = desired
+        self._informers = informers
         self._hosts = hosts
+        self._controller_id = controller_id
         self._nodes = NodeChecker(store, hosts, controller_id)
-        self._conditions: dict[str, list[Condition]] = {}
-        self._deliveries: dict[str, Delivery] = {}
-        self._loading_prefixes = {PROBLEMS_PREFIX, keyspace.WEBHOOK_QUEUES_PREFIX}
-        self._change_count = 0
+        self._apps = informers.of(tables.APPS)
+        self._apps_by_name = RecordIndex(self._apps, lambda app: [app.name])
+        self._conditions = RecordIndex(informers.of(PROBLEMS), lambda items: [item.app for item in items])
+        self._deployments = RecordIndex(informers.of(tables.DEPLOYMENTS), lambda item: [item.app_id])
+        self._schedules = RecordIndex(informers.of(tables.SCHEDULES), lambda item: [item.app_id])
+        self._stored = informers.of(tables.CURRENT_PROBLEMS)
+        self._stored_by_app = RecordIndex(self._stored, lambda item: [item.app_id])
+        self._service_names = {""}
+        """The app names that findings of the node checks have had."""
+        self._found_ids: set[str] = set()
         self.debouncer = ProblemDebouncer()
 
-    async def run(self) -> None:
-        """Publish every change until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._nodes.run(), name="node checks")
-            for prefix in self._loading_prefixes:
-                group.create_task(self._watch(prefix), name=f"watch {prefix}")
-            published: dict[str, Problem] = {}
-            published_sources: object = None
-            while True:
-                await asyncio.sleep(INTERVAL_S)
-                if self._loading_prefixes or not self._desired.is_current or self._nodes.findings is None:
-                    continue
-                job_version = self._hosts.notifier.version if published else 0
-                sources = (self._change_count, self._desired.notifier.version, job_version, self._nodes.findings)
-                try:
-                    if sources != published_sources:
-                        published, published_sources = await self._publish(self._collect()), sources
-                    self.debouncer.observe(published, clock.monotonic_s())
-                except ServiceError as error:
-                    log.warning("failed to publish the problems: %s", error.message)
-                    published_sources = None
+    def start(self, supervisor: Supervisor) -> None:
+        """Publish every change until the supervisor ends."""
+        queue = supervisor.queue("problem monitor", partial(self._reconcile, supervisor.health))
 
-    async def _watch(self, prefix: str) -> None:
-        async for event in self._store.raw.watch(prefix):
-            self._change_count += 1
-            if event.is_current:
-                self._loading_prefixes.discard(prefix)
-            elif prefix != PROBLEMS_PREFIX:
-                self._track_deliveries(event.key.removeprefix(prefix), event.value or b"{}")
-            elif event.value is None:
-                self._conditions.pop(event.key, None)
+        def conditions_changed(app_name: str) -> None:
+            for app_id in self._apps_by_name.get(app_name) or [_CLUSTER]:
+                queue.add(app_id)
+
+        def nodes_checked() -> None:
+            self._service_names.update(finding.app for finding in self._nodes.findings)
+            for name in sorted(self._service_names):
+                conditions_changed(name)
+
+        self._conditions.subscribe(conditions_changed)
+        self._apps_by_name.subscribe(lambda name: queue.wake() if name in self._conditions.groups else None)
+        self._stored.subscribe(lambda id: queue.wake() if id in self._stored.unreadable else None)
+        deliveries = self._informers.of(tables.WEBHOOK_QUEUES)
+        for source in (self._apps, deliveries, self._deployments, self._schedules, self._stored_by_app):
+            source.subscribe(queue.add)
+        self._hosts.subscribe_apps(supervisor, lambda id: queue.add(id) if id in self._stored_by_app.groups else None)
+        self._nodes.start(supervisor, nodes_checked)
+        queue.wake()
+
+    def tenant_of(self, problem: Problem) -> str:
+        """Return the ID of the team or app whose share of a channel a problem uses. It is empty for the cluster."""
+        if app := self._apps.last_known.get(problem.app_id):
+            return app.team_id or app.meta.get(REVIEW_PARENT_META_KEY, app.id)
+        return "deleted apps" if problem.app_id else _CLUSTER
+
+    async def _reconcile(self, health: TaskHealth, app_id: str) -> float | None:
+        found = problems.merge_by_id(self._app_problems(app_id) if app_id else self._cluster_problems(health))
+        self._found_ids.update(found)
+        for id, problem in found.items():
+            stored = self._stored.readable.get(id)
+            if stored is None or replace(stored, started_at=0) != problem:
+                stored = await transact(self._store.raw, partial(_put, problem))
+            found[id] = stored
+        delay_s = self.debouncer.observe(found, clock.monotonic_s(), app_id)
+        for id in [*self._stored_by_app.get(app_id), *(() if app_id else self._stored.unreadable)]:
+            if id in found:
+                continue
+            if id in self._found_ids or self._are_sources_known(app_id, self._stored.last_known.get(id)):
+                await transact(self._store.raw, partial(_delete, id))
+                self._found_ids.discard(id)
             else:
-                self._conditions[event.key] = decode_conditions(event.key, event.value)
+                delay_s = min(delay_s or SOURCE_WAIT_S, SOURCE_WAIT_S)
+        return delay_s
 
-    def _track_deliveries(self, app_id: str, value: bytes) -> None:
-        self._deliveries.pop(app_id, None)
-        for delivery in msgspec.json.decode(value, type=DeliveryQueue).deliveries:
+    def _are_sources_known(self, app_id: str, problem: Problem | None) -> bool:
+        of = self._informers.of
+        if app_id in self._apps.unreadable or not all(of(table).synced.is_set() for table in _SOURCES):
+            return False
+        match problem:
+            case Problem(kind="deploy-failed"):
+                return not of(tables.DEPLOYMENTS).unreadable and app_id not in of(tables.WEBHOOK_QUEUES).unreadable
+            case Problem(kind="cron-failed"):
+                return app_id not in map(tables.SCHEDULES.owner_id, of(tables.SCHEDULES).unreadable)
+        return not of(PROBLEMS).unreadable and self._nodes.has_report
+
+    def _conditions_of(self, app_name: str) -> list[Condition]:
+        sources = (self._nodes.findings, *self._conditions.get(app_name).values())
+        return [item for items in sources for item in items if item.app == app_name]
+
+    def _cluster_problems(self, health: TaskHealth) -> Iterable[Problem]:
+        """Return the problems that concern no known app."""
+        has_app_names = self._apps.synced.is_set() or self._apps.revisions
+        names = {*self._conditions.groups, *self._service_names} if has_app_names else {""}
+        unknown_names = sorted(name for name in names if name not in self._apps_by_name.groups)
+        conditions = [condition for name in unknown_names for condition in self._conditions_of(name)]
+        own = job_task_conditions(health, "controller", self._controller_id)  # Their report may be what fails.
+        return map(problems.from_condition, [*conditions, *own])
+
+    def _app_problems(self, app_id: str) -> Iterable[Problem]:
+        if (app := self._apps.last_known.get(app_id)) is None:
+            return []
+        apps = {app_id: app}
+        failed_jobs = [job for job in self._hosts.jobs_of(app_id) if job.status in ("crashed", "failed")]
+        deliveries = {}
+        for delivery in self._informers.of(tables.WEBHOOK_QUEUES).last_known.get(app_id, DeliveryQueue()).deliveries:
             if delivery.action == "deploy" and delivery.state in ("deployed", "released", "failed"):
-                self._deliveries[app_id] = delivery
+                deliveries[app_id] = delivery
+        return [
+            *problems.from_conditions(self._conditions_of(app.name), apps, failed_jobs),
+            *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
+            *problems.failed_runs(apps, self._schedules.get(app_id).values()),
+        ]
 
-    def _collect(self) -> dict[str, Problem]:
-        desired = self._desired
-        failed_jobs = [job for job in self._hosts.jobs() if job.status in ("crashed", "failed")]
-        stored = [condition for key in sorted(self._conditions) for condition in self._conditions[key]]
-        return problems.merge_by_id(
-            [
-                *problems.from_conditions([*(self._nodes.findings or ()), *stored], desired.apps, failed_jobs),
-                *problems.failed_deploys(desired.apps, desired.deployments.values(), self._deliveries, failed_jobs),
-                *problems.failed_runs(desired.apps, desired.schedules.values()),
-            ]
-        )
 
-    async def _publish(self, found: dict[str, Problem]) -> dict[str, Problem]:
-        """Store the differences with their events, and return the problems with their start times."""
-        prefix, now_s = keyspace.CURRENT_PROBLEMS_PREFIX, clock.now_s()
-        before = {problem.id: problem for problem in await self._store.list_of(prefix, Problem)}
-        after = {
-            id: replace(item, started_at=before[id].started_at if id in before else now_s) for id, item in found.items()
-        }
-        for id, problem in after.items():
-            if problem != before.get(id):
-                event = event_put("problem", problem.app_id, id, {"kind": problem.kind})
-                await self._store.raw.txn([], [Put(prefix + id, encode(problem)), event])
-        for id in before.keys() - after.keys():
-            event = event_put("problem_deleted", before[id].app_id, id, {"kind": before[id].kind})
-            await self._store.raw.txn([], [Delete(prefix + id), event])
-        return after
+async def _put(problem: Problem, transaction: Transaction) -> Problem:
+    """Store a problem with its event, and return it with its start time."""
+    before = None
+    with suppress(RecordUnreadable):
+        before = await transaction.get(tables.CURRENT_PROBLEMS, problem.id)
+    problem = replace(problem, started_at=before.started_at if before else clock.now_s())
+    if await transaction.put(tables.CURRENT_PROBLEMS, problem.id, problem):
+        transaction.add(event_put("problem", problem.app_id, problem.id, {"kind": problem.kind}))
+    return problem
+
+
+async def _delete(id: str, transaction: Transaction) -> None:
+    with suppress(RecordUnreadable):
+        if (before := await transaction.get(tables.CURRENT_PROBLEMS, id)) is None:
+            return
+        transaction.add(event_put("problem_deleted", before.app_id, id, {"kind": before.kind}))
+    transaction.delete(tables.CURRENT_PROBLEMS, id)

@@ -3,28 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.model.alerts import NodeJob, NodeList, NodeSummary, NodeUsage
 from controller.scheduler.hosts import HostTracker, TrackedHost
 from controller.scheduler.translate import state_of
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode, event_put
-from discovery.types import Put
+from controller.state.store import ControllerStore, event_put
+from discovery.errors import RecordUnreadable
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd import diagnosis
 from hostd.client import NodeRecords
 from hostd.types import TERMINAL_JOB_STATUSES, ClusterReport, Condition, NodeReport
 
-log = logging.getLogger(__name__)
-
-PROBE_INTERVAL_S = 2.0
-PROBE_TIMEOUT_S = 2.0
-REPORT_INTERVAL_S = 30.0
+PROBE_INTERVAL_S = 10.0
+PROBE_TIMEOUT_S = 10.0
+REPORT_INTERVAL_S = 60.0
 RECHECK_INTERVAL_S = 5.0
 """The interval between reports while a finding is new, so that a brief one ends before it causes an alert."""
 RECHECK_PERIOD_S = 60.0
@@ -39,7 +41,7 @@ def reachable_host(hosts: HostTracker, preferred_job_id: str = "") -> TrackedHos
 
 
 class NodeChecker:
-    """Keeps `findings` current: those of `hostd doctor` that are not in the store. It is `None` until the first check.
+    """Keeps `findings` current: those of `hostd doctor` that are not in the store.
 
     A report reads every node's firewall, so it is requested rarely, unless a cheap probe shows a change.
     """
@@ -48,59 +50,62 @@ class NodeChecker:
         self._store = store
         self._hosts = hosts
         self._controller_id = controller_id
-        self._last_success_s = clock.monotonic_s()
-        self._recheck_until_s = 0.0
-        self.findings: list[Condition] | None = None
+        self._probed_state: object = None
+        self._due_s = self._recheck_until_s = -math.inf
+        self._conditions_by_node: dict[str, list[Condition]] = {}
+        self.findings: list[Condition] = []
+        self.has_report = False
 
-    async def run(self) -> None:
-        """Check the nodes until cancelled."""
-        last_state: object = None
-        due_s = -math.inf
-        await self._hosts.notifier.wait_until(lambda: self._hosts.have_all_hosts_reported(math.inf), PROBE_TIMEOUT_S)
-        while True:
-            state = (await asyncio.gather(*map(_probe, self._hosts.by_id.values())), self._hosts.down_nodes())
-            if state != last_state or clock.monotonic_s() >= due_s:
-                is_stable = await self._check()
-                last_state, due_s = (
-                    state,
-                    clock.monotonic_s() + (REPORT_INTERVAL_S if is_stable else RECHECK_INTERVAL_S),
-                )
-            await asyncio.sleep(PROBE_INTERVAL_S)
+    def start(self, supervisor: Supervisor, on_report: Callable[[], object]) -> None:
+        """Check the nodes until the supervisor ends. While that fails, the previous findings remain."""
+        loop = supervisor.loop("node checks", lambda: self._check(on_report))
+        self._hosts.subscribe_hosts(supervisor, loop.wake)
 
-    async def _check(self) -> bool:
-        """Return whether the findings are stable. If the check fails, the previous findings remain."""
-        try:
+    async def _check(self, on_report: Callable[[], object]) -> float:
+        state = (await asyncio.gather(*map(_probe, self._hosts.by_id.values())), self._hosts.down_nodes())
+        if state != self._probed_state or clock.monotonic_s() >= self._due_s:
             host = reachable_host(self._hosts, self._controller_id)
             report = await host.client.cluster_report(timeout_s=REPORT_TIMEOUT_S)
-            stored = set(report.store.problems if report.store else ())
-            known = {(finding.kind, finding.node) for finding in self.findings or ()}
-            self.findings = [finding for finding in diagnosis.diagnose(report) if finding not in stored]
-            if any((item.kind, item.node) not in known or item.kind == "service" for item in self.findings):
-                self._recheck_until_s = clock.monotonic_s() + RECHECK_PERIOD_S
-            await self._publish(_summarize(report))
-        except ServiceError as error:
-            log.warning("failed to check the nodes: %s", error.message)
-            if clock.monotonic_s() - self._last_success_s > 2 * REPORT_INTERVAL_S:
-                message = f"The controller cannot check the nodes: {error.message}."
-                others = [finding for finding in self.findings or () if finding.kind != "monitor"]
-                self.findings = [*others, Condition("monitor", message, "Run `hostd doctor` on a node.")]
-            return False
-        self._last_success_s = clock.monotonic_s()
-        return not self.findings or self._last_success_s > self._recheck_until_s
+            self._diagnose(report)
+            on_report()
+            await transact(self._store.raw, partial(_publish, _summarize(report)))
+            is_stable = not self.findings or clock.monotonic_s() > self._recheck_until_s
+            self._probed_state = state
+            self._due_s = clock.monotonic_s() + (REPORT_INTERVAL_S if is_stable else RECHECK_INTERVAL_S)
+        return min(PROBE_INTERVAL_S, self._due_s - clock.monotonic_s())
 
-    async def _publish(self, after: NodeList) -> None:
-        before, _ = await self._store.get(keyspace.NODE_LIST_KEY, NodeList) or (NodeList(), 0)
-        if after != before:
-            old, new = ([replace(node, usage=None) for node in listing.nodes] for listing in (before, after))
-            events = [event_put("node")] if old != new else []
-            await self._store.raw.txn([], [Put(keyspace.NODE_LIST_KEY, encode(after)), *events])
+    def _diagnose(self, report: ClusterReport) -> None:
+        stored = set(report.store.problems if report.store else ())
+        findings = [finding for finding in diagnosis.diagnose(report) if finding not in stored]
+        for node in report.nodes:
+            if node_report := report.reports.get(node.id):
+                self._conditions_by_node[node.id] = [replace(item, node=node.id) for item in node_report.conditions]
+            else:  # Silence does not resolve what the node has reported.
+                findings += self._conditions_by_node.get(node.id, [])
+        known = {(finding.kind, finding.node) for finding in self.findings}
+        if any((item.kind, item.node) not in known or item.kind == "service" for item in findings):
+            self._recheck_until_s = clock.monotonic_s() + RECHECK_PERIOD_S
+        self.findings, self.has_report = findings, True
 
 
-async def _probe(host: TrackedHost) -> list[tuple[str, bool]] | None:
+async def _publish(after: NodeList, transaction: Transaction) -> None:
+    before = NodeList()
+    with suppress(RecordUnreadable):
+        before = await transaction.get(tables.NODE_LIST) or before
+    await transaction.put(tables.NODE_LIST, "", after)
+    old, new = ([replace(node, usage=None) for node in listing.nodes] for listing in (before, after))
+    if old != new:
+        transaction.add(event_put("node"))
+
+
+async def _probe(host: TrackedHost) -> list[tuple[str, str, bool]] | None:
+    if not host.is_current:
+        return None
     try:
-        return [(item.kind, item.blocks_placement) for item in await host.client.conditions(timeout_s=PROBE_TIMEOUT_S)]
+        conditions = await host.client.conditions(timeout_s=PROBE_TIMEOUT_S)
     except ServiceError:
         return None
+    return [(item.kind, item.subject, item.blocks_placement) for item in conditions]
 
 
 def _summarize(report: ClusterReport) -> NodeList:
@@ -133,7 +138,7 @@ def _usage(report: NodeReport) -> NodeUsage:
 
 async def describe_nodes(store: ControllerStore, hosts: HostTracker) -> NodeList:
     """Return the leader's last check with the current jobs and drain flags. No node is contacted."""
-    listing, _ = await store.get(keyspace.NODE_LIST_KEY, NodeList) or (NodeList(), 0)
+    listing = await tables.NODE_LIST.get(store.raw) or NodeList()
     draining_ids = {node.id for node in await NodeRecords(store.raw).list() if node.is_draining}
     nodes = []
     for node in listing.nodes:

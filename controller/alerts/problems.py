@@ -21,7 +21,7 @@ _FAMILIES = dict.fromkeys(PROCESS_KINDS, "process") | dict.fromkeys(_LOST_NODE_K
 _CRITICAL_KINDS = {
     *_LOST_NODE_KINDS,
     *("app-failing", "database-down", "database-lost", "volume-missing", "volume-failover-failed"),
-    *("blob", "internal-route", "leader", "removed", "service", "store"),
+    *("blob", "internal-route", "leader", "record", "removed", "service", "store", "task"),
 }
 
 

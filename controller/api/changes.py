@@ -7,46 +7,35 @@ of a controller share one set of watches, which exists only while there is a cli
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
+from functools import partial
 
-from controller.resources.store_keys import APPLIANCE_DATA_PREFIX
+from controller import tables
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
 from controller.types import ChangeNotice
 from discovery.client import Store
-from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.notifier import Subscribers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Owner
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
-from hostd.types import NODES_PREFIX, PROBLEMS_PREFIX, SAMPLE_INTERVAL_S
-from router.client import LOAD_PREFIX, POLICIES_PREFIX
-
-log = logging.getLogger(__name__)
+from hostd.tables import CONTROLLER_LEADER, NODES, PROBLEMS
+from hostd.types import SAMPLE_INTERVAL_S
+from router.tables import LOAD_REPORTS
 
 NOTICE_INTERVAL_S = 0.5
 """Changes within this time after a notice are merged into the next one."""
 TOPIC_INTERVALS_S = {"sample": SAMPLE_INTERVAL_S, "usage": 6 * SAMPLE_INTERVAL_S}
-_IDLE_WAIT_S = 3600.0
-_WATCHED_PREFIXES = (keyspace.ROOT_PREFIX, "/router/", PROBLEMS_PREFIX, NODES_PREFIX, APPLIANCE_DATA_PREFIX)
+_WATCHED_PREFIXES = ("/controller/", "/router/", PROBLEMS.prefix, NODES.prefix, tables.APPLIANCE_CONFIGS.prefix)
 _IGNORED_PREFIXES = (
-    LOAD_PREFIX,
-    keyspace.ARTIFACTS_PREFIX,
-    keyspace.APP_NAMES_PREFIX,
-    keyspace.DEPLOYMENT_EVENTS_PREFIX,
+    *(table.prefix for table in (LOAD_REPORTS, tables.ARTIFACTS, tables.APP_NAMES, tables.DEPLOYMENT_EVENTS)),
     # Reading can write these records, so announcing them would make clients read in a loop.
-    keyspace.AUDIT_PREFIX,
-    keyspace.ROOT_PREFIX + "signin/",
+    "/controller/audit/",
+    "/controller/signin/",
 )
 _PER_APP_PREFIXES = (
-    keyspace.DESIRED_PREFIX,
-    keyspace.EVENTS_PREFIX,
-    keyspace.RELEASES_PREFIX,
-    keyspace.RELEASE_NUMBERS_PREFIX,
-    keyspace.OUTCOMES_PREFIX,
-    keyspace.DEPLOYMENT_LOCKS_PREFIX,
-    keyspace.WEBHOOK_OUTPUTS_PREFIX,
-    POLICIES_PREFIX,
+    *(table.prefix for table in tables.CATALOG if table.owner is Owner.APP),
+    *(table.prefix for table in (tables.DEPLOYMENTS, tables.EVENTS, tables.CURRENT_PROBLEMS, tables.ALERTS)),
 )
 """Records whose key or value contains the ID of each app that they concern. Any other record may concern all apps."""
 
@@ -58,9 +47,9 @@ class ChangeFeed:
         self._store = store
         self._hosts = hosts
         self._app_ids: dict[asyncio.Event, str] = {}
-        self._subscriptions = ChangeNotifier()
+        self._subscriptions = Subscribers[[]]()
 
-    async def notices(self, app_id: str) -> AsyncIterator[ChangeNotice]:
+    async def notices(self, app_id: str) -> AsyncGenerator[ChangeNotice, None]:
         """Yield a notice at once, and after changes that may concern the app. An empty ID selects all changes."""
         changed = asyncio.Event()
         changed.set()
@@ -84,18 +73,20 @@ class ChangeFeed:
             del self._app_ids[changed]
             self._subscriptions.notify()
 
-    async def run(self) -> None:
-        """Watch for changes whenever there are clients, until cancelled."""
-        while True:
-            if not await self._subscriptions.wait_until(lambda: bool(self._app_ids), _IDLE_WAIT_S):
-                continue
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(self._watch_store(prefix)) for prefix in _WATCHED_PREFIXES]
-                tasks.append(group.create_task(self._watch_hosts()))
-                while self._app_ids:
-                    await self._subscriptions.wait_until(lambda: not self._app_ids, _IDLE_WAIT_S)
-                for task in tasks:
-                    task.cancel()
+    def start(self, supervisor: Supervisor) -> None:
+        """Watch for changes whenever there are clients."""
+        watches: list[asyncio.Task[None]] = []
+
+        def clients_changed() -> None:
+            if self._app_ids and not watches:
+                for prefix in _WATCHED_PREFIXES:
+                    watches.append(supervisor.start("change feed", partial(self._watch, prefix), key=prefix))
+            while watches and not self._app_ids:
+                watches.pop().cancel()
+
+        supervisor.on_cancel(self._subscriptions.add(clients_changed))
+        self._hosts.subscribe_apps(supervisor, self._announce)
+        self._hosts.subscribe_hosts(supervisor, lambda _: self._announce())
 
     def _announce(self, subject: str | None = None) -> None:
         """Wake the clients whose app ID occurs in `subject`, or all clients."""
@@ -103,33 +94,11 @@ class ChangeFeed:
             if subject is None or app_id in subject:
                 changed.set()
 
-    async def _watch_store(self, prefix: str) -> None:
-        while True:
-            try:
-                revision = (await self._store.range(keyspace.LEADER_KEY)).revision
-                async with aclosing(self._store.watch(prefix, from_revision=revision + 1)) as changes:
-                    async for change in changes:  # The first has no key, and covers the time before the watch.
-                        if change.key.startswith(_PER_APP_PREFIXES):
-                            self._announce(change.key + (change.value or b"").decode(errors="replace"))
-                        elif not change.key.startswith(_IGNORED_PREFIXES):
-                            self._announce()
-            except ServiceError as error:
-                log.warning("failed to watch %s for changes: %s", prefix, error.message)
-                await asyncio.sleep(5)
-
-    async def _watch_hosts(self) -> None:
-        known_jobs: set[tuple[str, str, object]] = set()
-        known_hosts: object = None
-        while True:
-            version = self._hosts.notifier.version
-            jobs: set[tuple[str, str, object]] = {
-                (job.group.app_id, job.id, job.state) for job in self._hosts.fleet.jobs.values()
-            }
-            hosts = {id: (host.is_current, host.conditions) for id, host in self._hosts.by_id.items()}
-            if hosts != known_hosts:
-                self._announce()
-            elif jobs != known_jobs:
-                self._announce(" ".join({app_id for app_id, _, _ in jobs ^ known_jobs}))
-            known_jobs, known_hosts = jobs, hosts
-            await asyncio.sleep(NOTICE_INTERVAL_S / 2)
-            await self._hosts.notifier.wait(version, _IDLE_WAIT_S)
+    async def _watch(self, prefix: str) -> None:
+        revision = (await self._store.range(CONTROLLER_LEADER.key())).revision
+        async with aclosing(self._store.watch(prefix, from_revision=revision + 1)) as changes:
+            async for change in changes:  # The first has no key, and covers the time before the watch.
+                if change.key.startswith(_PER_APP_PREFIXES):
+                    self._announce(change.key + (change.value or b"").decode(errors="replace"))
+                elif not change.key.startswith(_IGNORED_PREFIXES):
+                    self._announce()

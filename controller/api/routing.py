@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from types import NoneType
 from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
 
@@ -48,8 +49,10 @@ from controller.state.deployments import DeploymentStore
 from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
+from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext
+from hostd.problems import job_task_conditions
 from router.client import Routes
 
 BodyT = TypeVar("BodyT")
@@ -67,6 +70,8 @@ class ApiBackend:
         routes: Routes,
         *,
         builds: BuildClient,
+        health: TaskHealth,
+        controller_id: str,
         domain: str,
         git_address: str,
         dashboard_keys: tuple[str, ...] = (),
@@ -76,6 +81,9 @@ class ApiBackend:
         self.jobs = jobs
         self.routes = routes
         self.builds = builds
+        self.health = health
+        self.controller_id = controller_id
+        self.failing_tasks = partial(job_task_conditions, health, "controller", controller_id)
         self.git_address = git_address
         self.dashboard_keys = dashboard_keys
         self.audit = AuditRecorder(store.raw)

@@ -7,25 +7,29 @@ import re
 import secrets
 import ssl
 from collections.abc import Callable
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 import msgspec
 
+from controller import tables
 from controller.scheduler.hosts import HostTracker, TrackedHost
-from controller.state import keyspace
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put
+from controller.state.store import ControllerStore, event_put
 from controller.types import LogDrainInfo, NewLogDrain
-from discovery.client import compare_exists, compare_revision
-from discovery.types import Delete, Put
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
-from hostd.types import LOG_DRAINS_PREFIX, PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
+from hostd.problems import publish_problems
+from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, PROBLEMS
+from hostd.types import Condition, LogDrain, LogDrainProgress
 
 DRAINS_MAX = 5
 _SETTINGS_MAX_BYTES = 32 * 1024
 _HOST_TIMEOUT_S = 3.0
 _REPORT_INTERVAL_S = 30.0
-_PROBLEMS_KEY = PROBLEMS_PREFIX + "log_drains"
+_SOURCE = "log_drains"
+"""The source of the problems of cluster-wide drains. That of an app's drains is `log_drains/APP_ID`."""
 _URL_PATTERN = re.compile(
     r"(syslog\+tls://|https?://([^/?#@\[\]]+@)?)"
     r"([\w-]{1,63}\.){0,20}[\w-]{1,63}(:(?P<port>[1-9][0-9]{0,4}))?(?P<target>[/?][^#]*)?"
@@ -35,7 +39,7 @@ _RESERVED_HEADERS = ("connection", "content-length", "expect", "host", "transfer
 
 def check_drain(new: NewLogDrain) -> None:
     """Raise `Invalid`, without repeating any secret. The nodes check the address whenever they connect."""
-    if len(encode(new)) > _SETTINGS_MAX_BYTES:
+    if len(msgspec.json.encode(new)) > _SETTINGS_MAX_BYTES:
         raise Invalid("the drain's settings are larger than 32 KiB", hint="pass only the receiver's own CA")
     match = _URL_PATTERN.fullmatch(new.url) if re.fullmatch("[!-~]+", new.url) else None
     if match is None or int(match["port"] or 0) > 65535:
@@ -77,29 +81,42 @@ def describe(drain: LogDrain, progress_by_node: dict[str, LogDrainProgress | Non
 
 async def list_drains(store: ControllerStore, hosts: HostTracker, app_id: str) -> list[LogDrainInfo]:
     """List drains, oldest first, with the progress that the nodes report now."""
-    if (stored := await store.get(keyspace.log_drains(app_id), list[LogDrain])) is None:
-        return []
-    return await _with_progress(hosts, stored[0])
+    drains = await _table(app_id).get(store.raw, app_id)
+    return await _with_progress(hosts, drains) if drains else []
 
 
-async def report_failures(store: ControllerStore, hosts: HostTracker) -> None:
-    """Publish the failing drains as problems until cancelled. Without drains, this only waits for the first one."""
-    while True:
-        with suppress(ServiceError):  # The next pass retries.
-            drains = [drain for item in await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]) for drain in item]
-            infos = await _with_progress(hosts, drains) if drains else []
-            problems = [
-                _problem(info, (await store.app(drain.app_id)).name if drain.app_id else "")
-                for drain, info in zip(drains, infos, strict=True)
-                if info.errors
-            ]
-            if problems != (await store.get(_PROBLEMS_KEY, list[Condition]) or ([], 0))[0]:
-                await store.raw.put(_PROBLEMS_KEY, encode(problems))
-            if not drains:
-                async with aclosing(store.raw.watch(LOG_DRAINS_PREFIX)) as events:
-                    while (await anext(events)).is_current:
-                        pass
-        await asyncio.sleep(_REPORT_INTERVAL_S)
+def _table(app_id: str) -> Table[list[LogDrain]]:
+    return APP_LOG_DRAINS if app_id else CLUSTER_LOG_DRAINS
+
+
+def report_failures(supervisor: Supervisor, informers: Informers, store: ControllerStore, hosts: HostTracker) -> None:
+    """Start publishing the failing drains as problems. The nodes are asked only while there are drains."""
+    own, shared = informers.of(APP_LOG_DRAINS), informers.of(CLUSTER_LOG_DRAINS)
+    apps, published = informers.of(tables.APPS), informers.of(PROBLEMS)
+
+    async def report() -> float | None:
+        await informers.wait_synced(APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, tables.APPS, PROBLEMS)
+        await hosts.wait_reported()
+        drains_by_app = own.readable | shared.readable
+        drains = [drain for items in drains_by_app.values() for drain in items]
+        infos = {info.id: info for info in await _with_progress(hosts, drains)} if drains else {}
+        reported_ids = {name.partition("/")[2] for name in published.revisions if name.partition("/")[0] == _SOURCE}
+        unknown_ids = {*own.unreadable, *shared.unreadable, *apps.unreadable}
+        for app_id in sorted((drains_by_app.keys() | reported_ids) - unknown_ids):
+            source, app = f"{_SOURCE}/{app_id}".removesuffix("/"), apps.readable.get(app_id)
+            before, problems = published.readable.get(source, []), []
+            for drain in drains_by_app.get(app_id, []) if app or not app_id else []:
+                if infos[drain.id].errors:
+                    problems.append(_problem(infos[drain.id], app.name if app else ""))
+                elif hosts.by_id.keys() & infos[drain.id].missing_nodes:  # The silent node may be the failing one.
+                    problems += [problem for problem in before if problem.subject == drain.id]
+            if problems != before or source in published.unreadable:
+                await publish_problems(store.raw, source, problems)
+        return _REPORT_INTERVAL_S if drains else None
+
+    loop = supervisor.loop("log drains", report)
+    for informer in (own, shared):
+        informer.subscribe(lambda _: loop.add_after("", _REPORT_INTERVAL_S))
 
 
 def _problem(info: LogDrainInfo, app_name: str) -> Condition:
@@ -151,12 +168,15 @@ async def remove_drain(store: ControllerStore, app_id: str, id: str) -> None:
 
 
 async def _update(store: ControllerStore, app_id: str, change: Callable[[list[LogDrain]], list[LogDrain]]) -> None:
-    key = keyspace.log_drains(app_id)
-    guards = [compare_exists(keyspace.app(app_id))] if app_id else []
-    for _ in range(CAS_ATTEMPTS_MAX):
-        before, revision = await store.get(key, list[LogDrain]) or ([], 0)
-        write = Put(key, encode(after)) if (after := change(before)) else Delete(key)
-        result = await store.raw.txn([compare_revision(key, revision), *guards], [write, event_put("drains", app_id)])
-        if result.succeeded:
-            return
-    raise Conflict("the log drains or their app are being modified concurrently", retry=True)
+    async def apply(transaction: Transaction) -> None:
+        if app_id and not await transaction.exists(tables.APPS, app_id):
+            raise Conflict(
+                "the log drains were not changed, because their app was deleted", hint="run `flynn trash` to list it"
+            )
+        if drains := change(await transaction.get(_table(app_id), app_id) or []):
+            await transaction.put(_table(app_id), app_id, drains)
+        else:
+            transaction.delete(_table(app_id), app_id)
+        transaction.add(event_put("drains", app_id))
+
+    await transact(store.raw, apply)

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from contextlib import aclosing, suppress
 from functools import partial
+from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.review_apps import ReviewApps
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
@@ -21,16 +24,21 @@ from controller.ci.webhooks import WebhookService
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.resources.review import ensure_review_resources
 from controller.resources.service import ResourceService
-from controller.state import keyspace
+from controller.scheduler.desired import DesiredState
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_BRANCH_META_KEY, App, BuildOutcome, NewBuild
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
-from router.client import SETTINGS_KEY, Routes
+from router.client import Routes
+from router.tables import SETTINGS
 
 log = logging.getLogger(__name__)
 
 ATTEMPTS_MAX = 5
+TEAM_DELIVERIES_MAX = 2
+"""How many deliveries of one team run at a time. Each app would otherwise get its own turn in the queue of builds."""
 RETRY_DELAY_S = 5.0
 OUTPUT_CHARS_MAX = 16_000
 SAVE_INTERVAL_S = 10.0
@@ -57,51 +65,55 @@ class DeliveryRunner:
         self._resources = resources
         self._routes = routes
         self._audit = audit
+        self._team_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._running: dict[str, asyncio.Timeout] = {}
 
-    async def run(self) -> None:
-        """Keep a worker for each queue until cancelled."""
-        workers: dict[str, tuple[asyncio.Task[None], asyncio.Event]] = {}
-        async with asyncio.TaskGroup() as group:
-            for prefix in (keyspace.WEBHOOKS_PREFIX, SETTINGS_KEY):
-                group.create_task(self._maintain_route(prefix))
-            async for event in self._store.raw.watch(keyspace.WEBHOOK_QUEUES_PREFIX):
-                if event.is_current:
-                    continue
-                app_id = event.key.removeprefix(keyspace.WEBHOOK_QUEUES_PREFIX)
-                if app_id not in workers:
-                    changed = asyncio.Event()
-                    workers[app_id] = group.create_task(self._work(app_id, changed)), changed
-                if event.value is None:
-                    workers.pop(app_id)[0].cancel()
-                else:
-                    workers[app_id][1].set()
+    def start(self, supervisor: Supervisor, informers: Informers, desired: DesiredState) -> None:
+        """Run the deliveries, and add the route after a restore or a change of the domain."""
+        webhooks, queues = informers.of(tables.WEBHOOKS), informers.of(tables.WEBHOOK_QUEUES)
 
-    async def _maintain_route(self, prefix: str) -> None:
-        """Add the route after a restore or a change of the domain."""
-        async for _ in self._store.raw.watch(prefix):
-            while True:
-                try:
-                    if (await self._store.raw.range(keyspace.WEBHOOKS_PREFIX)).items:
-                        await self._webhooks.ensure_route()
-                    break
-                except ServiceError as error:
-                    log.warning("failed to add the route for webhooks: %s", error.message)
-                    await asyncio.sleep(RETRY_DELAY_S)
+        async def ensure_route() -> None:
+            if webhooks.revisions:
+                await self._webhooks.ensure_route()
 
-    async def _work(self, app_id: str, changed: asyncio.Event) -> None:
-        while True:
-            changed.clear()
-            try:
+        async def reconcile(app_id: str) -> None:
+            if next_delivery(queues.get(app_id) or DeliveryQueue()):
+                await desired.wait_synced()
+                await self._run_next(app_id, desired)
+
+        def app_changed(app_id: str) -> None:
+            if app_id in queues.revisions:
+                work.add(app_id)
+            elif deadline := self._running.pop(app_id, None):
+                deadline.reschedule(0)  # Removing the webhook cancels its delivery.
+
+        route = supervisor.loop("webhook route", ensure_route)
+        webhooks.subscribe(route.wake)
+        informers.of(SETTINGS).subscribe(route.wake)
+        # A pass lasts as long as a build, so a shared limit would let one team occupy every slot.
+        work = supervisor.queue("webhook deliveries", reconcile, concurrency=sys.maxsize)
+        queues.subscribe(app_changed)
+        desired.subscribe(app_changed)
+
+    async def _run_next(self, app_id: str, desired: DesiredState) -> None:
+        app = desired.apps.get(app_id)
+        slots = self._team_slots.setdefault((app and app.team_id) or app_id, asyncio.Semaphore(TEAM_DELIVERIES_MAX))
+        deadline = self._running[app_id] = asyncio.timeout(None)
+        try:
+            async with deadline, slots:
+                # An unreadable webhook raises here, before an attempt is counted.
+                if desired.is_held(app_id) or not await tables.WEBHOOKS.get(self._store.raw, app_id):
+                    return
                 if delivery := next_delivery(await self._webhooks.change_queue(app_id, start_next)):
                     result = await self._attempt(app_id, delivery)
                     await self._webhooks.change_queue(app_id, partial(with_delivery, delivery=result))
                     if result.is_pending:
                         await asyncio.sleep(RETRY_DELAY_S * result.attempt_count)
-                else:
-                    await changed.wait()
-            except ServiceError as error:
-                log.warning("failed to update the webhook deliveries of app %s: %s", app_id, error.message)
-                await asyncio.sleep(RETRY_DELAY_S)
+        except TimeoutError:
+            if not deadline.expired():
+                raise
+        finally:
+            self._running.pop(app_id, None)
 
     async def _attempt(self, app_id: str, delivery: Delivery) -> Delivery:
         """Return the delivery with its result. It is queued again if a service was unavailable."""

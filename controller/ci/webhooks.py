@@ -14,16 +14,19 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.provisioning import AppProvisioner
 from controller.ci import forges
 from controller.ci.builds import check_git_branch
 from controller.ci.queue import enqueue
 from controller.errors import WebhookNotFound
 from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, Webhook
-from controller.state import keyspace, validation
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put
+from controller.state import validation
+from controller.state.store import ControllerStore, event_put
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, GitBranch, NewRoute
-from discovery.client import compare_exists, compare_revision
+from discovery.client import compare_exists
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotFound
@@ -35,7 +38,10 @@ ROUTE_APP = "gitreceive"
 CONCURRENT_REQUESTS_MAX = 4
 """The limit for each webhook. A body must be read into memory before its signature can be checked."""
 BODY_TIMEOUT_S = 8.0
-_ADD_HINT = "to add one: flynn webhook add REPOSITORY_URL"
+
+
+def _not_found() -> WebhookNotFound:
+    return WebhookNotFound("the app has no webhook", hint="to add one: flynn webhook add REPOSITORY_URL")
 
 
 class WebhookService:
@@ -46,34 +52,38 @@ class WebhookService:
         self._routes = routes
         self._provisioner = provisioner
         self._request_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
-        self._write_lock = asyncio.Lock()
+        self._write_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def get(self, app_id: str) -> Webhook:
         """Return an app's webhook. Raises `WebhookNotFound`."""
-        if stored := await self._store.get(keyspace.webhook(app_id), Webhook):
-            return stored[0]
-        raise WebhookNotFound("the app has no webhook", hint=_ADD_HINT)
+        if webhook := await tables.WEBHOOKS.get(self._store.raw, app_id):
+            return webhook
+        raise _not_found()
 
     async def put(self, app: App, git: GitBranch) -> Webhook:
         """Add or update a webhook. The secret is kept. Another repository or branch starts with no deliveries."""
         check_git_branch(git)
         await self.ensure_route()
-        key = keyspace.webhook(app.id)
-        old, revision = await self._store.get(key, Webhook) or (None, 0)
-        webhook = Webhook(git=git, secret=old.secret if old else secrets.token_hex(32))
-        writes: list[WriteOperation] = [Put(key, encode(webhook)), event_put("webhook", app.id, app.id)]
-        if old and replace(old.git, token=git.token) != git:
-            writes += _history_deletes(app.id)
-        guards = [compare_exists(keyspace.app(app.id)), compare_revision(key, revision)]
-        if not (await self._store.raw.txn(guards, writes)).succeeded:
-            raise Conflict(f"{app.name} was modified concurrently", hint="try again")
-        return webhook
+
+        async def put(transaction: Transaction) -> Webhook:
+            if not await transaction.exists(tables.APPS, app.id):
+                raise Conflict(f"{app.name} was modified concurrently", hint="try again")
+            old = await transaction.get(tables.WEBHOOKS, app.id)
+            webhook = Webhook(git=git, secret=old.secret if old else secrets.token_hex(32))
+            await transaction.put(tables.WEBHOOKS, app.id, webhook)
+            transaction.add(event_put("webhook", app.id, app.id))
+            if old and replace(old.git, token=git.token) != git:
+                transaction.add(*_history_deletes(app.id))
+            return webhook
+
+        return await transact(self._store.raw, put)
 
     async def remove(self, app: App) -> None:
         """Remove a webhook and its deliveries, which cancels a running one. Raises `WebhookNotFound`."""
-        await self.get(app.id)
+        with suppress(RecordUnreadable):
+            await self.get(app.id)
         event = event_put("webhook_deleted", app.id, app.id)
-        await self._store.raw.txn([], [Delete(keyspace.webhook(app.id)), *_history_deletes(app.id), event])
+        await self._store.raw.txn([], [Delete(tables.WEBHOOKS.key(app.id)), *_history_deletes(app.id), event])
 
     async def ensure_route(self) -> Route:
         """Return the route for forges under the cluster's current domain, and add it if necessary."""
@@ -106,41 +116,37 @@ class WebhookService:
         return (await self.change_queue(app_id, lambda queue: enqueue(queue, delivery, pull))).deliveries[-1]
 
     async def queue(self, app_id: str) -> DeliveryQueue:
-        stored = await self._store.get(keyspace.webhook_queue(app_id), DeliveryQueue)
-        return stored[0] if stored else DeliveryQueue()
+        return await tables.WEBHOOK_QUEUES.get(self._store.raw, app_id) or DeliveryQueue()
 
     async def change_queue(self, app_id: str, change: Callable[[DeliveryQueue], DeliveryQueue]) -> DeliveryQueue:
         """Update a queue by compare-and-swap, and delete the output of dropped deliveries. Raises `WebhookNotFound`."""
-        async with self._write_lock:  # A burst of deliveries would otherwise exhaust the attempts.
-            return await self._change_queue(app_id, change)
 
-    async def _change_queue(self, app_id: str, change: Callable[[DeliveryQueue], DeliveryQueue]) -> DeliveryQueue:
-        key = keyspace.webhook_queue(app_id)
-        for _ in range(CAS_ATTEMPTS_MAX):
-            before, revision = await self._store.get(key, DeliveryQueue) or (DeliveryQueue(), 0)
-            if (after := change(before)) == before:
-                return after
-            dropped = {item.number for item in before.deliveries} - {item.number for item in after.deliveries}
-            deletes = [Delete(keyspace.webhook_output(app_id, number)) for number in dropped]
-            guards = [compare_revision(key, revision), compare_exists(keyspace.webhook(app_id))]
-            if (await self._store.raw.txn(guards, [Put(key, encode(after)), *deletes])).succeeded:
-                return after
-            await self.get(app_id)
-        raise Conflict("too many deliveries arrived at once", hint="redeliver this one", retry=True)
+        async def apply(transaction: Transaction) -> DeliveryQueue:
+            before = await transaction.get(tables.WEBHOOK_QUEUES, app_id) or DeliveryQueue()
+            if (after := change(before)) != before:
+                if not await transaction.exists(tables.WEBHOOKS, app_id):
+                    raise _not_found()
+                await transaction.put(tables.WEBHOOK_QUEUES, app_id, after)
+                for number in {item.number for item in before.deliveries} - {item.number for item in after.deliveries}:
+                    transaction.delete(tables.WEBHOOK_OUTPUTS, f"{app_id}/{number}")
+            return after
+
+        async with self._write_locks.setdefault(app_id, asyncio.Lock()):  # A burst would otherwise exhaust the retries.
+            return await transact(self._store.raw, apply)
 
     async def save_output(self, app_id: str, number: int, output: str) -> None:
         """Store a delivery's build output, unless the webhook has been removed."""
-        write = Put(keyspace.webhook_output(app_id, number), output.encode())
-        await self._store.raw.txn([compare_exists(keyspace.webhook_queue(app_id))], [write])
+        write = Put(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/{number}"), output.encode())
+        await self._store.raw.txn([compare_exists(tables.WEBHOOK_QUEUES.key(app_id))], [write])
 
     async def delivery_log(self, app_id: str, number: str) -> DeliveryLog:
         """Return a delivery with its build output. Raises `NotFound`."""
         for delivery in (await self.queue(app_id)).deliveries:
             if str(delivery.number) == number:
-                stored = await self._store.raw.get(keyspace.webhook_output(app_id, delivery.number))
-                return DeliveryLog(delivery=delivery, output=stored.value.decode() if stored else "")
+                output = await tables.WEBHOOK_OUTPUTS.get(self._store.raw, f"{app_id}/{number}")
+                return DeliveryLog(delivery=delivery, output=output or "")
         raise NotFound(f"there is no delivery {number[:20]}", hint="`flynn webhook` lists the recent ones")
 
 
 def _history_deletes(app_id: str) -> Sequence[WriteOperation]:
-    return Delete(keyspace.webhook_queue(app_id)), Delete(keyspace.webhook_outputs(app_id), is_prefix=True)
+    return Delete(tables.WEBHOOK_QUEUES.key(app_id)), Delete(tables.WEBHOOK_OUTPUTS.key(f"{app_id}/"), is_prefix=True)

@@ -17,6 +17,8 @@ from controller.metrics.service import UsageSnapshot, merge
 from controller.model.alerts import Problem
 from controller.scheduler.diff import ObservedJob
 from controller.types import App
+from discovery.kit.health import TaskHealth
+from discovery.kit.metrics import task_metrics
 from hostd.types import NODE_SERIES, NodeStats, UsageSums
 
 _COUNTERS: list[tuple[str, str, Callable[[UsageSums], float]]] = [
@@ -34,6 +36,15 @@ _NODE_GAUGES: list[tuple[str, str, Callable[[NodeStats], float]]] = [
 ]
 
 
+def controller_task_metrics(health: TaskHealth, controller_id: str) -> list[Metric]:
+    """Return the counts of this controller's tasks. They name it, because any controller may answer the next scrape."""
+    metrics = task_metrics("flynn_controller", health)
+    for metric in metrics:
+        for sample in metric.samples:
+            sample.labels["controller"] = controller_id
+    return metrics
+
+
 @dataclass(frozen=True, kw_only=True)
 class ClusterCollector:
     """A `prometheus_client` collector for one scrape. It reveals only what concerns `apps`, and optionally nodes."""
@@ -43,6 +54,7 @@ class ClusterCollector:
     jobs: Sequence[ObservedJob]
     problems: Sequence[Problem]
     includes_nodes: bool
+    tasks: Sequence[Metric] = ()
 
     def render(self) -> bytes:
         """Return the text format, version 0.0.4. Safe to call from any thread."""
@@ -55,6 +67,7 @@ class ClusterCollector:
         if self.includes_nodes:
             yield from self._usage_metrics("node", ["node"], {NODE_SERIES: []})
             yield from self._node_metrics()
+            yield from self.tasks
 
     def _state_metrics(self) -> Iterator[Metric]:
         app_ids = {app.id for app in self.apps}

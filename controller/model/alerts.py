@@ -112,7 +112,7 @@ class NodeJob(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeUsage(msgspec.Struct, frozen=True, kw_only=True):
-    """The size and usage of a node's disk and memory, sampled about twice a minute."""
+    """The size and usage of a node's disk and memory, sampled about once a minute."""
 
     disk_bytes: int
     disk_percent: int

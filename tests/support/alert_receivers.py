@@ -13,10 +13,13 @@ from email.message import EmailMessage
 from pathlib import Path
 from typing import Any
 
+import msgspec
 from aiosmtpd.smtp import SMTP, AuthResult, Envelope
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from starlette.responses import Response
 
+from controller.alerts.send import send
+from controller.model.alerts import SendRequest
 from discovery.wire.http.server import Application, Endpoint, RequestContext, listen_tcp, routes_of
 from discovery.wire.tls import certificates
 
@@ -101,3 +104,8 @@ async def hook_receiver() -> AsyncIterator[HookReceiver]:
     async with listen_tcp(application, "127.0.0.1", 0, None) as port:
         receiver.url = f"http://127.0.0.1:{port}/secret-path"
         yield receiver
+
+
+async def run_sender_in_thread(request: bytes) -> bytes:
+    """Replace `channels._run_sender`, which starts a Python process for each message."""
+    return msgspec.json.encode(await asyncio.to_thread(send, msgspec.json.decode(request, type=SendRequest)))

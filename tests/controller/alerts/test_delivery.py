@@ -16,25 +16,40 @@ from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
 
+from controller import tables
 from controller.alerts import channels
 from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.dispatcher import BACKLOG_MAX, AlertDispatcher
 from controller.alerts.problems import from_condition
 from controller.alerts.send import build_email, send
 from controller.apps.provisioning import AppProvisioner
+from controller.daemon import ControllerDaemon
 from controller.model.alerts import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
+from controller.model.ci import Delivery, DeliveryQueue
 from controller.state import keyspace
 from controller.state.store import ControllerStore
+from controller.types import App
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from discovery.wire.http.client import HttpClient
+from hostd.tables import PROBLEMS
 from hostd.types import Condition
 from router.client import Routes
+from router.tables import SETTINGS
 from tests.controller.conftest import running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import running_loop
-from tests.support.alert_receivers import SMTP_PASSWORD, SMTP_USER, MailReceiver, hook_receiver, mail_receiver
+from tests.support.alert_receivers import (
+    SMTP_PASSWORD,
+    SMTP_USER,
+    HookReceiver,
+    MailReceiver,
+    hook_receiver,
+    mail_receiver,
+)
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.task_faults import task_faults
 from tests.support.waiting import async_wait_until
 from tests.support.web import serving
 
@@ -216,11 +231,11 @@ async def test_channels_are_unique_and_limited_and_removed_with_their_alerts(sto
     for name, reason in (("0", "exists"), ("more", "already 10"), ("/", "invalid")):
         with pytest.raises(ServiceError, match=reason):
             await service.add(replace(new, name=name))
-    stored = await store.get(keyspace.ALERT_CHANNELS_PREFIX + "0", AlertChannel)
+    stored = await tables.ALERT_CHANNELS.get(store.raw, "0")
     assert stored
-    await store.raw.put(channels.alerts_prefix(stored[0]) + "a", b"{}")
+    await store.raw.put(tables.ALERTS.key(f"{stored.id}/a"), b"{}")
     await service.remove("0")
-    await service.record_health(*stored, "a late failure")
+    await service.record_health(stored, "a late failure")
     for prefix in (keyspace.ALERTS_PREFIX, keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX):
         assert not (await store.raw.range(prefix)).items
 
@@ -233,7 +248,8 @@ async def test_critical_alert_goes_first_but_does_not_block_the_others(store: Co
     async with hook_receiver() as hook:
         hook.status = 300
         await service.add(NewAlertChannel(name="a", url=hook.url, skips_test=True))
-        async with running_loop(AlertDispatcher(service, debouncer).run()):
+        async with supervise() as supervisor:
+            AlertDispatcher(service, debouncer, lambda _: "").start(supervisor, Informers(store.raw, supervisor))
             await async_wait_until("one alert is refused", lambda: hook.refused_ids, 300)
             hook.status = 200
             await async_wait_until("both alerts arrive", lambda: len(hook.requests) == 2, 300)
@@ -279,12 +295,59 @@ async def test_failing_channel_backs_off_limits_its_backlog_and_stops_when_remov
     service.attempt_count = 0
     problems = [from_condition(Condition("cron-failed", "", subject=str(index))) for index in range(BACKLOG_MAX + 2)]
     debouncer.observe({problem.id: problem for problem in problems}, 0)
-    async with running_loop(AlertDispatcher(service, debouncer).run()):
+    async with supervise() as supervisor:
+        AlertDispatcher(service, debouncer, lambda _: "").start(supervisor, Informers(store.raw, supervisor))
         await asyncio.sleep(30)
         assert (service.attempt_count, (await service.describe_all())[0].pending_count) == (3, BACKLOG_MAX + 2)
+        debouncer.observe({}, 30)
         debouncer.observe({}, 1000)
         await asyncio.sleep(2)
         assert (await service.describe_all())[0].pending_count == BACKLOG_MAX
         await service.remove("a")
         await asyncio.sleep(30)
         assert service.attempt_count == 3
+
+
+async def test_flood_of_one_team_does_not_delay_another(controller: ControllerDaemon, hook: HookReceiver) -> None:
+    store = controller.store
+    for name in ("shop", *(f"evil{index}" for index in range(20))):
+        await store.create_app(App(id=f"id-{name}", name=name, team_id=name[:4]))
+    flood = [Condition("app-failing", "", app=f"evil{index % 20}", subject=str(index)) for index in range(200)]
+    await PROBLEMS.put(store.raw, "flood", flood)
+    await async_wait_until("the flood is being sent", lambda: hook.requests, 60)
+    await PROBLEMS.put(store.raw, "shop", [Condition("cron-failed", "", app="shop")])
+    await asyncio.sleep(3)
+    assert ("started", "cron-failed") in hook.events()
+
+
+async def test_unreadable_channel_and_settings_are_reported_to_the_other_channel(
+    controller: ControllerDaemon, hook: HookReceiver
+) -> None:
+    for key in (tables.ALERT_CHANNELS.key("broken"), SETTINGS.key()):
+        await controller.store.raw.put(key, b"{")
+    await async_wait_until("both are reported", lambda: hook.events() == [("started", "record")] * 2, 90)
+    assert [info.name for info in await controller.backend.alert_channels.describe_all()] == ["hook"]
+    await controller.backend.alert_channels.remove("broken")
+    await async_wait_until("one has ended", lambda: ("ended", "record") in hook.events(), 90)
+
+
+async def test_new_leader_does_not_end_problems_whose_source_is_unknown(
+    discovery: MemoryDiscovery, host: FakeHost, store: ControllerStore, hook: HookReceiver
+) -> None:
+    await store.create_app(App(id="1", name="shop"))
+    queue = DeliveryQueue(deliveries=(Delivery(event="push", action="deploy", state="failed"),))
+    await tables.WEBHOOK_QUEUES.put(store.raw, "1", queue)
+    host.conditions = (DISK,)
+    async with running_controller(discovery, "first"):
+        await asyncio.sleep(40)
+    assert hook.events() == [("started", "deploy-failed"), ("started", "disk")]
+    host.conditions = ()
+    await store.raw.put(tables.WEBHOOK_QUEUES.key("1"), b"{")
+    with task_faults() as faults:
+        faults.set("node checks")
+        async with running_controller(discovery, "second"):
+            await asyncio.sleep(250)
+            assert sorted(hook.events()[2:]) == [("started", "record"), ("started", "task")]
+            faults.set()
+            await tables.WEBHOOK_QUEUES.delete(store.raw, "1")
+            await async_wait_until("all four have ended", lambda: len(hook.events()) == 8, 120)

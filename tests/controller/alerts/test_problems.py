@@ -28,6 +28,7 @@ from controller.types import (
     ScheduleRun,
 )
 from discovery.client import Services
+from discovery.kit.supervisor import supervise
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
@@ -37,7 +38,7 @@ from hostd.types import PROBLEMS_PREFIX, Condition, Node, NodeReport
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import leader_term, report_jobs, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -221,7 +222,8 @@ async def test_monitor_follows_stored_conditions_and_finished_webhook_deploys(
     failed = Delivery(event="push", action="deploy", state="failed")
     deliveries = failed, replace(failed, action="review", state="deployed"), replace(failed, state="running")
     await store.raw.put(keyspace.webhook_queue(APP.id), encode(DeliveryQueue(deliveries=deliveries)))
-    async with tracking(store, host) as state, running_loop(ProblemMonitor(store, *state, "").run()):
+    async with leader_term(store, host) as term:
+        ProblemMonitor(store, term.informers, term.hosts, "").start(term.supervisor)
         assert await kinds() == ["leader", "deploy-failed"]
         await store.raw.put(PROBLEMS_PREFIX + "a", encode([Condition("disk", "")]))
         assert await kinds() == ["leader", "disk", "deploy-failed"]
@@ -233,22 +235,25 @@ async def test_node_list_has_usage_and_active_jobs_and_a_failing_check_is_report
     store: ControllerStore, host: FakeHost
 ) -> None:
     await report_jobs(host, web_job("a", started_at=5), web_job("b", status="done"))
-    async with tracking(store, host) as (_, hosts), Services(host.discoverd) as services:
-        checker = NodeChecker(store, hosts, "")
-        async with running_loop(checker.run()):
+    async with leader_term(store, host) as term, Services(host.discoverd) as services:
+        checker = NodeChecker(store, term.hosts, "")
+        async with supervise() as supervisor:
+            checker.start(supervisor, lambda: None)
+            await asyncio.sleep(1)
             await set_draining(store, "one", True)
-            (node,) = (await describe_nodes(store, hosts)).nodes
+            (node,) = (await describe_nodes(store, term.hosts)).nodes
             assert node.usage
             assert (node.state, node.usage.disk_bytes, node.usage.disk_percent) == ("draining", 2**40, 0)
             assert node.jobs == (
                 NodeJob(id="a", app="shop", type="web", state="starting", started_at=5, pin_reason=""),
             )
             host.conditions = (Condition("disk", "full"),)
-            await asyncio.sleep(3)
+            await asyncio.sleep(11)
             await services.deregister("hostd", "one")
-            for kinds in (["disk"], ["disk", "monitor"]):
+            for tasks in ([], ["node checks"]):
                 await asyncio.sleep(45)
-                assert [finding.kind for finding in checker.findings or ()] == kinds
+                assert [finding.kind for finding in checker.findings] == ["disk"]
+                assert [failure.task for failure in supervisor.health.problems()] == tasks
 
 
 def test_only_a_crash_loop_names_the_last_failed_job_of_its_type() -> None:
@@ -277,17 +282,19 @@ async def test_new_finding_is_rechecked_soon_and_usage_alone_causes_no_event(
 
     host = ReportingHost("one", discovery.directory, discovery.address)
     host.lost_nodes = (Node(id="two", address="10.0.0.2"),)
-    async with host.serve(), host.register(), tracking(store, host) as (_, hosts):
-        checker = NodeChecker(store, hosts, "")
-        async with running_loop(checker.run()):
+    async with host.serve(), host.register(), leader_term(store, host) as term:
+        checker = NodeChecker(store, term.hosts, "")
+        async with supervise() as supervisor:
+            checker.start(supervisor, lambda: None)
+            await asyncio.sleep(1)
             assert [finding.kind for finding in checker.findings or ()] == ["node-unreachable"]
             host.lost_nodes = ()
             await asyncio.sleep(8)
             assert checker.findings == []
             report = replace(report, disk_free_bytes=100)
-            for delay_s, percent in ((15, 25), (20, 50)):
+            for delay_s, percent in ((45, 25), (20, 50)):
                 await asyncio.sleep(delay_s)
-                (node,) = (await describe_nodes(store, hosts)).nodes
+                (node,) = (await describe_nodes(store, term.hosts)).nodes
                 assert (node.version, node.address) == ("1", "127.0.0.1")
                 assert node.usage == NodeUsage(disk_bytes=200, disk_percent=percent, memory_bytes=10, memory_percent=60)
     await set_draining(store, "one", True)

@@ -10,6 +10,7 @@ from controller.scheduler.hosts import HostTracker
 from controller.state import keyspace
 from controller.types import NewJob
 from discovery.client import Services, Store
+from discovery.kit.supervisor import supervise
 from router.client import LOAD_PREFIX
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -33,9 +34,10 @@ async def test_change_of_an_app_reaches_only_its_clients(raw_store: Store, disco
         await async_wait_until("the clients are woken", lambda: {"", "id-shop"} <= set(woken))
         return "id-blog" not in woken
 
-    async with Services(discovery.address) as services, asyncio.TaskGroup() as group:
+    async with Services(discovery.address) as services, supervise() as supervisor, asyncio.TaskGroup() as group:
         feed = changes.ChangeFeed(raw_store, HostTracker(services, raw_store))
-        tasks = [group.create_task(work) for work in (feed.run(), follow(""), follow("id-shop"), follow("id-blog"))]
+        feed.start(supervisor)
+        tasks = [group.create_task(work) for work in (follow(""), follow("id-shop"), follow("id-blog"))]
         await async_wait_until("the initial notices, which reach all clients, are over", wakes_only_its_clients)
         for task in tasks:
             task.cancel()

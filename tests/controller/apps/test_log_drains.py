@@ -25,7 +25,7 @@ from discovery.wire.http.server import Endpoint, RequestContext
 from hostd.types import LOG_DRAINS_PREFIX, PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import running_loop, tracking
+from tests.controller.scheduler.test_hosts import leader_term
 from tests.controller.state.test_store import APP
 from tests.support.memory_store import MemoryDiscovery
 
@@ -120,12 +120,9 @@ async def test_failing_drains_are_problems_until_they_are_removed(
 
     await store.create_app(APP)
     host = ShippingHost("one", discovery.directory, discovery.address)
-    async with (
-        host.serve(),
-        host.register(),
-        tracking(store, host) as (_, hosts),
-        running_loop(report_failures(store, hosts)),
-    ):
+    async with host.serve(), host.register(), leader_term(store, host) as term:
+        hosts = term.hosts
+        report_failures(term.supervisor, term.informers, store, hosts)
         own, shared, good = [
             (await add_drain(store, app_id, NewLogDrain(url=f"https://{name}/secret"))).id
             for app_id, name in ((APP.id, "a"), ("", "b"), ("", "c"))

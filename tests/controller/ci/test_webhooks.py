@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from starlette.responses import Response
 
+from controller import tables
 from controller.admin.domain import set_domain
 from controller.apps.provisioning import AppProvisioner
 from controller.ci import builds, runner
@@ -118,6 +119,8 @@ async def build_requests(discovery: MemoryDiscovery) -> AsyncIterator[list[tuple
         requests.append((app_id, new.git.branch, new.skip_commit))
         for line in ("fetching", "building"):
             yield BuildEvent(lines=(line,))
+        if new.git.branch == "slow":
+            await asyncio.sleep(20)
         if new.git.branch == "broken":
             raise Invalid("the build failed", hint="fix it")
         number = 0 if new.skip_commit else 2
@@ -238,3 +241,23 @@ async def test_delivery_does_not_reveal_whether_an_app_exists(http: HttpClient) 
     for app in ("id-shop", "shop", "unknown"):
         with pytest.raises(WebhookNotFound):
             await http.request("POST", f"/webhooks/{app}")
+
+
+@pytest.mark.usefixtures("secret")
+async def test_busy_team_and_unreadable_queue_delay_no_other_app(
+    controller: ControllerDaemon, build_requests: list[tuple[str, str, str]]
+) -> None:
+    async def push(app_id: str, branch: str) -> None:
+        queue = DeliveryQueue(deliveries=(Delivery(number=1, event="push", action="deploy", branch=branch),))
+        await controller.backend.webhooks.change_queue(app_id, lambda _: queue)
+        await asyncio.sleep(0.1)
+
+    await controller.store.raw.put(tables.WEBHOOK_QUEUES.key("id-git"), b"{")
+    apps = [await controller.store.create_app(App(id=str(n), name=f"evil{n}", team_id="red")) for n in range(10)]
+    for app in apps:
+        await controller.backend.webhooks.put(app, GIT)
+        await push(app.id, "slow")
+    await push("id-shop", "main")
+    await controller.backend.webhooks.remove(apps[0])  # This cancels its delivery, which frees a slot.
+    await asyncio.sleep(1)
+    assert [app_id for app_id, _, _ in build_requests] == ["0", "1", "id-shop", "2"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 
@@ -19,6 +20,8 @@ from controller.state.leader import (
     fencing_token,
 )
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
@@ -35,9 +38,16 @@ SPEC = JobSpec(id="job", layers=LAYERS, args=("serve",))
 
 @asynccontextmanager
 async def leadership_term(store: Store, holder: str = "old", reason_to_defer: str = "") -> AsyncIterator[Term]:
-    leadership = Leadership(store, holder, has_ended=lambda _: False, reason_to_defer=lambda: reason_to_defer)
-    async with leadership.lead() as term:
-        yield term
+    async with supervise() as supervisor:
+        leadership = Leadership(
+            store,
+            Informers(store, supervisor),
+            holder,
+            has_ended=lambda _: False,
+            reason_to_defer=lambda: reason_to_defer,
+        )
+        async with leadership.lead() as term:
+            yield term
 
 
 async def wait_for_leader(raw_store: Store, holder: str) -> None:
@@ -127,13 +137,13 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(discovery: Mem
         async with leadership_term(store):
             assert not store.is_read_only
 
-    async with _FencedReadOnlyStore(discovery.address) as store:
+    async with _FencedReadOnlyStore(discovery.address) as store, supervise() as supervisor:
         async with leadership_term(store) as term:
             store.is_read_only = True
             with pytest.raises(Unavailable):
                 await store.put("/key", b"")
             await async_wait_until("the leader steps down", term.lost.is_set, 10)
-        next_campaign = asyncio.ensure_future(campaign())
+        next_campaign = supervisor.start("election", campaign)
         assert not (await asyncio.wait([next_campaign], timeout=1.0))[0]
         assert await raw_store.get(keyspace.LEADER_KEY) is None
         store.is_read_only = False
@@ -177,3 +187,44 @@ async def test_unhealthy_controller_waits_and_then_leads_for_a_limited_time(raw_
         await asyncio.sleep(LAST_RESORT_TERM_S - 5)
         assert term.is_valid()
         await term.lost.wait()
+
+
+class _SlowStore(Store):
+    """A client whose requests are delayed and counted."""
+
+    delay_s, request_count = 0.0, 0
+
+    async def _read(self, path: str, body: dict[str, Any], into: type[Any]) -> Any:
+        self.request_count += 1
+        await asyncio.sleep(self.delay_s)
+        return await super()._read(path, body, into)
+
+    async def _write(self, path: str, body: dict[str, Any]) -> Any:
+        await asyncio.sleep(self.delay_s)
+        return await super()._write(path, body)
+
+
+@pytest.mark.parametrize(("election_delay_s", "later_delay_s"), [(0, 3.5), (8, 8)])
+async def test_slow_store_does_not_end_the_term(
+    discovery: MemoryDiscovery, election_delay_s: float, later_delay_s: float
+) -> None:
+    async with _SlowStore(discovery.address) as store:
+        store.delay_s = election_delay_s
+        async with leadership_term(store) as term:
+            store.delay_s = later_delay_s
+            await asyncio.sleep(120)
+            assert term.is_valid()
+
+
+async def test_follower_takes_over_at_once_without_polling(discovery: MemoryDiscovery, raw_store: Store) -> None:
+    async def campaign() -> None:
+        async with leadership_term(store, "new"):
+            pass
+
+    async with _SlowStore(discovery.address) as store, supervise() as supervisor:
+        async with leadership_term(raw_store):
+            follower = supervisor.start("election", campaign)
+            await asyncio.sleep(50)
+            assert store.request_count <= 3
+            assert not follower.done()
+        await asyncio.wait_for(follower, 0.1)

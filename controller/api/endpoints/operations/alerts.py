@@ -13,7 +13,7 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/problems", Permission.APP_LIST)
 async def list_problems(request: ApiRequest[None]) -> list[Problem]:
     """List the current problems that the caller may see, the critical ones first."""
-    problems = await current_problems(request.backend.store)
+    problems = await current_problems(request.backend.store, request.backend.failing_tasks())
     if not problems or request.can(Permission.NODE_READ, None):
         return problems
     app_ids = {app.id for app in await request.backend.store.apps() if request.can(Permission.EVENT_READ, app)}

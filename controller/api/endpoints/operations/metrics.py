@@ -48,14 +48,16 @@ async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
 @endpoints.add("GET", "/metrics", Permission.APP_LIST)
 async def scrape_metrics(request: ApiRequest[None]) -> Response:
     """Get Prometheus metrics of the apps and nodes that the caller can see."""
-    from controller.metrics.prometheus import ClusterCollector  # Only a scraped controller loads prometheus_client.
+    # Only a scraped controller loads prometheus_client.
+    from controller.metrics.prometheus import ClusterCollector, controller_task_metrics
 
     snapshot = await request.backend.metrics.snapshot()
     collector = ClusterCollector(
         snapshot=snapshot,
         apps=[app for app in snapshot.apps if request.can(Permission.APP_READ, app)],
         jobs=list(request.backend.hosts.fleet.jobs.values()),
-        problems=await current_problems(request.backend.store),
+        problems=await current_problems(request.backend.store, request.backend.failing_tasks()),
+        tasks=controller_task_metrics(request.backend.health, request.backend.controller_id),
         includes_nodes=request.can(Permission.NODE_READ, None),
     )
     return Response(await asyncio.to_thread(collector.render), media_type="text/plain; version=0.0.4")
