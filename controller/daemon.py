@@ -258,7 +258,7 @@ class ControllerDaemon:
         log_drains.report_failures(supervisor, informers, self.store, self.hosts)
         self._deliveries.start(supervisor, informers, self.desired)
         if self._missing_blobs:
-            supervisor.start("missing blobs", self._missing_blobs.run)
+            self._missing_blobs.start(supervisor)
 
 
 async def serve(settings: ControllerSettings) -> None:

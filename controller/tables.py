@@ -244,8 +244,8 @@ BACKUP_HISTORIES = CATALOG.add(
 FENCE_VOTES = CATALOG.add(
     Table("/appliances/", bytes, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/fences/.+", is_json=False)
 )
-PATRONI = CATALOG.add(Table("/patroni/", bytes, owner=Owner.APPLIANCE, backup=OMIT, is_json=False))
-"""Patroni's own keys, in its own formats."""
+PATRONI = CATALOG.add(Table("/patroni/", bytes, owner=Owner.APPLIANCE, backup=INCLUDE, is_json=False))
+"""Patroni's own keys, in its own formats. A backup holds only those of clusters that are not appliances."""
 
 # git-receive
 REPOSITORIES = CATALOG.add(Table("/buildpack/repositories/", BundleChain, owner=Owner.APP, backup=INCLUDE))
@@ -268,3 +268,4 @@ ROTATION_LOCK = CATALOG.add(Table("/discoverd/rotation/lock", bytes, owner=Owner
 PREVIOUS_SECRETS = CATALOG.add(
     Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
 )
+"""For each `gen-random` step, the replaced keys that some job may still be sending."""

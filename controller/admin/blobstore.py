@@ -19,12 +19,13 @@ from pathlib import Path
 import click
 import msgspec
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
-from controller.state.bucket import BUCKET_KEY, read_bucket
+from controller.state.bucket import read_bucket
 from controller.types import BucketAccess
 from discovery.wire.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
@@ -91,7 +92,7 @@ class BlobLocation:
     async def _redeploy(self, access: BucketAccess | None) -> None:
         """Save the bucket setting and redeploy the blob store with it."""
         text = msgspec.json.encode(access).decode() if access else ""
-        await self._clients.store.put(BUCKET_KEY, msgspec.json.encode({"access": text}))
+        await tables.BUCKET.update(self._clients.store, "", lambda setting: {**(setting or {}), "access": text})
         bootstrapper = await Bootstrapper.open(self._clients)
         bootstrapper.outputs["controller-key"] = await bootstrapper.stored_output("controller-key")
         await bootstrapper.change_environment("blobstore", {"BLOBSTORE_BUCKET": text})

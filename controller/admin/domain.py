@@ -10,17 +10,16 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 import click
-import msgspec
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.admin.bootstrap import dashboard
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
 from controller.admin.bootstrap.command import parse_domain
 from controller.admin.rootcommand import print_line
 from controller.cli import output
@@ -30,13 +29,17 @@ from controller.state.store import ControllerStore
 from controller.state.validation import is_system
 from controller.types import App
 from discovery.client import Store, compare_revision
-from discovery.types import Compare, Delete, Put, WriteOperation
+from discovery.kit.table import Transaction, transact
+from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
+from hostd.tables import NODES
+from hostd.types import Node
 from router import client as router
 from router.errors import InvalidCertificate
+from router.tables import LAST_ADDED, ROUTES, SETTINGS
 from router.types import EdgeSettings, Route
 
 MOVED_ROUTES_MAX = 50
@@ -48,9 +51,9 @@ async def current_settings(store: Store) -> EdgeSettings:
     settings = await router.read_settings(store)
     if settings.domain:
         return settings
-    if (cluster := await store.get(f"{BOOTSTRAP_PREFIX}cluster")) is None:
+    if (cluster := await tables.BOOTSTRAP_OUTPUTS.get(store, "cluster")) is None:
         raise Unavailable("this cluster has not been bootstrapped", hint="run `hostd bootstrap`")
-    return replace(settings, domain=msgspec.json.decode(cluster.value, type=dict[str, str])["domain"])
+    return replace(settings, domain=cluster["domain"])
 
 
 async def set_domain(store: Store, domain: str) -> None:
@@ -59,18 +62,19 @@ async def set_domain(store: Store, domain: str) -> None:
     Raises:
         Conflict: Two apps would claim the same name. Nothing has changed.
     """
-    while True:
-        guards = [await _unchanged(store, key) for key in (router.LAST_ADDED_KEY, router.SETTINGS_KEY)]
+
+    async def switch(transaction: Transaction) -> None:
+        await transaction.get(LAST_ADDED)
+        await transaction.get(SETTINGS)
         old = await current_settings(store)
-        if old.domain == domain:
-            break
-        previous_domains = tuple(name for name in (*old.previous_domains, old.domain) if name != domain)
-        new = replace(old, domain=domain, previous_domains=previous_domains)
-        await _check_names(store, new)
-        new = with_aliases(new, await NodeRecords(store).list())
-        writes = [Put(router.SETTINGS_KEY, msgspec.json.encode(new)), Put(router.LAST_ADDED_KEY, b"")]
-        if (await store.txn(guards, writes)).succeeded:
-            break
+        if old.domain != domain:
+            previous_domains = tuple(name for name in (*old.previous_domains, old.domain) if name != domain)
+            new = replace(old, domain=domain, previous_domains=previous_domains)
+            await _check_names(store, new)
+            await transaction.put(SETTINGS, "", with_aliases(new, await _all_nodes(store)))
+            transaction.add(Put(LAST_ADDED.key(), b""))
+
+    await transact(store, switch)
     await _move_default_routes(store)
 
 
@@ -79,7 +83,7 @@ async def forget_domain(store: Store, domain: str) -> None:
     if domain not in (await current_settings(store)).previous_domains:
         raise NotFound(f"{domain} is not an earlier domain of this cluster", hint="`hostd domain` lists them")
     await _move_default_routes(store)
-    nodes = await NodeRecords(store).list()
+    nodes = await _all_nodes(store)
 
     def change(settings: EdgeSettings) -> EdgeSettings:
         previous_domains = tuple(name for name in settings.previous_domains if name != domain)
@@ -104,9 +108,8 @@ async def set_dashboard_domain(store: Store, name: str) -> None:
     await dashboard.set_route(records, app, settings.domain, name)
 
 
-async def _unchanged(store: Store, key: str) -> Compare:
-    item = await store.get(key)
-    return compare_revision(key, item.mod_revision if item else 0)
+async def _all_nodes(store: Store) -> list[Node]:
+    return list((await NODES.list(store)).complete().values())
 
 
 async def _check_names(store: Store, settings: EdgeSettings) -> None:
@@ -116,8 +119,8 @@ async def _check_names(store: Store, settings: EdgeSettings) -> None:
             f"the dashboard's separate domain {settings.dashboard_domain} is under {settings.domain}",
             hint="choose another domain, or run `hostd domain dashboard --reset`",
         )
-    routes = await router.Routes(store).list()
-    app_names = {app.id: app.name for app in await ControllerStore(store).apps()}
+    routes = list((await ROUTES.list(store)).complete().values())
+    app_names = {id: app.name for id, app in (await tables.APPS.list(store)).complete().items()}
     for route in (route for route in routes if router.cluster_suffix(route.domain, settings) == settings.domain):
         # A wildcard for a parent of the domain is no conflict, as default routes are exempt from it.
         other_routes = [r for r in routes if r.owner != route.owner and router.cluster_suffix(r.domain, settings)]
@@ -132,26 +135,27 @@ async def _check_names(store: Store, settings: EdgeSettings) -> None:
 
 async def _move_default_routes(store: Store) -> None:
     """Move each app's routes for `APP.EARLIER_DOMAIN` together, because some paths may protect others."""
-    apps = [app for app in await ControllerStore(store).apps() if not is_system(app) or app.name == DASHBOARD]
-    while apps:
-        last_added = await _unchanged(store, router.LAST_ADDED_KEY)
-        settings, items = await current_settings(store), (await store.range(f"{router.ROUTES_PREFIX}http/")).items
-        revisions = {item.key: item.mod_revision for item in items}
-        routes_by_owner = defaultdict(list)
-        for route in await router.Routes(store).list():
-            routes_by_owner[route.owner].append(route)
-        while apps:
-            routes, new_domain = _routes_to_move(apps[-1], routes_by_owner[apps[-1].id], settings)
-            keys = [router.route_key(route) for route in routes]
-            writes: list[WriteOperation] = [Delete(key) for key in keys]
-            for route in routes:
-                await _keep_certificate(store, route)
-                moved_route = replace(route, domain=new_domain, certificate="", private_key="")
-                writes.append(Put(router.route_key(moved_route), router.encode_route(moved_route)))
-            guards = [last_added, *(compare_revision(key, revisions.get(key, 0)) for key in keys)]
-            if writes and not (await store.txn(guards, writes)).succeeded:
-                break  # A route was added or changed, so read them again.
-            apps.pop()
+
+    async def move(app: App, transaction: Transaction) -> None:
+        await transaction.get(LAST_ADDED)
+        settings = await current_settings(store)
+        items = {
+            item.key: item
+            for domain in (settings.domain, *settings.previous_domains)
+            for item in (await store.range(ROUTES.key(f"http/{app.name}.{domain}/"))).items
+        }
+        own_routes = [route for route in ROUTES.decode_all(items.values()).complete().values() if route.owner == app.id]
+        routes, new_domain = _routes_to_move(app, own_routes, settings)
+        for route in routes:
+            await _keep_certificate(store, route)
+            item = items[router.route_key(route)]
+            moved = replace(route, domain=new_domain, certificate="", private_key="")
+            transaction.require(compare_revision(item.key, item.mod_revision))
+            transaction.add(Delete(item.key), Put(router.route_key(moved), ROUTES.encode(moved, replacing=item.value)))
+
+    for app in (await tables.APPS.list(store)).complete().values():
+        if not is_system(app) or app.name == DASHBOARD:
+            await transact(store, partial(move, app))
 
 
 def _routes_to_move(app: App, routes: Sequence[Route], settings: EdgeSettings) -> tuple[list[Route], str]:

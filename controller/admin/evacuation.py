@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from controller import tables
+from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, BLOBSTORE_SERVICE, RootClients, print_line
 from controller.blobstore.client import BlobClient
-from controller.state.missing_blobs import BLOBSTORE_KEY, find_missing, read_records
+from controller.state.missing_blobs import find_missing, read_blobstore_key, read_records
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
@@ -33,7 +35,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
             f"{node_id} is the only node, so its blobs cannot be copied to another one",
             hint="add a node with `hostd token`, or save the blobs with `hostd backup`",
         )
-    if await clients.store.get(BLOBSTORE_KEY) is None:  # never bootstrapped
+    if await read_blobstore_key(clients.store) is None:  # never bootstrapped
         return
     # Read the records before listing the blobs, because a blob is stored before a record refers to it.
     records = await read_records(clients.store)
@@ -46,6 +48,10 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
     sources, targets = await asyncio.gather(_list_reachable(blobs, source_urls), _list_reachable(blobs, target_urls))
 
     if not sources:
+        for key, value in records.items():
+            if error := tables.CATALOG.error_of(BackupRecord(key, value)):
+                message = f"the blob store on node {node_id} is unreachable and may have last copies: {error.message}"
+                raise Conflict(message, hint=error.hint)
         if missing_blob_conditions := find_missing(records, _digests(targets)):
             details = "".join(f"\n  {condition.message}" for condition in missing_blob_conditions)
             raise Conflict(f"the blob store on node {node_id} is unreachable and may have the last copies:{details}")

@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import click
-import msgspec
 
 from controller.blobstore.client import BlobClient
 from controller.scheduler.translate import DEFAULT_RUN_DIR
-from controller.state.missing_blobs import BLOBSTORE_KEY
+from controller.state.missing_blobs import read_blobstore_key
 from discovery.client import Services, Store
 from discovery.wire.cli import EXIT_INTERRUPTED, require_socket_access, run_cli
 from discovery.wire.errors import Unavailable
@@ -44,11 +43,10 @@ class RootClients(NamedTuple):
 
     async def blobstore(self) -> BlobClient:
         """Return a client for the registered blob store instances. Raises `Unavailable` if there are none."""
-        stored_key = await self.store.get(BLOBSTORE_KEY)
+        key = await read_blobstore_key(self.store)
         instances = await self.services.instances(BLOBSTORE_SERVICE)
-        if stored_key is None or not instances:
+        if key is None or not instances:
             raise Unavailable("the blob store is not running", hint="run `hostd doctor`")
-        key = msgspec.json.decode(stored_key.value, type=dict[str, str])["value"]
         urls = [instance.https_url for instance in instances]
         return BlobClient(
             f"https://{BLOBSTORE_SERVICE}.discoverd", key, peer=self.service_peer(BLOBSTORE_SERVICE), instances=urls

@@ -25,9 +25,10 @@ from typing import TypeVar
 import click
 import msgspec
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.admin.bootstrap import secrets
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
+from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, cluster_outputs, load_manifest
 from controller.admin.bootstrap.steps import (
     AddRoute,
@@ -46,7 +47,6 @@ from controller.admin.rootcommand import RootClients, print_line
 from controller.edge.dashboard import dashboard_app
 from controller.model.resources import Appliance, Inventory
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
@@ -56,14 +56,12 @@ from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient
-from hostd.types import PROBLEMS_PREFIX, Condition, NewCa, NodeStatus
+from hostd.tables import PROBLEMS
+from hostd.types import Condition, NewCa, NodeStatus
 
 T = TypeVar("T")
 
-LOCK_KEY = "/discoverd/rotation/lock"
-PREVIOUS_SECRETS_KEY = "/discoverd/rotation/previous-keys"
-"""JSON: for each `gen-random` step, the replaced keys that some job may still be sending."""
-ROTATION_UNFINISHED_KEY = PROBLEMS_PREFIX + "rotation"
+ROTATION_UNFINISHED_KEY = PROBLEMS.key("rotation")
 LOCK_TTL_S = 20
 RELOAD_DELAY_S = 3.0
 """The time within which every daemon reloads a changed `ca.pem`. The slowest, the router, polls once a second."""
@@ -132,7 +130,7 @@ class KeyRotation:
             print_line(_EXTERNAL_STORE_WARNING)
         message = "A key rotation is running or was interrupted, so old keys may still be valid."
         condition = Condition("rotation", message, "If `hostd rotate` is not running, run it again.")
-        await self._write_under_lock(Put(ROTATION_UNFINISHED_KEY, msgspec.json.encode([condition])))
+        await self._write_under_lock(Put(ROTATION_UNFINISHED_KEY, PROBLEMS.encode([condition])))
         old_key = self._outputs["controller-key"]["value"]
         await self.replace_ca()
         await self.replace_keys()
@@ -205,8 +203,7 @@ class KeyRotation:
     async def replace_keys(self) -> None:
         """Replace the output of every step that generates a secret."""
         new_outputs = {step.id: secrets.generate(substitute(step, self._outputs)) for step in self._secret_steps}  # type: ignore[arg-type]
-        stored = await self._store.get(PREVIOUS_SECRETS_KEY)
-        previous_keys = msgspec.json.decode(stored.value, type=dict[str, list[str]]) if stored else {}
+        previous_keys = await tables.PREVIOUS_SECRETS.get(self._store) or {}
         old_keys = {
             step.id: [self._outputs[step.id]["value"], *previous_keys.get(step.id, [])]
             for step in self._secret_steps
@@ -216,8 +213,11 @@ class KeyRotation:
         await self._deploy_keys({id: [*keys, new_outputs[id]["value"]] for id, keys in old_keys.items()})
 
         await self._begin_phase("[5/7] Switching to the new keys, SSH host key and controller certificate")
-        records = [Put(BOOTSTRAP_PREFIX + id, msgspec.json.encode(output)) for id, output in new_outputs.items()]
-        await self._write_under_lock(Put(PREVIOUS_SECRETS_KEY, msgspec.json.encode(old_keys)), *records)
+        outputs = tables.BOOTSTRAP_OUTPUTS  # No field of a replaced secret may survive.
+        records = [Put(outputs.key(id), outputs.encode(output)) for id, output in new_outputs.items()]
+        await self._write_under_lock(
+            Put(tables.PREVIOUS_SECRETS.key(), tables.PREVIOUS_SECRETS.encode(old_keys)), *records
+        )
         self._outputs.update(new_outputs)
         await self._deploy_keys({id: [new_outputs[id]["value"], *keys] for id, keys in old_keys.items()})
         for step in self._manifest.steps:
@@ -226,8 +226,8 @@ class KeyRotation:
         await asyncio.sleep(RELOAD_DELAY_S)
 
         await self._begin_phase("[6/7] Dropping the old keys")
-        await self._store.delete(PREVIOUS_SECRETS_KEY)
-        await self._store.delete(keyspace.CLUSTER_CA_KEY)  # The leader creates a new CA and reissues its certificates.
+        await tables.PREVIOUS_SECRETS.delete(self._store)
+        await tables.CLUSTER_CA.delete(self._store)  # The leader creates a new CA and reissues its certificates.
         await self._deploy_keys({})
 
     async def _deploy_keys(self, keys_by_step: Mapping[str, Sequence[str]]) -> None:
@@ -301,7 +301,7 @@ class KeyRotation:
 
     async def _write_under_lock(self, *puts: Put) -> None:
         """Write atomically. Raises `Conflict` if the lock was lost."""
-        if not (await self._store.txn([compare_value(LOCK_KEY, self._owner)], puts)).succeeded:
+        if not (await self._store.txn([compare_value(tables.ROTATION_LOCK.key(), self._owner)], puts)).succeeded:
             raise Conflict("this rotation lost its lock")
 
     async def _on_nodes(self, action: Callable[[HostClient], Awaitable[T]]) -> list[T]:
@@ -339,13 +339,13 @@ async def configure_clis(clients: RootClients) -> None:
 async def _rotation_lock(store: Store) -> AsyncIterator[bytes]:
     """Hold the cluster-wide lock and yield its value. Raises `Conflict` if another rotation holds it."""
     owner, deadline_s = token_hex(16).encode(), clock.monotonic_s() + 1.5 * LOCK_TTL_S
-    if await store.get(LOCK_KEY):
+    if await store.get(tables.ROTATION_LOCK.key()):
         print_line("Waiting for the lock of an earlier rotation to expire")
-    while await store.get(LOCK_KEY) and clock.monotonic_s() < deadline_s:
+    while await store.get(tables.ROTATION_LOCK.key()) and clock.monotonic_s() < deadline_s:
         await asyncio.sleep(_POLL_INTERVAL_S)
     lease = await store.lease_grant(LOCK_TTL_S)
     try:
-        await store.create(LOCK_KEY, owner, lease=lease)
+        await store.create(tables.ROTATION_LOCK.key(), owner, lease=lease)
     except TransactionFailed:
         raise Conflict("another `hostd rotate` is running", hint="wait until it has finished") from None
 

@@ -10,6 +10,7 @@ from typing import TextIO, TypeVar
 
 import click
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.auth.directory import UserDirectory
 from controller.auth.signin import links
@@ -18,8 +19,7 @@ from controller.auth.signin.worker import SigninWorkers
 from controller.cli import output
 from controller.edge.dashboard import require_dashboard_origins
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
-from controller.state.keyspace import OIDC_PROVIDER_KEY
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from discovery.wire.cli import CliGroup, parse_url
 from discovery.wire.errors import Invalid, ServiceError
 
@@ -81,8 +81,8 @@ signin_command.add_command(oidc_group)
 @click.pass_obj
 def show_provider(run_dir: Path, is_json: bool) -> None:
     """Show the provider, and the redirect URI to register with it."""
-    stored = _with_store(run_dir, lambda store: store.get(OIDC_PROVIDER_KEY, OidcProvider))
-    issuer, client_id = (stored[0].issuer, stored[0].client_id) if stored else ("", "")
+    stored = _with_store(run_dir, lambda store: tables.OIDC_PROVIDER.get(store.raw))
+    issuer, client_id = (stored.issuer, stored.client_id) if stored else ("", "")
     uri = _redirect_uri(run_dir)
     if is_json:
         output.print_json({"issuer": issuer, "client_id": client_id, "redirect_uri": uri})
@@ -116,7 +116,7 @@ def set_provider(run_dir: Path, issuer: str, client_id: str, name: str, ca_file:
     except ServiceError as error:
         error.hint = "nothing was changed; check the issuer URL, and pass --ca FILE for a private CA"
         raise
-    _with_store(run_dir, lambda store: store.raw.put(OIDC_PROVIDER_KEY, encode(provider)))
+    _with_store(run_dir, lambda store: tables.OIDC_PROVIDER.put(store.raw, "", provider))
     rootcommand.print_line(
         f"Saved. The provider must allow the redirect URI {uri}\n"
         "The client ID and secret are first checked when a user signs in. Invite one with `flynn user add NAME`."
@@ -127,7 +127,7 @@ def set_provider(run_dir: Path, issuer: str, client_id: str, name: str, ca_file:
 @click.pass_obj
 def remove_provider(run_dir: Path) -> None:
     """Remove the provider. Its users then need a reset link to sign in."""
-    was_set = _with_store(run_dir, lambda store: store.raw.delete(OIDC_PROVIDER_KEY))
+    was_set = _with_store(run_dir, lambda store: tables.OIDC_PROVIDER.delete(store.raw))
     rootcommand.print_line("Removed. Current sessions last until they expire." if was_set else "No provider is set.")
 
 

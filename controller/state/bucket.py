@@ -9,8 +9,6 @@ from controller.types import BucketAccess
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 
-BUCKET_KEY = "/bootstrap/bucket"
-
 
 async def read_bucket(store: Store) -> BucketAccess | None:
     """Return the bucket that is in use or being drained, if there is one. Raises `RecordUnreadable`."""

@@ -5,27 +5,26 @@ Slugs of older releases are not reported, because nothing could restore them and
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import contextlib
 from collections.abc import Collection, Mapping
+from typing import TypeVar
 
-import msgspec
-
+from controller import tables
 from controller.blobstore.client import BlobClient
-from controller.state import keyspace
-from controller.types import App, Artifact, Release
+from controller.types import App
 from discovery.client import Services, Store
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.errors import RecordUnreadable
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table
+from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.types import PROBLEMS_PREFIX, Condition
+from hostd.problems import publish_problems
+from hostd.types import Condition
 
-log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-CHECK_INTERVAL_S = 30.0
-PROBLEMS_KEY = PROBLEMS_PREFIX + "blobs"
-REPOSITORIES_PREFIX = "/buildpack/repositories/"
-"""The key prefix under which git-receive records each app's repository."""
-BLOBSTORE_KEY = "/bootstrap/blobstore-key"
+CHECK_INTERVAL_S = 60.0
+PROBLEM_SOURCE = "blobs"
 _LISTED_DIGESTS_MAX = 3
 _HINT_PREFIX = "If a node is down, start it. Otherwise "
 _HINTS = {
@@ -35,26 +34,20 @@ _HINTS = {
 }
 
 
-class _BundleReference(msgspec.Struct):
-    digest: str
-
-
-class _Repository(msgspec.Struct):
-    bundles: list[_BundleReference]
-    lfs_digests: list[str] = []
-
-
 def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) -> list[Condition]:
     """Return one condition for each app and kind of blob that is not in `stored_digests`.
 
     `records` are keys of the store with their values: at least the apps, their current releases, the artifacts and
-    the repositories.
+    the repositories. An app with an unreadable record is skipped.
     """
     problems = []
-    for app in (
-        msgspec.json.decode(value, type=App) for key, value in records.items() if key.startswith(keyspace.APPS_PREFIX)
-    ):
-        for kind, needed in needed_blobs(app, records).items():
+    for app_id in filter(None, map(tables.APPS.name_of, records)):
+        try:
+            app = tables.APPS.decode(app_id, records[tables.APPS.key(app_id)])
+            needed_by_kind = needed_blobs(app, records)
+        except RecordUnreadable:
+            continue
+        for kind, needed in needed_by_kind.items():
             if missing := sorted(digest for digest in set(needed) if digest not in stored_digests):
                 more = f" and {len(missing) - _LISTED_DIGESTS_MAX} more" if len(missing) > _LISTED_DIGESTS_MAX else ""
                 digests = ", ".join(missing[:_LISTED_DIGESTS_MAX]) + more
@@ -67,24 +60,35 @@ def find_missing(records: Mapping[str, bytes], stored_digests: Collection[str]) 
 
 def needed_blobs(app: App, records: Mapping[str, bytes]) -> dict[str, list[str]]:
     """Return the digests that an app needs, by kind: `slug`, `git repository` and `Git LFS objects`."""
+
+    def get(table: Table[T], name: str) -> T | None:
+        value = records.get(table.key(name))
+        return None if value is None else table.decode(name, value)
+
     needed: dict[str, list[str]] = {}
-    if release := records.get(keyspace.release(app.id, app.release_id)):
-        values = (records.get(keyspace.artifact(id)) for id in msgspec.json.decode(release, type=Release).artifact_ids)
-        layers = (layer for value in values if value for layer in msgspec.json.decode(value, type=Artifact).layers)
+    if release := get(tables.RELEASES, f"{app.id}/{app.release_id}"):
+        artifacts = (get(tables.ARTIFACTS, id) for id in release.artifact_ids)
+        layers = (layer for artifact in artifacts if artifact for layer in artifact.layers)
         needed["slug"] = [layer.digest for layer in layers if "://blobstore.discoverd/" in layer.url]
-    if value := records.get(REPOSITORIES_PREFIX + app.id):
-        repository = msgspec.json.decode(value, type=_Repository)
+    if repository := get(tables.REPOSITORIES, app.id):
         needed["git repository"] = [bundle.digest for bundle in repository.bundles]
-        needed["Git LFS objects"] = repository.lfs_digests
+        needed["Git LFS objects"] = list(repository.lfs_digests)
     return needed
 
 
 async def read_records(store: Store) -> dict[str, bytes]:
     """Return the records that `find_missing` needs."""
     records: dict[str, bytes] = {}
-    for prefix in (keyspace.APPS_PREFIX, keyspace.RELEASES_PREFIX, keyspace.ARTIFACTS_PREFIX, REPOSITORIES_PREFIX):
-        records |= {item.key: item.value for item in (await store.range(prefix)).items}
+    for table in (tables.APPS, tables.RELEASES, tables.ARTIFACTS, tables.REPOSITORIES):
+        async for page in store.pages(table.prefix):
+            records |= {item.key: item.value for item in page.items}
     return records
+
+
+async def read_blobstore_key(store: Store) -> str | None:
+    """Return the key of the blob store's API, or `None` if the cluster has not been bootstrapped."""
+    output = await tables.BOOTSTRAP_OUTPUTS.get(store, "blobstore-key")
+    return output["value"] if output else None
 
 
 class MissingBlobs:
@@ -95,32 +99,29 @@ class MissingBlobs:
         self._services = services
         self._peer = ServicePeer("blobstore", TlsFiles(tls.ca_file))
 
-    async def run(self) -> None:
-        """Check until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            try:
+    def start(self, supervisor: Supervisor) -> None:
+        """Check periodically, because no event announces the loss of a file."""
+
+        async def reconcile(_: str) -> float:
+            with contextlib.suppress(Unavailable):  # `hostd doctor` already reports a service or node that is down.
                 await self.check()
-            except ServiceError as error:
-                log.info("failed to check for missing blobs: %s", error.message)
+            return CHECK_INTERVAL_S
+
+        # The first check waits, because the blob stores of a cluster that is starting register one by one.
+        supervisor.queue("missing blobs", reconcile).add_after("", CHECK_INTERVAL_S / 2)
 
     async def check(self) -> None:
-        """Update `PROBLEMS_KEY`. Raises `ServiceError` if the store or a blob store is unreachable."""
+        """Update the report. Raises `ServiceError` if the store or a blob store is unreachable."""
         # Read the records first, because a blob is stored before a record refers to it.
         records = await read_records(self._store)
         missing = find_missing(records, await self._stored_digests())
-        before = await self._store.get(PROBLEMS_KEY)
-        if missing:  # The lease excludes the report from backups, and expires it if the checks stop.
-            lease = await self._store.lease_grant(int(4 * CHECK_INTERVAL_S))
-            await self._store.put(PROBLEMS_KEY, msgspec.json.encode(missing), lease=lease)
-        elif before:
-            await self._store.delete(PROBLEMS_KEY)
+        lease = await self._store.lease_grant(int(2 * CHECK_INTERVAL_S)) if missing else 0  # in case the checks stop
+        await publish_problems(self._store, PROBLEM_SOURCE, missing, lease=lease)
 
     async def _stored_digests(self) -> set[str]:
-        key_record, instances = await self._store.get(BLOBSTORE_KEY), await self._services.instances("blobstore")
-        if key_record is None or not instances:
+        key, instances = await read_blobstore_key(self._store), await self._services.instances("blobstore")
+        if key is None or not instances:
             raise Unavailable("the blob store is not running")
-        key = msgspec.json.decode(key_record.value, type=dict[str, str])["value"]
         urls = [instance.https_url for instance in instances]
         client = BlobClient("https://blobstore.discoverd", key, peer=self._peer, instances=urls)
         return set(await client.locate_all())

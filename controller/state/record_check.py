@@ -25,9 +25,13 @@ REPORTED_KEYS_MAX = 50
 _TEXT_CHARS_MAX = 800
 
 
-def _printable(text: str) -> str:
-    """Shorten and escape text that contains a key. Jobs with access to the store choose their own keys."""
-    return text.encode("unicode_escape").decode()[:_TEXT_CHARS_MAX]
+def printable(text: str) -> str:
+    """Escape control characters. Jobs with access to the store choose their own keys and values."""
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)
+
+
+def _excerpt(text: str) -> str:
+    return printable(text[:_TEXT_CHARS_MAX])[:_TEXT_CHARS_MAX]
 
 
 class _RecordIndex:
@@ -52,8 +56,8 @@ class _RecordIndex:
             try:
                 record = table.decode(name, value)
             except RecordUnreadable as error:
-                self._unreadable[key] = table.is_derived, _printable(error.message), _printable(error.hint)
-                log.warning("%s", _printable(error.message))
+                self._unreadable[key] = table.is_derived, _excerpt(error.message), _excerpt(error.hint)
+                log.warning("%s", _excerpt(error.message))
             app_id = owning_app_id(table, name, record) or (previous_app_id if record is None else "")
             if app_id:
                 self._owners_and_sizes[key] = sys.intern(app_id), len(key) + len(value)
@@ -80,7 +84,7 @@ class _RecordIndex:
             app_id, _ = self._owners_and_sizes.get(key, ("", 0))
             app = app_names.get(app_id, "")
             message = _sentence(message) + (f" It belongs to app {app}." if app else "")
-            conditions.append(Condition("record", message, _sentence(hint), app=app, subject=_printable(key)))
+            conditions.append(Condition("record", message, _sentence(hint), app=app, subject=_excerpt(key)))
         if len(self._unreadable) > REPORTED_KEYS_MAX:
             message = f"{len(self._unreadable)} records are unreadable, of which {REPORTED_KEYS_MAX} are reported."
             conditions.append(Condition("record", message, "`hostd discovery get --prefix /` marks all of them."))

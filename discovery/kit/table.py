@@ -16,7 +16,7 @@ import re
 import shlex
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 import msgspec
 
@@ -56,12 +56,25 @@ class BackupPolicy(enum.Enum):
 INCLUDE, OMIT, CUSTOM = BackupPolicy.INCLUDE, BackupPolicy.OMIT, BackupPolicy.CUSTOM
 
 
+class StoredItem(Protocol):
+    """A key and its value, from the store or from a backup."""
+
+    @property
+    def key(self) -> str: ...
+    @property
+    def value(self) -> bytes: ...
+
+
 @dataclass(frozen=True)
 class Listing(Generic[T]):
     """Records by name, in key order. The caller must decide what the unreadable ones mean."""
 
     readable: dict[str, T]
     unreadable: dict[str, RecordUnreadable]
+
+    def names(self) -> set[str]:
+        """Return the names of all records, readable or not."""
+        return {*self.readable, *self.unreadable}
 
     def complete(self) -> dict[str, T]:
         """Return the records for a decision that needs all of them. Raises `RecordUnreadable`."""
@@ -141,7 +154,7 @@ class Table(Generic[T]):
                 return encode_update(replacing, self.to_stored(self._decoder.decode(replacing)), record)
         return msgspec.json.encode(record)
 
-    def decode_all(self, items: Iterable[KeyValue]) -> Listing[T]:
+    def decode_all(self, items: Iterable[StoredItem]) -> Listing[T]:
         """Decode those of the items that belong to this table."""
         listing: Listing[T] = Listing({}, {})
         for item in items:
@@ -196,6 +209,8 @@ class Transaction:
         self._reads: dict[str, KeyValue | None] = {}
         self._guards: list[Compare] = []
         self._writes: dict[str, WriteOperation] = {}
+        self.revision = 0
+        """The store's revision after the writes have been committed."""
 
     async def _read(self, key: str) -> KeyValue | None:
         if key not in self._reads:
@@ -250,7 +265,9 @@ class Transaction:
         if not self._writes:
             return True
         unchanged = [compare_revision(key, item.mod_revision if item else 0) for key, item in self._reads.items()]
-        return (await self._store.txn([*unchanged, *self._guards], list(self._writes.values()))).succeeded
+        result = await self._store.txn([*unchanged, *self._guards], list(self._writes.values()))
+        self.revision = result.revision
+        return result.succeeded
 
 
 async def transact(store: Store, body: Callable[[Transaction], Awaitable[R]]) -> R:
@@ -286,3 +303,8 @@ class TableCatalog:
     def table_of(self, key: str) -> Table[Any] | None:
         """Return the table that a key belongs to, if this version knows it."""
         return next((table for table in self._tables if table.name_of(key) is not None), None)
+
+    def error_of(self, item: StoredItem) -> RecordUnreadable | None:
+        """Return why a value is unreadable, or `None` if it is readable or belongs to no known table."""
+        table = self.table_of(item.key)
+        return next(iter(table.decode_all([item]).unreadable.values()), None) if table else None

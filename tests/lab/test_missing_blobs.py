@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from controller.state.missing_blobs import PROBLEMS_KEY
+from hostd.tables import PROBLEMS
 from tests.lab.snapshots import up_jobs
 from tests.support.waiting import wait_until
 from vagrant.lab.machine import Machine
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.
 
 
 def published_problems(node: Machine) -> str:
-    body = {"key": base64.b64encode(PROBLEMS_KEY.encode()).decode()}
+    body = {"key": base64.b64encode(PROBLEMS.key("blobs").encode()).decode()}
     response = node.request("discovery/discovery.sock", "/v3/kv/range", dict[str, Any], body)
     return "".join(base64.b64decode(item["value"]).decode() for item in response.get("kvs", ()))
 

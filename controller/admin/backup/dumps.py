@@ -8,9 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable,
 from contextlib import asynccontextmanager
 from typing import TypeVar
 
-import msgspec
-
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
+from controller import tables
 from controller.admin.rootcommand import RootClients, print_line
 from controller.errors import EngineFailed, ResourceNotReady
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo
@@ -138,9 +136,9 @@ class RootResourceClient:
     async def _controller(self) -> AsyncIterator[HttpClient]:
         """Yield a client for a responsive controller. A controller on a failed node stays registered for a while."""
         clients, deadline_s = self._clients, clock.monotonic_s() + CONTROLLER_TIMEOUT_S
-        stored_key = await clients.store.get(f"{BOOTSTRAP_PREFIX}controller-key")
+        stored_key = await tables.BOOTSTRAP_OUTPUTS.get(clients.store, "controller-key")
         while stored_key and clock.monotonic_s() < deadline_s:
-            key = msgspec.json.decode(stored_key.value, type=dict[str, str])["value"]
+            key = stored_key["value"]
             for instance in await clients.services.instances("controller"):
                 async with HttpClient(instance.https_url, key=key, peer=clients.service_peer("controller")) as http:
                     try:

@@ -7,15 +7,16 @@ holds no appliance's volumes and no repositories, so the restored appliances sta
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
+from controller import tables
 from controller.model.resources import BACKUP_PROVIDER, Inventory, Resource, Verification
 from controller.resources.providers.registry import find_provider
 from controller.resources.records import attached_as, own_variable
-from controller.resources.store_keys import INVENTORY_PREFIX
+from discovery.kit.table import StoredItem, Table
 
 
 def omission_reason(resource: Resource) -> str:
@@ -39,6 +40,8 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
         if resource.provider == BACKUP_PROVIDER or not attachments or omission_reason(resource):
             continue
         portable.resources[name] = replace(resource, attachments=attachments, last_app_id="")
+        if resource.appliance not in inventory.appliances:  # Its record is unreadable.
+            continue
         portable.appliances[resource.appliance] = replace(
             inventory.appliances[resource.appliance],
             members={},
@@ -58,13 +61,23 @@ def portable_inventory(inventory: Inventory, app_ids: Collection[str]) -> Invent
     return portable
 
 
+def readable_inventory(items: Sequence[StoredItem]) -> Inventory:
+    """Decode the readable resource records among the items."""
+    return Inventory(
+        resources=tables.RESOURCES.decode_all(items).readable,
+        appliances=tables.APPLIANCES.decode_all(items).readable,
+        volume_policies=tables.VOLUME_POLICIES.decode_all(items).readable,
+    )
+
+
 def inventory_values(inventory: Inventory) -> dict[str, bytes]:
-    """Return the store keys and values from which `decode_inventory` reads these records."""
-    return {
-        f"{INVENTORY_PREFIX}{table}/{name}": msgspec.json.encode(record)
-        for table in ("resources", "appliances", "volume_policies")
-        for name, record in getattr(inventory, table).items()
+    """Return the store keys and values from which `readable_inventory` reads these records."""
+    by_table: dict[Table[Any], Mapping[str, object]] = {
+        tables.RESOURCES: inventory.resources,
+        tables.APPLIANCES: inventory.appliances,
+        tables.VOLUME_POLICIES: inventory.volume_policies,
     }
+    return {table.key(name): table.encode(record) for table in by_table for name, record in by_table[table].items()}
 
 
 def restorable_inventory(saved: Inventory, names: Collection[str], new_id: Callable[[], str]) -> Inventory:

@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 
 import msgspec
 
-from controller.admin.backup.save import BackupRecord
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX
-from controller.state import keyspace
-from controller.state.store import encode
-from controller.types import Artifact
+from controller import tables
+from controller.admin.backup.selection import BackupRecord
 from discovery.wire.errors import NotFound
 from hostd.client import HostClient
 from hostd.types import VolumeRecord
-from router.client import SETTINGS_KEY
+from router.tables import SETTINGS
 from router.types import EdgeSettings
 
-IMAGE_PREFIX = f"{BOOTSTRAP_PREFIX}artifact-"
+IMAGE_PREFIX = tables.BOOTSTRAP_OUTPUTS.key("artifact-")
 ArchiveEntries = Iterator[tuple[str, Iterator[bytes]]]
 
 
@@ -27,29 +24,31 @@ def read_records(entries: ArchiveEntries) -> list[BackupRecord]:
     return [msgspec.json.decode(line, type=BackupRecord) for line in b"".join(chunks).splitlines()]
 
 
-def saved_settings(records: Iterable[BackupRecord], default: EdgeSettings) -> EdgeSettings:
+def saved_settings(records: Sequence[BackupRecord], default: EdgeSettings) -> EdgeSettings:
     """Return the routers' settings in a backup. A backup of version 0.2.0 has only a domain, which `default` gets."""
-    values = {record.key: record.value for record in records}
     default = msgspec.structs.replace(default, domain="", previous_domains=(), dashboard_domain="")
-    settings = msgspec.json.decode(values[SETTINGS_KEY], type=EdgeSettings) if SETTINGS_KEY in values else default
-    initial_domain = msgspec.json.decode(values.get(f"{BOOTSTRAP_PREFIX}cluster", b"{}")).get("domain", "")
+    settings = SETTINGS.decode_all(records).readable.get("", default)
+    initial_domain = tables.BOOTSTRAP_OUTPUTS.decode_all(records).readable.get("cluster", {}).get("domain", "")
     return msgspec.structs.replace(settings, domain=settings.domain or initial_domain, alias_domains=())
 
 
-def platform_image_keys(records: Iterable[BackupRecord]) -> set[str]:
-    """Return the keys of the artifacts that the bootstrap created for the platform's images."""
-    values = (record.value for record in records if record.key.startswith(IMAGE_PREFIX))
-    return {keyspace.artifact(msgspec.json.decode(value)["id"]) for value in values}
+def platform_image_keys(records: Sequence[BackupRecord]) -> set[str]:
+    """Return the keys of the readable artifacts that the bootstrap created for the platform's images."""
+    outputs = tables.BOOTSTRAP_OUTPUTS.decode_all(record for record in records if record.key.startswith(IMAGE_PREFIX))
+    artifacts = tables.ARTIFACTS.decode_all(records).readable
+    return {tables.ARTIFACTS.key(output["id"]) for output in outputs.readable.values() if output["id"] in artifacts}
 
 
 async def with_local_image(host: HostClient, value: bytes) -> bytes:
     """Return an encoded image artifact with the layers of the host's image of the same name, if it has one."""
-    artifact = msgspec.json.decode(value, type=Artifact)
+    artifact = tables.ARTIFACTS.decode("", value)
     try:
         image = await host.image(artifact.meta["image"])
     except NotFound:
         return value
-    return encode(msgspec.structs.replace(artifact, layers=image.layers, config=image.config))
+    return tables.ARTIFACTS.encode(
+        msgspec.structs.replace(artifact, layers=image.layers, config=image.config), replacing=value
+    )
 
 
 def as_missing_volume(volume: VolumeRecord) -> VolumeRecord:

@@ -20,6 +20,7 @@ from pathlib import Path
 import click
 import msgspec
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.admin.backup import archive
 from controller.admin.backup.records import (
@@ -34,35 +35,40 @@ from controller.admin.backup.records import (
 )
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import ClusterResourceRestore, check_no_databases, remove_appliances
-from controller.admin.backup.save import BackupRecord, volumes_by_entry
-from controller.admin.bootstrap.actions import BOOTSTRAP_PREFIX, Bootstrapper
+from controller.admin.backup.selection import BackupRecord, volumes_by_entry
+from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.bootstrap.command import MANIFEST_PATH, StepPrinter, bootstrap, load_manifest
 from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
-from controller.admin.rotate import ROTATION_UNFINISHED_KEY, configure_clis
+from controller.admin.rotate import configure_clis
 from controller.edge.dashboard import DASHBOARD
-from controller.resources.store_keys import INVENTORY_PREFIX
 from controller.scheduler.volumes import new_volume_id
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.state.validation import is_system
-from controller.types import App
+from discovery.kit.table import INCLUDE
 from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
+from hostd.tables import VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord
-from router.client import SETTINGS_KEY, Routes, update_settings
+from router.client import Routes, update_settings
+from router.tables import SETTINGS, SLEEP_STATES
 
-IN_PROGRESS_KEY = f"{BOOTSTRAP_PREFIX}restoring"
-"""The store key that holds the ID of the backup being restored."""
-_JOB_PREFIXES = (
-    keyspace.FORMATIONS_PREFIX,
-    keyspace.DEPLOYMENTS_PREFIX,
-    keyspace.SCHEDULES_PREFIX,
-    keyspace.WEBHOOK_QUEUES_PREFIX,
-)
+_JOB_TABLES = (tables.FORMATIONS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.WEBHOOK_QUEUES)
+"""These records start jobs, so they are written after the data."""
+_NODE_STATE_PREFIX = "/discoverd/"
 _POLL_INTERVAL_S = 0.5
+
+
+def _is_copied_before_data(record: BackupRecord) -> bool:
+    """Return whether `write_records` copies a record. An unreadable one is copied, so that its app stays frozen."""
+    table = tables.CATALOG.table_of(record.key)
+    if table is None:
+        return not record.key.startswith(_NODE_STATE_PREFIX)
+    if table is VOLUMES:
+        return tables.CATALOG.error_of(record) is not None
+    return table.backup is INCLUDE and table not in (SETTINGS, tables.BOOTSTRAP_OUTPUTS, *_JOB_TABLES)
 
 
 class ClusterRestore:
@@ -79,10 +85,10 @@ class ClusterRestore:
 
         Raises `Conflict` if any exist, unless `may_remove_apps` is set or an earlier run of this restore created them.
         """
-        marker = await self._store.get(IN_PROGRESS_KEY)
-        apps = [app for app in await self._records.apps() if not is_system(app)]
-        is_protected = not may_remove_apps and (marker is None or marker.value.decode() != backup_id)
-        trashed_apps = [deleted.app for deleted in await self._records.trashed_apps()]
+        marker = await tables.CLUSTER_RESTORE.get(self._store)
+        apps = [app for app in (await tables.APPS.list(self._store)).complete().values() if not is_system(app)]
+        is_protected = not may_remove_apps and marker != backup_id
+        trashed_apps = [deleted.app for deleted in (await tables.TRASH.list(self._store)).complete().values()]
         apps += trashed_apps
         if apps and is_protected:
             names = ", ".join(app.name + (" (deleted)" if app in trashed_apps else "") for app in apps[:5])
@@ -100,9 +106,9 @@ class ClusterRestore:
         await remove_appliances(self._clients)
         if apps:
             print_line("Waiting for the existing apps to be deleted")
-        while (await self._store.range(keyspace.TOMBSTONES_PREFIX)).items:
+        while (await self._store.range(tables.TOMBSTONES.prefix)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
-        await self._store.put(IN_PROGRESS_KEY, backup_id.encode())
+        await tables.CLUSTER_RESTORE.put(self._store, "", backup_id)
 
     async def _preserve_original_volumes(self, records: Sequence[BackupRecord]) -> None:
         """Drop the records that still have the backup's volume IDs, so that deleting their apps keeps the data.
@@ -114,24 +120,22 @@ class ClusterRestore:
                 f"{saved_volume.app_id}.{saved_volume.name}"
             )
             if current_volume and current_volume.id == saved_volume.id:
-                await self._store.delete(keyspace.volume(saved_volume.app_id, saved_volume.name))
+                await self._store.delete(VOLUMES.key(f"{saved_volume.app_id}.{saved_volume.name}"))
 
     async def restart_platform(self, records: Sequence[BackupRecord], *, with_new_keys: bool = False) -> None:
         """Restart the platform with the old cluster's domain and, unless `with_new_keys`, its keys and certificate."""
         steps = load_manifest(MANIFEST_PATH).steps if with_new_keys else ()
-        replaced_keys = {BOOTSTRAP_PREFIX + step.id for step in steps if isinstance(step, SecretStep)}
-        replaced_keys |= {keyspace.CLUSTER_CA_KEY} if with_new_keys else set()
+        replaced_keys = {tables.BOOTSTRAP_OUTPUTS.key(step.id) for step in steps if isinstance(step, SecretStep)}
+        replaced_keys |= {tables.CLUSTER_CA.key()} if with_new_keys else set()
         bootstrapper = await Bootstrapper.open(self._clients)
         controller = await bootstrapper.app("controller")
         await bootstrapper.stop_all(controller.id)  # a controller accepts only the keys it started with
         await NodeRecords(self._store).new_generation()
         await self._routes.remove_owned(controller.id)  # its route holds the current certificate
         await update_settings(self._store, lambda current: saved_settings(records, current))
-        for record in records:
-            if record.key.startswith(BOOTSTRAP_PREFIX) and not record.key.startswith(
-                (IMAGE_PREFIX, IN_PROGRESS_KEY, *replaced_keys)
-            ):
-                await self._store.put(record.key, record.value)
+        for step_id, output in tables.BOOTSTRAP_OUTPUTS.decode_all(records).readable.items():
+            if not tables.BOOTSTRAP_OUTPUTS.key(step_id).startswith((IMAGE_PREFIX, *replaced_keys)):
+                await tables.BOOTSTRAP_OUTPUTS.put(self._store, step_id, output)
         # This cluster may have the same keys as the backup. Delete them so that bootstrap generates new ones.
         for key in replaced_keys:
             await self._store.delete(key)
@@ -144,22 +148,20 @@ class ClusterRestore:
         )
         # A controller must be running first. A repeated restore waits for it to finish this deletion.
         await release_names(self._records)
-        await self._store.delete(f"{BOOTSTRAP_PREFIX}app-{DASHBOARD}")  # the ID of a deleted app cannot be used again
+        await tables.BOOTSTRAP_OUTPUTS.delete(self._store, f"app-{DASHBOARD}")  # a deleted app's ID cannot be reused
 
     async def write_records(self, records: Sequence[BackupRecord]) -> None:
         """Write the apps' records. Artifacts of the old platform's images get the layers of the local images."""
         image_keys = platform_image_keys(records)
         # The controller deletes a sleep state that precedes its app's policy, and the app would then start.
-        for record in sorted(records, key=lambda record: record.key.startswith(keyspace.SLEEP_STATES_PREFIX)):
+        for record in sorted(records, key=lambda record: record.key.startswith(SLEEP_STATES.prefix)):
             if record.key in image_keys:
                 await self._store.put(record.key, await with_local_image(self._clients.host, record.value))
-            elif record.key != SETTINGS_KEY and not record.key.startswith(
-                (BOOTSTRAP_PREFIX, ROTATION_UNFINISHED_KEY, INVENTORY_PREFIX, keyspace.VOLUMES_PREFIX, *_JOB_PREFIXES)
-            ):
+            elif _is_copied_before_data(record):
                 await self._store.put(record.key, record.value)
         # Mark each volume as missing, so that its app waits if the backup lacks the data.
         for volume in volumes_by_entry(records).values():
-            await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(as_missing_volume(volume)))
+            await VOLUMES.put(self._store, f"{volume.app_id}.{volume.name}", as_missing_volume(volume))
 
     async def upload_data(
         self, records: Sequence[BackupRecord], entries: ArchiveEntries, resources: ClusterResourceRestore
@@ -174,7 +176,7 @@ class ClusterRestore:
             if kind == "volumes":
                 host_id = placement.setdefault(volumes[name].host_id, host_ids[len(placement) % len(host_ids)])
                 volume = await upload_volume(self._clients, volumes[name], host_id, chunks)
-                await self._store.put(keyspace.volume(volume.app_id, volume.name), encode(volume))
+                await VOLUMES.put(self._store, f"{volume.app_id}.{volume.name}", volume)
                 print_line(f"Restored volume {volume.name} of app {volume.app_name} to node {host_id}")
             elif kind == "databases":
                 await resources.load(name, chunks)
@@ -184,13 +186,13 @@ class ClusterRestore:
     async def start_apps(self, records: Sequence[BackupRecord], stopped_ids: Collection[str]) -> None:
         """Write the formations, deployments and schedules of all apps but `stopped_ids`. The controller starts them."""
         for app_id in stopped_ids:
-            await self._store.delete(keyspace.deployment_lock(app_id))
+            await self._store.delete(tables.DEPLOYMENT_LOCKS.key(app_id))
         for record in records:
-            if record.key.startswith(_JOB_PREFIXES) and not any(
+            if tables.CATALOG.table_of(record.key) in _JOB_TABLES and not any(
                 id in record.key or id.encode() in record.value for id in stopped_ids
             ):
                 await self._store.put(record.key, record.value)
-        await self._store.delete(IN_PROGRESS_KEY)
+        await tables.CLUSTER_RESTORE.delete(self._store)
 
     async def install_dashboard(self) -> None:
         """Deploy the dashboard. This comes last, because an app in an older backup may have one of its names."""
@@ -212,11 +214,8 @@ async def upload_volume(
 
 
 def _stopped_apps_error(records: Sequence[BackupRecord], stop_reasons: dict[str, str]) -> Unavailable:
-    values = {record.key: record.value for record in records}
-    details = "".join(
-        f"\n  {msgspec.json.decode(values[keyspace.app(id)], type=App).name}: {reason}"
-        for id, reason in stop_reasons.items()
-    )
+    names = {id: app.name for id, app in tables.APPS.decode_all(records).readable.items()}
+    details = "".join(f"\n  {names.get(id, id)}: {reason}" for id, reason in stop_reasons.items())
     return Unavailable(
         f"the cluster was restored, but these apps were not started and have no schedules:{details}",
         hint="run `hostd restore --app NAME --overwrite FILE` with a backup that has the database. To start with an "
@@ -239,7 +238,7 @@ async def restore(
         with archive.read_entries(path, identity) as entries:
             records = read_records(entries)
             if with_new_keys:
-                records = [record for record in records if record.key != keyspace.CLUSTER_CA_KEY]
+                records = [record for record in records if record.key != tables.CLUSTER_CA.key()]
             await cluster_restore.remove_apps(index.id, records, may_remove_apps=may_remove_apps)
             await cluster_restore.restart_platform(records, with_new_keys=with_new_keys)
             await cluster_restore.write_records(records)
@@ -253,7 +252,7 @@ async def restore(
         await cluster_restore.install_dashboard()
     if stop_reasons:
         raise _stopped_apps_error(records, stop_reasons)
-    app_count = sum(record.key.startswith(keyspace.APPS_PREFIX) for record in records)
+    app_count = sum(record.key.startswith(tables.APPS.prefix) for record in records)
     print_line(f"Restored {app_count} apps. They are starting; check with `flynn apps`.")
 
 

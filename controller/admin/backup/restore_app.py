@@ -18,12 +18,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin import rootcommand
 from controller.admin.backup import archive
 from controller.admin.backup.records import (
@@ -36,87 +37,122 @@ from controller.admin.backup.records import (
     with_local_image,
 )
 from controller.admin.backup.restore_resources import AppResourceRestore, saved_inventory
-from controller.admin.backup.save import BackupRecord, volumes_by_entry
+from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
-from controller.model.apps import PortReservation, RestoreJournal
-from controller.scheduler import ports
+from controller.model.apps import RestoreJournal
 from controller.scheduler.volumes import new_volume_id
-from controller.state import keyspace, ownership
+from controller.state import ownership
 from controller.state.missing_blobs import find_missing, needed_blobs
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore, encode, event_put
+from controller.state.store import ControllerStore, event_put
 from controller.types import (
-    PUSH_KEY_PREFIX,
-    REPOSITORY_KEY_PREFIX,
-    App,
-    Artifact,
-    AutoscaleRule,
-    Deployment,
     Formation,
-    Release,
-    Schedule,
 )
-from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
+from discovery.client import compare_exists, compare_missing, compare_revision
+from discovery.errors import TransactionFailed
+from discovery.kit.table import INCLUDE, Owner, Table, Transaction, transact
 from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
+from hostd.tables import VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
 from router import client as router
+from router.tables import CERTIFICATES, POLICIES, ROUTES, SLEEP_STATES
 from router.types import CertificateRecord, EdgeSettings, Route
 
 T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5
 _RETRY_HINT = "run the same command again"
+_RESTORED_BY_OWN_STEP = (
+    *(tables.APPS, tables.RELEASES, tables.RELEASE_NUMBERS, tables.RELEASE_OUTCOMES, tables.REPOSITORIES),
+    *(tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES, POLICIES, VOLUMES),
+)
+_WORK_IN_PROGRESS = (tables.DEPLOYMENT_LOCKS, tables.ROUTE_MOVES, tables.PARKED, tables.WEBHOOK_QUEUES, SLEEP_STATES)
 
 
 class SavedApp:
-    """One app's data in a backup. Raises `NotFound` if the backup has no app with that name."""
+    """One app's data in a backup.
+
+    Raises `NotFound` if the backup has no app with that name, or `Invalid` if one of the app's records is unreadable.
+    """
 
     def __init__(self, name: str, records: Sequence[BackupRecord], index: archive.BackupIndex) -> None:
         self.values = {record.key: record.value for record in records}
-        apps = {app.name: app for app in self._decode_prefix(keyspace.APPS_PREFIX, App)}
+        self._records = records
+        apps = {app.name: app for app in self._readable(tables.APPS)}
         if name not in apps:
             raise NotFound(
                 f"the backup has no app {name[:60]!r}", hint=f"it contains: {', '.join(sorted(apps)) or 'none'}"
             )
         self.app = app = apps[name]
+        self._owned_records = [record for record in records if self._is_owned(record.key)]
         self.backup_id = index.id
         self.entries = index.entry_names
         self.inventory = saved_inventory(records)
-        self.releases = self._decode_prefix(keyspace.releases(app.id), Release)
+        self.releases = self._owned(tables.RELEASES)
         self.release = next((release for release in self.releases if release.id == app.release_id), None)
         self.processes = list(self.release.processes.values()) if self.release else []
-        self.schedules = self._decode_prefix(keyspace.schedules(app.id), Schedule)
-        self.autoscale_rules = self._decode_prefix(keyspace.autoscale_rules(app.id), AutoscaleRule)
+        self.schedules = self._owned(tables.SCHEDULES)
+        self.autoscale_rules = self._owned(tables.AUTOSCALE_RULES)
         self.volumes = {entry: volume for entry, volume in volumes_by_entry(records).items() if volume.app_id == app.id}
-        self.artifact_keys = sorted({keyspace.artifact(id) for release in self.releases for id in release.artifact_ids})
+        self.artifact_keys = sorted(
+            {tables.ARTIFACTS.key(id) for release in self.releases for id in release.artifact_ids}
+        )
         self.domain = saved_settings(records, EdgeSettings()).domain
         self.image_keys = platform_image_keys(records)
+        artifacts = [record for record in records if record.key in self.artifact_keys]
+        for error in filter(None, map(tables.CATALOG.error_of, [*self._owned_records, *artifacts])):
+            raise Invalid(f"in this backup, {error.message}", hint="use another backup")
 
-    def _decode_prefix(self, prefix: str, into: type[T]) -> list[T]:
-        return [msgspec.json.decode(value, type=into) for key, value in self.values.items() if key.startswith(prefix)]
+    def _is_owned(self, key: str) -> bool:
+        table = tables.CATALOG.table_of(key)
+        if table is None or table.owner is not Owner.APP:
+            return False
+        return table.owner_id(key.removeprefix(table.prefix)) == self.app.id
+
+    def _readable(self, table: Table[T]) -> list[T]:
+        return list(table.decode_all(self._records).readable.values())
+
+    def _owned(self, table: Table[T]) -> list[T]:
+        return list(table.decode_all(self._owned_records).readable.values())
+
+    def put(self, table: Table[T], name: str, record: T) -> Put:
+        """Build the write of a record, with the unknown fields that it has in the backup."""
+        return Put(table.key(name), table.encode(record, replacing=self.values.get(table.key(name))))
+
+    def other_settings(self) -> list[BackupRecord]:
+        """Return the app's records that need no step of their own, such as its webhook and its log drains."""
+        plain_tables = {table for table in tables.CATALOG if table.backup is INCLUDE and not table.is_derived}
+        plain_tables -= {*_RESTORED_BY_OWN_STEP, *_WORK_IN_PROGRESS}
+        return [record for record in self._owned_records if tables.CATALOG.table_of(record.key) in plain_tables]
+
+    def unreadable_route_keys(self) -> list[str]:
+        """Return the keys of the backup's unreadable routes. Any of them may belong to this app."""
+        return [ROUTES.key(name) for name in ROUTES.decode_all(self._records).unreadable]
 
     def history(self) -> dict[str, bytes]:
         """Return the keys and values of the releases and their outcomes."""
-        prefixes = (keyspace.releases(self.app.id), keyspace.outcomes(self.app.id))
+        prefixes = (tables.RELEASES.key(f"{self.app.id}/"), tables.RELEASE_OUTCOMES.key(f"{self.app.id}/"))
         return {key: value for key, value in self.values.items() if key.startswith(prefixes)}
 
     def digests(self) -> set[str]:
         """Return the digests of the repository's blobs and of the layers of all releases."""
-        artifacts = (msgspec.json.decode(self.values[key], type=Artifact) for key in self.artifact_keys)
+        artifacts = (
+            item for item in self._readable(tables.ARTIFACTS) if tables.ARTIFACTS.key(item.id) in self.artifact_keys
+        )
         layers = {layer.digest for artifact in artifacts for layer in artifact.layers}
         return layers.union(*needed_blobs(self.app, self.values).values())
 
     def formation(self) -> Formation:
         """Return the current release's formation, as it was before any deployment that was in progress."""
         app = self.app
-        formations = self._decode_prefix(keyspace.formations(app.id), Formation)
+        formations = self._owned(tables.FORMATIONS)
         counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
-        for deployment in self._decode_prefix(keyspace.DEPLOYMENTS_PREFIX, Deployment):
+        for deployment in self._readable(tables.DEPLOYMENTS):
             if deployment.app_id == app.id and not deployment.finished_at:
                 counts = deployment.old_processes
         return Formation(app_id=app.id, release_id=app.release_id, processes=counts, updated_at=clock.now_s())
@@ -124,7 +160,7 @@ class SavedApp:
     def routes(self, domain: str) -> list[Route]:
         """Return the routes, with the default domain moved under `domain`, the domain of the target cluster."""
         old_domain, new_domain = (f"{self.app.name}.{suffix}" for suffix in (self.domain, domain))
-        routes = [route for route in self._decode_prefix(router.ROUTES_PREFIX, Route) if route.owner == self.app.id]
+        routes = [route for route in self._readable(ROUTES) if route.owner == self.app.id]
         moved_routes = (
             replace(route, domain=new_domain, certificate="", private_key="")
             if route.domain == old_domain != new_domain
@@ -138,7 +174,7 @@ class SavedApp:
         covering_names = {covering_name for name in names for covering_name in router.covering_names(name)}
         return [
             record
-            for record in self._decode_prefix(router.CERTIFICATES_PREFIX, CertificateRecord)
+            for record in self._readable(CERTIFICATES)
             if (record.owner == self.app.id and record.name in covering_names)
             or (record.source == "acme" and record.name in names)
         ]
@@ -157,7 +193,7 @@ class AppRestore:
         self._edge = edge
         self._routes = saved_app.routes(edge.domain)
         self._may_overwrite = may_overwrite
-        self._journal_key = keyspace.restore_journal(saved_app.app.id)
+        self._journal_key = tables.RESTORE_JOURNALS.key(saved_app.app.id)
         self._journal = RestoreJournal(backup_id=saved_app.backup_id)
         self._resources = AppResourceRestore(
             clients, saved_app.app, saved_app.inventory, saved_app.backup_id, saved_app.entries
@@ -207,19 +243,19 @@ class AppRestore:
 
     async def _adopt_journal(self) -> bool:
         """Read an earlier run's journal. Return whether it committed this backup and the app is unchanged since."""
-        stored = await self._records.get(self._journal_key, RestoreJournal)
+        stored = await self._store.get(self._journal_key)
         if stored is None:
             return False
-        journal, self._revision = stored
+        journal, self._revision = tables.RESTORE_JOURNALS.decode(self._app.id, stored.value), stored.mod_revision
         self._journal = replace(self._journal, staged_volumes=journal.staged_volumes)
-        app = await self._store.get(keyspace.app(self._app.id))
+        app = await self._store.get(tables.APPS.key(self._app.id))
         is_unchanged = app is not None and app.mod_revision == self._revision
         return journal.is_committed and journal.backup_id == self._saved_app.backup_id and is_unchanged
 
     async def _write_journal(self, staged_volumes: dict[str, str]) -> None:
         journal = replace(self._journal, staged_volumes=staged_volumes)
         guard = compare_revision(self._journal_key, self._revision)
-        result = await self._store.txn([guard], [Put(self._journal_key, encode(journal))])
+        result = await self._store.txn([guard], [Put(self._journal_key, tables.RESTORE_JOURNALS.encode(journal))])
         if not result.succeeded:
             raise Conflict(f"another restore of {self._app.name} interfered", hint=f"if none is running, {_RETRY_HINT}")
         self._journal, self._revision = journal, result.revision
@@ -242,9 +278,12 @@ class AppRestore:
     async def _check_restorable(self, available_digests: Collection[str]) -> list[Compare]:
         """Raise `Conflict` if the app cannot be restored now, or return the guards for the commit transaction."""
         app = self._app
-        current_app, revision = await self._records.get(keyspace.app(app.id), App) or (None, 0)
-        names = {other.id: other.name for other in await self._records.apps()}
-        if await self._store.get(keyspace.trashed_app(app.id)):
+        stored = await self._store.get(tables.APPS.key(app.id))
+        current_app, revision = (tables.APPS.decode(app.id, stored.value), stored.mod_revision) if stored else (None, 0)
+        # An app whose record is unreadable still has its name.
+        names = {id: name for name, id in (await tables.APP_NAMES.list(self._store)).readable.items()}
+        names |= {other.id: other.name for other in await self._records.apps()}
+        if await self._store.get(tables.TRASH.key(app.id)):
             raise Conflict(
                 f"app {app.name} was deleted, but still has its data",
                 hint=f"run `flynn trash restore {app.id[:8]}`, or `flynn trash purge {app.id[:8]}` to use the backup",
@@ -262,14 +301,14 @@ class AppRestore:
         await self._check_routes(names)
         await self._check_fixed_ports(names)
         if current_app is None:
-            keys = keyspace.app, keyspace.app_name, keyspace.trashed_app
+            keys = tables.APPS.key, tables.APP_NAMES.key, tables.TRASH.key
             return [compare_missing(key(text)) for key in keys for text in (app.id, app.name)]
         if not self._may_overwrite:
             raise Conflict(
                 f"app {app.name} exists",
                 hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
             )
-        locks = {"deployment": keyspace.deployment_lock(app.id), "push": PUSH_KEY_PREFIX + app.id}
+        locks = {"deployment": tables.DEPLOYMENT_LOCKS.key(app.id), "push": tables.PUSH_LOCKS.key(app.id)}
         for activity, key in locks.items():
             if await self._store.get(key):
                 raise Conflict(f"a {activity} to {app.name} is in progress", hint="try again when it has finished")
@@ -277,7 +316,7 @@ class AppRestore:
             raise Conflict(f"a volume of {app.name} is being moved", hint="try again when the move has finished")
         if self._lacks_blobs("slug", available_digests) and current_app.release_id != app.release_id:
             raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
-        return [compare_revision(keyspace.app(app.id), revision), *map(compare_missing, locks.values())]
+        return [compare_revision(tables.APPS.key(app.id), revision), *map(compare_missing, locks.values())]
 
     async def _check_routes(self, names: dict[str, str]) -> None:
         existing_routes = await self._router.list()
@@ -301,9 +340,9 @@ class AppRestore:
 
     async def _check_fixed_ports(self, names: dict[str, str]) -> None:
         for port in (port for process in self._saved_app.processes for port in process.ports):
-            reservation = await self._records.get(f"{ports.RESERVATIONS_PREFIX}{port.number}", PortReservation)
-            if reservation and reservation[0].app_id != self._app.id:
-                owner_name = names.get(reservation[0].app_id)
+            reservation = await tables.PORT_RESERVATIONS.get(self._store, str(port.number))
+            if reservation and reservation.app_id != self._app.id:
+                owner_name = names.get(reservation.app_id)
                 raise Conflict(
                     f"{self._app.name} needs port {port.number}, which is now reserved for "
                     + (f"app {owner_name}" if owner_name else "a deleted app"),
@@ -320,7 +359,7 @@ class AppRestore:
 
     async def _wait_for_deletion(self) -> None:
         """Wait until the controller has cleaned up the deleted app. Otherwise it would also remove the restored one."""
-        key, deadline_s = keyspace.tombstone(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
+        key, deadline_s = tables.TOMBSTONES.key(self._app.id), clock.monotonic_s() + DELETION_TIMEOUT_S
         if await self._store.get(key):
             print_line(f"Waiting until the deletion of {self._app.name} has finished")
         while await self._store.get(key):
@@ -408,50 +447,58 @@ class AppRestore:
     # Commit
 
     async def _commit(self, volumes: Collection[VolumeRecord], available_digests: Collection[str]) -> None:
-        app, saved_app = self._app, self._saved_app
-        required_keys = [keyspace.release(app.id, app.release_id)] if saved_app.release else []
-        required_keys += [keyspace.artifact(id) for id in (saved_app.release.artifact_ids if saved_app.release else ())]
-        for _ in range(CAS_ATTEMPTS_MAX):
-            guards = await self._check_restorable(available_digests)  # check again, because staging can take hours
-            await self._write_journal(self._journal.staged_volumes)
-            guards += [compare_revision(self._journal_key, self._revision), compare_missing(keyspace.tombstone(app.id))]
-            guards += map(compare_exists, required_keys)
-            counter = await self._store.get(keyspace.release_number(app.id))
-            guards.append(compare_revision(keyspace.release_number(app.id), counter.mod_revision if counter else 0))
-            number = max([int(counter.value) if counter else 0, *(release.number for release in saved_app.releases)])
-            if current := await self._records.get(keyspace.app(app.id), App):  # A restore does not undo a revocation.
-                app = replace(app, team_id=current[0].team_id, allowed_clients=current[0].allowed_clients)
-            writes: list[WriteOperation] = [
-                Put(keyspace.app(app.id), encode(replace(app, updated_at=clock.now_s()))),
-                Put(keyspace.app_name(app.name), app.id.encode()),
-                Put(keyspace.release_number(app.id), str(number).encode()),
-                Delete(keyspace.formations(app.id), is_prefix=True),
-                Delete(keyspace.schedules(app.id), is_prefix=True),
-                Delete(keyspace.autoscale_rules(app.id), is_prefix=True),
-                Put(self._journal_key, encode(RestoreJournal(backup_id=saved_app.backup_id, is_committed=True))),
-                event_put("app", app.id, app.id, app),
-            ]
-            repository = REPOSITORY_KEY_PREFIX + app.id
-            is_repository_complete = repository in saved_app.values and not self._lacks_blobs(
-                "git repository", available_digests
-            )
-            if is_repository_complete or (repository in saved_app.values and not await self._store.get(repository)):
-                writes.append(Put(repository, saved_app.values[repository]))
-            for before, after in await self._volume_changes(volumes):
-                key = keyspace.volume(app.id, after.name)
-                guards.append(compare_value(key, encode(before)) if before else compare_missing(key))
-                writes.append(Put(key, encode(after)))
-            if (result := await self._store.txn(guards, writes)).succeeded:
-                self._revision = result.revision
-                print_line(f"The data of {app.name} is in place")
-                return
-        raise Conflict(f"{app.name} kept changing during the restore, and was not replaced", hint=_RETRY_HINT)
+        try:
+            transaction = await transact(self._store, partial(self._replace_records, volumes, available_digests))
+        except TransactionFailed:
+            message = f"{self._app.name} kept changing during the restore, and was not replaced"
+            raise Conflict(message, hint=_RETRY_HINT) from None
+        self._revision = transaction.revision
+        print_line(f"The data of {self._app.name} is in place")
 
-    async def _volume_changes(
-        self, staged_volumes: Iterable[VolumeRecord]
-    ) -> list[tuple[VolumeRecord | None, VolumeRecord]]:
-        """Return (current, new) pairs of volume records. A volume of which the backup has no copy is left unchanged."""
-        current_volumes = {volume.name: volume for volume in (await self._records.volumes(self._app.id)).values()}
+    async def _replace_records(
+        self, volumes: Collection[VolumeRecord], available_digests: Collection[str], transaction: Transaction
+    ) -> Transaction:
+        app, saved_app = self._app, self._saved_app
+        transaction.require(*await self._check_restorable(available_digests))  # again, because staging can take hours
+        await self._write_journal(self._journal.staged_volumes)
+        transaction.require(
+            compare_revision(self._journal_key, self._revision), compare_missing(tables.TOMBSTONES.key(app.id))
+        )
+        if saved_app.release:
+            artifact_keys = map(tables.ARTIFACTS.key, saved_app.release.artifact_ids)
+            transaction.require(
+                *map(compare_exists, [tables.RELEASES.key(f"{app.id}/{app.release_id}"), *artifact_keys])
+            )
+        last_number = await transaction.get(tables.RELEASE_NUMBERS, app.id) or 0
+        number = max([last_number, *(release.number for release in saved_app.releases)])
+        if current := await transaction.get(tables.APPS, app.id):  # A restore does not undo a revocation.
+            app = replace(app, team_id=current.team_id, allowed_clients=current.allowed_clients)
+        journal = RestoreJournal(backup_id=saved_app.backup_id, is_committed=True)
+        transaction.add(
+            saved_app.put(tables.APPS, app.id, replace(app, updated_at=clock.now_s())),
+            saved_app.put(tables.APP_NAMES, app.name, app.id),
+            saved_app.put(tables.RELEASE_NUMBERS, app.id, number),
+            saved_app.put(tables.RESTORE_JOURNALS, app.id, journal),
+            event_put("app", app.id, app.id, app),
+        )
+        for table in (tables.FORMATIONS, tables.SCHEDULES, tables.AUTOSCALE_RULES):
+            transaction.add(Delete(table.key(f"{app.id}/"), is_prefix=True))
+        repository = tables.REPOSITORIES.key(app.id)
+        is_complete = not self._lacks_blobs("git repository", available_digests)
+        if repository in saved_app.values and (is_complete or not await self._store.get(repository)):
+            transaction.add(Put(repository, saved_app.values[repository]))
+        for volume in await self._new_volumes(transaction, volumes):
+            transaction.add(saved_app.put(VOLUMES, f"{app.id}.{volume.name}", volume))
+        return transaction
+
+    async def _new_volumes(
+        self, transaction: Transaction, staged_volumes: Iterable[VolumeRecord]
+    ) -> list[VolumeRecord]:
+        """Return the volume records to write. A volume of which the backup has no copy is left unchanged."""
+        current_volumes = {}
+        for volume in self._saved_app.volumes.values():
+            if current := await transaction.get(VOLUMES, f"{self._app.id}.{volume.name}"):
+                current_volumes[volume.name] = current
         registered_host_ids = {instance.id for instance in await self._clients.services.instances(HOST_SERVICE)}
         new_volumes = {
             volume.name: as_missing_volume(volume)
@@ -469,36 +516,38 @@ class AppRestore:
             if old_volume and old_volume.host_id in registered_host_ids and old_volume.state != "missing":
                 obsolete_copies |= old_volume.obsolete_copies | {old_volume.name_on_host: old_volume.host_id}
             new_volumes[volume.name] = replace(volume, obsolete_copies=obsolete_copies)
-        return [(current_volumes.get(name), volume) for name, volume in new_volumes.items()]
+        return list(new_volumes.values())
 
     # Finish
 
     async def _finish(self, variables: dict[str, str]) -> None:
         app, saved_app, now_s = self._app, self._saved_app, clock.now_s()
-        guards = [compare_revision(key, self._revision) for key in (self._journal_key, keyspace.app(app.id))]
-        guards.append(compare_missing(keyspace.deployment_lock(app.id)))
-        policy_key = router.POLICIES_PREFIX + app.id
+        guards = [compare_revision(key, self._revision) for key in (self._journal_key, tables.APPS.key(app.id))]
+        guards.append(compare_missing(tables.DEPLOYMENT_LOCKS.key(app.id)))
+        policy_key = POLICIES.key(app.id)
         policy = saved_app.values.get(policy_key)
         await self._store.txn(guards, [Put(policy_key, policy) if policy else Delete(policy_key)])
         await self._set_certificates()  # ACME orders a certificate for a route that has none.
         await self._set_routes()
         history = saved_app.history()
-        for prefix in (keyspace.releases(app.id), keyspace.outcomes(app.id)):
+        for prefix in (tables.RELEASES.key(f"{app.id}/"), tables.RELEASE_OUTCOMES.key(f"{app.id}/")):
             for item in (await self._store.range(prefix)).items:
                 if item.key not in history:
                     await self._store.txn(guards, [Delete(item.key)])
         await self._resources.attach(variables)
         may_start = all((await self._resources.resources_without_dumps()).values()) and not self._outdated_variables()
-        writes: list[WriteOperation] = [Delete(self._journal_key), Delete(keyspace.sleep_state(app.id))]
+        writes: list[WriteOperation] = [Delete(self._journal_key), Delete(SLEEP_STATES.key(app.id))]
         if app.release_id and may_start:
-            writes.append(Put(keyspace.formation(app.id, app.release_id), encode(saved_app.formation())))
-        writes += [Put(keyspace.autoscale_rule(app.id, rule.type), encode(rule)) for rule in saved_app.autoscale_rules]
-        for key in (keyspace.webhook(app.id), keyspace.log_drains(app.id)):
-            if key in saved_app.values and not await self._store.get(key):  # Keep a newer secret.
-                writes.append(Put(key, saved_app.values[key]))
+            writes.append(saved_app.put(tables.FORMATIONS, f"{app.id}/{app.release_id}", saved_app.formation()))
+        writes += [
+            saved_app.put(tables.AUTOSCALE_RULES, f"{app.id}/{rule.type}", rule) for rule in saved_app.autoscale_rules
+        ]
+        for record in saved_app.other_settings():
+            if not await self._store.get(record.key):  # Keep a newer secret.
+                writes.append(Put(record.key, record.value))
         for schedule in saved_app.schedules if may_start else ():
             restored_schedule = replace(schedule, due_at=next_due_at(schedule, now_s), wait_reason="", runs=())
-            writes.append(Put(keyspace.schedule(app.id, schedule.name), encode(restored_schedule)))
+            writes.append(saved_app.put(tables.SCHEDULES, f"{app.id}/{schedule.name}", restored_schedule))
         if not (await self._store.txn(guards, writes)).succeeded:
             raise Conflict(
                 f"{app.name} was modified before its restore finished", hint=f"{_RETRY_HINT} with --overwrite"
@@ -527,7 +576,8 @@ class AppRestore:
             if restored_route := desired_routes.pop(key := router.route_key(route), None):
                 item = await self._store.get(key)
                 if item and router.decode_route(item.value).owner == self._app.id:
-                    await self._store.replace(key, router.encode_route(restored_route), mod_revision=item.mod_revision)
+                    value = ROUTES.encode(restored_route, replacing=item.value)
+                    await self._store.replace(key, value, mod_revision=item.mod_revision)
             else:
                 await self._router.remove(route.id)
         for route in desired_routes.values():
@@ -551,6 +601,8 @@ class AppRestore:
         app, saved_app = self._app, self._saved_app
         conditions = find_missing(saved_app.values, available_digests)
         messages = [f"{condition.message}. {condition.hint}" for condition in conditions if condition.app == app.name]
+        for key in saved_app.unreadable_route_keys():
+            messages.append(f"the backup's record {key} is unreadable. If it was a route of this app, add it again")
         current_volumes = await self._records.volumes(app.id)
         for volume in (volume for entry, volume in saved_app.volumes.items() if entry not in saved_app.entries):
             record = current_volumes.get(f"{app.id}.{volume.name}")

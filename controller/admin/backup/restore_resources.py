@@ -11,17 +11,17 @@ import hashlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from secrets import token_hex
 
+from controller import tables
 from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
-from controller.admin.backup.inventory import restorable_inventory, switch_variables
+from controller.admin.backup.inventory import readable_inventory, restorable_inventory, switch_variables
 from controller.admin.backup.records import ArchiveEntries
-from controller.admin.backup.save import BackupRecord
+from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
 from controller.errors import AppNotFound
 from controller.model.resources import Inventory, NewResource, Resource
-from controller.resources.inventory import InventoryStore, decode_inventory
+from controller.resources.inventory import InventoryStore
 from controller.resources.records import attached_as, is_visible
 from controller.resources.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
 from controller.types import APPLIANCE_META_KEY, App
@@ -36,7 +36,7 @@ _NO_DUMP_REASON = "the backup has no complete dump of it"
 
 def saved_inventory(records: Sequence[BackupRecord]) -> Inventory:
     """Return the resource records of a backup. They are empty in a backup from a version without resources."""
-    return decode_inventory((record.key, record.value) for record in records)
+    return readable_inventory(records)
 
 
 async def check_no_databases(clients: RootClients) -> None:
@@ -64,7 +64,7 @@ async def remove_appliances(clients: RootClients) -> None:
         for app in apps:
             with contextlib.suppress(AppNotFound):
                 await records.delete_app(app)
-        while (await store.range(keyspace.TOMBSTONES_PREFIX)).items:
+        while (await store.range(tables.TOMBSTONES.prefix)).items:
             await asyncio.sleep(_POLL_INTERVAL_S)
         for app in apps:
             await store.txn([], [Delete(patroni_prefix(app.id), is_prefix=True)])

@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from controller import tables
 from controller.admin.bootstrap import dashboard, secrets
 from controller.admin.bootstrap.steps import (
     AddApp,
@@ -45,9 +46,9 @@ from controller.edge.dashboard import dashboard_app
 from controller.edge.sleep import DRAINING
 from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
 from controller.scheduler import translate
-from controller.state import keyspace, validation
+from controller.state import validation
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
 from discovery.types import Instance
 from discovery.wire import clock
@@ -57,10 +58,10 @@ from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
 from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
 from router.client import Routes, read_policy, update_policy
+from router.tables import SLEEP_STATES
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
-BOOTSTRAP_PREFIX = "/bootstrap/"
 HOST_TIMEOUT_S = 120.0
 """How long hostd and its store may take to start on a busy host."""
 CONTROLLER_TIMEOUT_S = 60.0
@@ -144,16 +145,16 @@ class Bootstrapper:
 
     async def stored_output(self, name: str) -> dict[str, str]:
         """Return the stored output of a step. Raises `StepFailed` if the step has never run."""
-        if (stored := await self._store.get(BOOTSTRAP_PREFIX + name)) is None:
+        if (stored := await tables.BOOTSTRAP_OUTPUTS.get(self._store, name)) is None:
             raise StepFailed("this cluster has not been bootstrapped", hint="run `hostd bootstrap`", step=name)
-        return msgspec.json.decode(stored.value, type=dict[str, str])
+        return stored
 
     async def get_or_create(self, name: str, create: Callable[[], dict[str, str]]) -> dict[str, str]:
         """Return the output stored under `name`. If there is none, call `create` and store its result."""
         with contextlib.suppress(StepFailed):
             return await self.stored_output(name)
         output = create()
-        await self._store.create(BOOTSTRAP_PREFIX + name, msgspec.json.encode(output))
+        await self._store.create(tables.BOOTSTRAP_OUTPUTS.key(name), tables.BOOTSTRAP_OUTPUTS.encode(output))
         return output
 
     # Desired state
@@ -375,9 +376,9 @@ class Bootstrapper:
         if app.release_id == release.id:
             return
         await self._deploy(app, await self._records.create_release(release), counts)
-        state_key, deadline_s = keyspace.sleep_state(app.id), clock.monotonic_s() + SLEEP_TIMEOUT_S
-        await self._store.put(state_key, encode(DRAINING))  # A router with a request deletes this again.
-        while clock.monotonic_s() < deadline_s and await self._store.get(state_key):
+        deadline_s = clock.monotonic_s() + SLEEP_TIMEOUT_S
+        await SLEEP_STATES.put(self._store, app.id, DRAINING)  # A router with a request deletes this again.
+        while clock.monotonic_s() < deadline_s and await SLEEP_STATES.get(self._store, app.id):
             jobs = await self._call_controller(lambda client: client.jobs(app.id))
             if not jobs:
                 return

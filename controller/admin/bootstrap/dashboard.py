@@ -6,7 +6,6 @@ A cluster that is older than the dashboard may have a user's app or route with i
 
 from __future__ import annotations
 
-import msgspec
 from msgspec.structs import replace
 
 from controller.edge.dashboard import DASHBOARD, dashboard_app
@@ -15,11 +14,10 @@ from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import App, NewRoute
 from discovery.wire import clock
-from hostd.types import PROBLEMS_PREFIX, Condition
+from hostd.problems import publish_problems
+from hostd.types import Condition
 from router.client import Routes, read_settings, update_settings
 from router.errors import RouteExists
-
-DASHBOARD_PROBLEM_KEY = PROBLEMS_PREFIX + DASHBOARD
 
 
 async def claim_names(store: ControllerStore, app: App, initial_domain: str) -> Condition | None:
@@ -62,7 +60,7 @@ async def set_route(store: ControllerStore, app: App, cluster_domain: str, separ
     for route in old_routes:
         if route.domain != name:
             await routes.remove(route.id)
-    await store.raw.delete(DASHBOARD_PROBLEM_KEY)
+    await publish_problems(store.raw, DASHBOARD, [])
 
 
 async def release_names(store: ControllerStore) -> None:
@@ -77,5 +75,5 @@ async def release_names(store: ControllerStore) -> None:
 async def publish_problem(store: ControllerStore, message: str, hint: str) -> Condition:
     """Have `hostd doctor` report a problem until `set_route` next succeeds."""
     problem = Condition(DASHBOARD, message, hint)
-    await store.raw.put(DASHBOARD_PROBLEM_KEY, msgspec.json.encode([problem]))
+    await publish_problems(store.raw, DASHBOARD, [problem])
     return problem

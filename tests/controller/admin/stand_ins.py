@@ -27,6 +27,7 @@ from hostd.client import NodeRecords
 from hostd.types import Node
 from tests.controller.admin.test_backup_resources import add_resource
 from tests.controller.fake_host import FakeHost
+from tests.support.records import bundle_chain
 
 EndpointRow = tuple[str, str, Any, Any]
 """The method, path, handler and body type of an endpoint."""
@@ -211,4 +212,4 @@ class StandInCluster:
         await self.store.put(f"/bootstrap/{service}-key", encode({"value": f"{service} key"}))
 
     async def add_repository(self, app_id: str, bundle: bytes) -> None:
-        await self.store.put(f"/buildpack/repositories/{app_id}", encode({"bundles": [{"digest": digest_of(bundle)}]}))
+        await self.store.put(f"/buildpack/repositories/{app_id}", encode(bundle_chain(digest_of(bundle))))

@@ -14,20 +14,22 @@ import msgspec
 import pytest
 import zstandard
 
+from controller import tables
 from controller.admin.backup import archive
 from controller.admin.backup.encryption import decrypting, encrypting
-from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
-from controller.admin.backup.save import BackupRecord, portable_records, volumes_by_entry
+from controller.admin.backup.restore import ClusterRestore
+from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
 from controller.state import keyspace
 from controller.state.store import ControllerStore, encode
-from controller.types import Artifact, NewApp
+from controller.types import App, Artifact, Deployment, NewApp
 from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
 from hostd.types import LayerRef, VolumeRecord
 from router.client import ROUTES_PREFIX
+from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery
@@ -37,6 +39,12 @@ APP_ID, PLATFORM_APP_ID, DELETED_APP_ID = ("1" * 32), ("2" * 32), ("3" * 32)
 
 def key_value(key: str, value: bytes = b"", *, lease: int = 0) -> KeyValue:
     return KeyValue(key=key, value=value, create_revision=1, mod_revision=1, version=1, lease=lease)
+
+
+def deployment_of(app_id: str) -> bytes:
+    return encode(
+        Deployment(id="d", app_id=app_id, old_release_id="", new_release_id="r", status="complete", timeout_s=1)
+    )
 
 
 def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
@@ -53,7 +61,7 @@ def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
         key_value("/discoverd/nodes/a", b"{}"),
         key_value(keyspace.app_name("controller"), PLATFORM_APP_ID.encode()),
         key_value(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
-        key_value(keyspace.deployment("c" * 32), PLATFORM_APP_ID.encode()),
+        key_value(keyspace.deployment("c" * 32), deployment_of(PLATFORM_APP_ID)),
         key_value(keyspace.deployment_events("c" * 32) + "1", b"{}"),
         key_value(keyspace.tombstone(DELETED_APP_ID), b"1"),
         key_value(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
@@ -163,7 +171,7 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     uploaded_volume = msgspec.structs.replace(saved_volume, id="2" * 16)
     host.volumes |= {original_volume.name_on_host, uploaded_volume.name_on_host}
     assert await store.swap_volumes((None, original_volume), (None, uploaded_volume))
-    await store.raw.put(IN_PROGRESS_KEY, b"backup")
+    await store.raw.put(tables.CLUSTER_RESTORE.key(), b"backup")
     records = [
         BackupRecord(keyspace.volume(app.id, volume.name), encode(volume)) for volume in (original_volume, saved_volume)
     ]
@@ -217,17 +225,22 @@ def test_bad_recipient_is_refused_before_anything_is_written(tmp_path: Path, rec
 
 def test_backup_omits_what_a_trashed_app_owns_but_not_what_refers_to_it() -> None:
     kept = [
-        key_value(keyspace.app(APP_ID), encode({"meta": {"parent": DELETED_APP_ID}})),
+        key_value(
+            keyspace.app(APP_ID),
+            encode(App(id=APP_ID, name="shop", meta={"parent": DELETED_APP_ID, "note": PLATFORM_APP_ID})),
+        ),
         key_value(keyspace.AUDIT_PREFIX + "1", PLATFORM_APP_ID.encode()),
-        key_value(ROUTES_PREFIX + "kept", encode({"owner": APP_ID})),
+        key_value(ROUTES_PREFIX + "kept", encode(Route(id="r", kind="http", service="s", owner=APP_ID))),
     ]
     omitted = [
-        key_value(keyspace.app(PLATFORM_APP_ID), encode({"meta": {"system": "true"}})),
+        key_value(
+            keyspace.app(PLATFORM_APP_ID), encode(App(id=PLATFORM_APP_ID, name="router", meta={"system": "true"}))
+        ),
         key_value(keyspace.trashed_app(DELETED_APP_ID)),
         key_value(keyspace.release(DELETED_APP_ID, "r")),
-        key_value(keyspace.deployment("d"), encode({"app_id": DELETED_APP_ID})),
+        key_value(keyspace.deployment("d"), deployment_of(DELETED_APP_ID)),
         key_value(keyspace.deployment_events("d") + "1"),
-        key_value(ROUTES_PREFIX + "omitted", encode({"owner": DELETED_APP_ID})),
+        key_value(ROUTES_PREFIX + "omitted", encode(Route(id="r", kind="http", service="s", owner=DELETED_APP_ID))),
         key_value(keyspace.restore_journal(APP_ID)),
         key_value("/bootstrap/bucket"),
     ]

@@ -8,12 +8,13 @@ from collections.abc import AsyncIterator
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin.backup import archive
 from controller.admin.backup.dumps import completion_entry
 from controller.admin.backup.inventory import inventory_values, restorable_inventory, switch_variables
-from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore
+from controller.admin.backup.restore import ClusterRestore
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
-from controller.admin.backup.save import BackupRecord, portable_records
+from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.admin.rotate import ROTATION_UNFINISHED_KEY
 from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
@@ -113,7 +114,7 @@ async def test_removed_database_is_deleted_only_with_remove_apps(clients: RootCl
     await InventoryStore(clients.store).update(add_removed)
     with pytest.raises(Conflict, match="can still be recovered, including old"):
         await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=False)
-    assert await clients.store.get(IN_PROGRESS_KEY) is None
+    assert await clients.store.get(tables.CLUSTER_RESTORE.key()) is None
     await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=True)
     assert await InventoryStore(clients.store).read() == Inventory()
 
@@ -133,7 +134,7 @@ async def test_app_without_its_database_gets_no_jobs(clients: RootClients) -> No
 async def test_trashed_app_is_protected_from_the_restore_of_another_backup(clients: RootClients) -> None:
     deleted = DeletedApp(app=App(id=APP_ID, name="shop"), deleted_at=1, deleted_by="", expires_in_s=1)
     await clients.store.put(keyspace.trashed_app(APP_ID), encode(deleted))
-    await clients.store.put(IN_PROGRESS_KEY, b"another backup")
+    await clients.store.put(tables.CLUSTER_RESTORE.key(), b"another backup")
     with pytest.raises(Conflict, match=r"including shop \(deleted\)"):
         await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=False)
 

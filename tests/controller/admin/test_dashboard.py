@@ -5,11 +5,12 @@ from __future__ import annotations
 import pytest
 
 from controller.admin import domain
-from controller.admin.bootstrap.dashboard import DASHBOARD_PROBLEM_KEY, claim_names, release_names
+from controller.admin.bootstrap.dashboard import claim_names, release_names
 from controller.edge.dashboard import dashboard_origins
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewRoute
 from discovery.wire.errors import Conflict, Invalid, NotFound
+from hostd.tables import PROBLEMS
 from router.client import Routes, read_settings
 from router.errors import RouteExists
 from tests.controller.client import FullControllerClient
@@ -81,10 +82,10 @@ async def test_older_app_keeps_the_name(store: ControllerStore, client: FullCont
 async def test_older_route_keeps_the_host_name(store: ControllerStore, client: FullControllerClient) -> None:
     await client.add_route("shop", NewRoute(domain=f"dashboard.{DOMAIN}"))
     assert "is already routed to app shop" in str(await claim_names(store, SYSTEM_APP, DOMAIN))
-    assert await store.raw.get(DASHBOARD_PROBLEM_KEY)
+    assert await store.raw.get(PROBLEMS.key("dashboard"))
     assert await dashboard_origins(store) == ()
     await domain.set_dashboard_domain(store.raw, SEPARATE_DOMAIN)
-    assert not await store.raw.get(DASHBOARD_PROBLEM_KEY)
+    assert not await store.raw.get(PROBLEMS.key("dashboard"))
     with pytest.raises(RouteExists):
         await domain.set_dashboard_domain(store.raw, "")
     assert await dashboard_origins(store) == (f"https://{SEPARATE_DOMAIN}",)
@@ -95,4 +96,4 @@ async def test_restore_frees_the_names_of_the_dashboard_and_reports_its_absence(
     assert [route.https_redirect for route in await Routes(store.raw).list(SYSTEM_APP.id)] == ["on"]
     await release_names(store)
     assert (await routed_names(store), [app.name for app in await store.apps()]) == ([], ["shop"])
-    assert await store.raw.get(DASHBOARD_PROBLEM_KEY)
+    assert await store.raw.get(PROBLEMS.key("dashboard"))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from controller.admin import domain, router_settings
 from controller.admin.backup.records import saved_settings
-from controller.admin.backup.save import BackupRecord, portable_records
+from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.state import validation
 from controller.state.store import ControllerStore, encode
 from controller.types import App, NewApp, NewRoute

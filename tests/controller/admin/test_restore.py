@@ -8,17 +8,17 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from controller import tables
 from controller.admin.backup import archive
 from controller.admin.backup.dumps import dump_entry
 from controller.admin.backup.inventory import inventory_values
 from controller.admin.backup.records import as_request_body
-from controller.admin.backup.restore import IN_PROGRESS_KEY, ClusterRestore, restore
-from controller.admin.backup.save import BackupRecord
+from controller.admin.backup.restore import ClusterRestore, restore
+from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOBSTORE_SERVICE
 from controller.model.resources import Inventory
 from controller.resources.inventory import InventoryStore
 from controller.state import keyspace
-from controller.state.missing_blobs import BLOBSTORE_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import App
 from discovery.client import Services, Store
@@ -39,7 +39,7 @@ async def run_dir(discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pyt
 
     monkeypatch.setattr(ClusterRestore, "restart_platform", skip_step)
     monkeypatch.setattr(ClusterRestore, "install_dashboard", skip_step)
-    await raw_store.put(BLOBSTORE_KEY, encode({"value": "key"}))
+    await raw_store.put(tables.BOOTSTRAP_OUTPUTS.key("blobstore-key"), encode({"value": "key"}))
     async with Services(discovery.address) as services:
         instance = Instance(service=BLOBSTORE_SERVICE, id="one", host="127.0.0.1", port=1)
         await services.register(instance, lease=await raw_store.lease_grant(3600))
@@ -83,7 +83,7 @@ async def test_app_whose_database_is_not_restored_is_reported_and_not_started(
     assert await stored_job_keys(raw_store) == job_keys(BLOG)
     assert {app.name for app in await ControllerStore(raw_store).apps()} == {"shop", "blog"}
     assert await InventoryStore(raw_store).read() == Inventory()
-    assert await raw_store.get(IN_PROGRESS_KEY) is None
+    assert await raw_store.get(tables.CLUSTER_RESTORE.key()) is None
 
 
 async def test_finished_restore_starts_every_app_and_is_not_repeated(
@@ -99,11 +99,11 @@ async def test_finished_restore_starts_every_app_and_is_not_repeated(
 
 
 async def test_restore_that_fails_to_upload_data_starts_no_app(run_dir: Path, raw_store: Store, tmp_path: Path) -> None:
-    await raw_store.delete(BLOBSTORE_KEY)
+    await raw_store.delete(tables.BOOTSTRAP_OUTPUTS.key("blobstore-key"))
     with pytest.raises(Unavailable, match="blob store"):
         await restore(run_dir, await write_backup(tmp_path / "backup", Inventory()), may_remove_apps=False)
     assert await stored_job_keys(raw_store) == set()
-    assert await raw_store.get(IN_PROGRESS_KEY) is not None
+    assert await raw_store.get(tables.CLUSTER_RESTORE.key()) is not None
 
 
 async def test_truncated_backup_changes_nothing(run_dir: Path, raw_store: Store, tmp_path: Path) -> None:

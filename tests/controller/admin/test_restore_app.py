@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin.backup.archive import ArchiveChunk, BackupIndex
 from controller.admin.backup.restore_app import AppRestore, SavedApp
-from controller.admin.backup.save import BackupRecord, portable_records
+from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
 from controller.model.apps import PortReservation, RestoreJournal
@@ -47,6 +48,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import bundle_chain, sample
 from tests.support.waiting import async_wait_until
 
 VOLUME_ENTRIES = ("volumes/shop/data", "volumes/shop/files")
@@ -266,14 +268,14 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
         router.POLICIES_PREFIX + id: {},
         router.route_key(ROUTE): ROUTE,
     }
-    kept = {keyspace.release_number(id): 9, keyspace.webhook(id): "newer", REPOSITORY_KEY_PREFIX + id: {"bundles": []}}
+    kept = {keyspace.release_number(id): 9, keyspace.webhook(id): "newer", REPOSITORY_KEY_PREFIX + id: bundle_chain()}
     await put_values(stand_ins, {**removed, **kept, keyspace.app(id): replace(SHOP, team_id="new", release_id="newer")})
     saved = {
         keyspace.app(id): replace(SHOP, team_id="old", allowed_clients=("revoked",)),
         keyspace.schedule(id, "a"): replace(schedule, wait_reason="x", runs=(ScheduleRun(due_at=1, state="running"),)),
-        keyspace.webhook(id): "older",
-        keyspace.log_drains(id): "drains",
-        REPOSITORY_KEY_PREFIX + id: {"bundles": [{"digest": digest_of(b"lost")}]},
+        keyspace.webhook(id): sample(tables.WEBHOOKS),
+        keyspace.log_drains(id): [],
+        REPOSITORY_KEY_PREFIX + id: bundle_chain(digest_of(b"lost")),
         DATA_KEY: DATA,
     }
     started_at = clock.now_s()
@@ -283,7 +285,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
     assert ("git repository" in repository, "volume reset data" in volume, host.stops) == (True, True, [id])
     assert replace(await ControllerStore(stand_ins.store).app("shop"), updated_at=0) == replace(SHOP, team_id="new")
     assert [key for key in (*removed, keyspace.restore_journal(id)) if await stand_ins.store.get(key)] == []
-    for key, value in {**kept, keyspace.log_drains(id): "drains"}.items():
+    for key, value in {**kept, keyspace.log_drains(id): []}.items():
         assert await stored_values(stand_ins, key) == [value]
     (restored,) = await stored_values(stand_ins, keyspace.schedules(id), Schedule)
     assert (restored.due_at > started_at, replace(restored, due_at=1)) == (True, schedule)

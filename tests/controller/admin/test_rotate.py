@@ -14,9 +14,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin import rootcommand, rotate
 from controller.admin.backup import restore
-from controller.admin.backup.save import BackupRecord
+from controller.admin.backup.selection import BackupRecord
 from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
 from controller.cli import config
@@ -152,7 +153,7 @@ async def test_rotation_replaces_every_key_in_three_deployments(
     await run_bootstrap(discovery, without_steps(manifest, "router", "dashboard"))
     secret_ids = [step.id for step in manifest.steps if isinstance(step, SecretStep)]
     old = {id: await host.output(id) for id in secret_ids}
-    await host.store.put(rotate.PREVIOUS_SECRETS_KEY, encode({"blobstore-key": ["interrupted"]}))
+    await host.store.put(tables.PREVIOUS_SECRETS.key(), encode({"blobstore-key": ["interrupted"]}))
     await rotate.rotate(discovery.directory)
 
     new = {id: await host.output(id) for id in secret_ids}
@@ -200,7 +201,12 @@ async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_
         ("configure", None),
     ]
     assert host.router_requests == [(await host.output("controller-key"))["value"], old_key] * 2
-    for key in (rotate.LOCK_KEY, rotate.PREVIOUS_SECRETS_KEY, rotate.ROTATION_UNFINISHED_KEY, keyspace.CLUSTER_CA_KEY):
+    for key in (
+        tables.ROTATION_LOCK.key(),
+        tables.PREVIOUS_SECRETS.key(),
+        rotate.ROTATION_UNFINISHED_KEY,
+        keyspace.CLUSTER_CA_KEY,
+    ):
         assert await host.store.get(key) is None
 
 
@@ -209,7 +215,7 @@ async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_
 async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: RotatingHost, message: str) -> None:
     async def interfere() -> None:
         if "lock" in message:
-            await host.store.put(rotate.LOCK_KEY, b"other")
+            await host.store.put(tables.ROTATION_LOCK.key(), b"other")
         elif "joined" in message:
             host.nodes = [replace(NODE, uuid="2")]
         else:
@@ -225,10 +231,10 @@ async def test_interrupted_rotation_is_reported_and_keeps_the_keys(host: Rotatin
 
 @pytest.mark.usefixtures("without_apps")
 async def test_rotation_does_not_begin_while_another_runs_or_a_node_is_down(host: RotatingHost) -> None:
-    await host.store.put(rotate.LOCK_KEY, b"other")
+    await host.store.put(tables.ROTATION_LOCK.key(), b"other")
     with pytest.raises(Conflict, match="another `hostd rotate` is running"):
         await rotate.rotate(host.run_dir)
-    await host.store.put(rotate.LOCK_KEY, b"interrupted", lease=await host.store.lease_grant(5))
+    await host.store.put(tables.ROTATION_LOCK.key(), b"interrupted", lease=await host.store.lease_grant(5))
     host.nodes.append(replace(NODE, id="two"))
     with pytest.raises(Unavailable, match="node two: "):
         await rotate.rotate(host.run_dir)
@@ -305,13 +311,13 @@ async def test_rotation_warns_about_certificates_that_it_cannot_replace(
 @pytest.mark.usefixtures("without_apps")
 async def test_old_keys_stay_recorded_if_the_rotation_is_interrupted_after_the_switch(host: RotatingHost) -> None:
     async def take_lock_after_switch() -> None:
-        await async_wait_until("the old keys are recorded", lambda: host.store.get(rotate.PREVIOUS_SECRETS_KEY), 30)
-        await host.store.put(rotate.LOCK_KEY, b"other")
+        await async_wait_until("the old keys are recorded", lambda: host.store.get(tables.PREVIOUS_SECRETS.key()), 30)
+        await host.store.put(tables.ROTATION_LOCK.key(), b"other")
 
     old_key = (await host.output("controller-key"))["value"]
     with pytest.raises(Conflict, match="lost its lock"):
         await asyncio.gather(rotate.rotate(host.run_dir), take_lock_after_switch())
-    stored = await host.store.get(rotate.PREVIOUS_SECRETS_KEY)
+    stored = await host.store.get(tables.PREVIOUS_SECRETS.key())
     assert stored
     assert msgspec.json.decode(stored.value)["controller-key"] == [old_key]
 

@@ -9,10 +9,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin.backup import archive, restore, save
 from controller.admin.backup.dumps import RootResourceClient, completion_entry, dump_entry
+from controller.admin.backup.records import read_records
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
+from controller.admin.backup.selection import portable_records
 from controller.errors import EngineFailed
 from controller.model.resources import CopySource, Inventory
 from controller.resources.inventory import InventoryStore
@@ -138,6 +141,33 @@ async def test_incomplete_backup_names_everything_that_it_lacks(shop: ShopCluste
     assert states == {"a": "missing", "b": "missing", "c": "missing", "data": "ready"}
 
 
+async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_restore(shop: ShopCluster) -> None:
+    store, unknown_key = shop.stand_ins.store, "/controller/of_a_newer_version/1"
+    restored_keys = [tables.APPS.key("other"), keyspace.volume("other", "data"), tables.ARTIFACTS.key("other")]
+    unreadable_keys = [*restored_keys, tables.RESOURCES.key("other")]
+    for key in (*unreadable_keys, unknown_key):
+        await store.put(key, b"{")
+    assert await shop.back_up() == 69
+    assert [text.split()[2] for text in archive.verify(shop.path).missing] == sorted(unreadable_keys)
+    with archive.read_entries(shop.path, None) as entries:
+        assert {record.key for record in read_records(entries) if record.value == b"{"} == {
+            *unreadable_keys,
+            unknown_key,
+        }
+    await shop.restore_on_empty_cluster()
+    assert {item.key for item in (await store.range("/")).items if item.value == b"{"} == {*restored_keys, unknown_key}
+    assert shop.stand_ins.databases == {"orders": b"rows"}
+    assert await shop.is_started()
+
+
+async def test_app_with_an_unreadable_record_in_the_backup_is_not_overwritten(shop: ShopCluster) -> None:
+    await shop.stand_ins.store.put(keyspace.schedule(SHOP.id, "nightly"), b"{")
+    await shop.back_up()
+    arguments = ["--run-dir", str(shop.stand_ins.run_dir), str(shop.path), "--app", "shop", "--overwrite"]
+    assert await asyncio.to_thread(restore.main, arguments) == 64
+    assert await shop.variables() == {"orders": "REDIS_URL"}
+
+
 async def test_database_that_fails_to_start_is_deleted_and_its_app_stays_stopped(shop: ShopCluster) -> None:
     await shop.back_up()
     shop.api.final_states["orders"] = "removed"
@@ -226,7 +256,7 @@ async def test_app_that_cannot_be_replaced_now_is_left_unchanged(
 
 async def test_app_is_not_started_after_a_failed_load(shop: ShopCluster) -> None:
     clients, entries = shop.stand_ins.clients, [completion_entry("orders")]
-    records = save.portable_records((await clients.store.range("/")).items)
+    records = portable_records((await clients.store.range("/")).items)
     cluster_restore = ClusterResourceRestore(clients, records, entries)
     with pytest.raises(Conflict, match="added during the restore"):
         await cluster_restore.create()

@@ -6,7 +6,7 @@ import asyncssh
 import pytest
 from msgspec.structs import replace
 
-from controller.admin.backup.save import portable_records
+from controller.admin.backup.selection import portable_records
 from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
 from controller.errors import AppNotFound, ArtifactNotFound, ReleaseOutdated, ResourceNotFound, TeamNotFound

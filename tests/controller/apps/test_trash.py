@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from controller.admin.backup.save import portable_records
+from controller.admin.backup.selection import portable_records
 from controller.apps import trash
 from controller.apps.cron import ScheduleStore
 from controller.apps.trash import AppTrash

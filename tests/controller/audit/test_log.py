@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from controller import tables
-from controller.admin.backup.save import portable_records
+from controller.admin.backup.selection import portable_records
 from controller.audit import recorder as recorder_module
 from controller.audit import storage
 from controller.audit.draft import AuditDraft

@@ -35,7 +35,6 @@ from controller.model.resources import (
 from controller.resources import background, inventory, planner, planning, records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.state import keyspace
-from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import NewApp
 from discovery.wire import clock
@@ -96,7 +95,7 @@ class ManagedServers:
 
     async def finish_pass(self) -> None:
         """Start a pass for each appliance, and let it end."""
-        await self.store.raw.put(BUCKET_KEY, encode({"access": encode(BUCKET).decode()}))
+        await self.store.raw.put(tables.BUCKET.key(), encode({"access": encode(BUCKET).decode()}))
         await asyncio.sleep(0.3)
 
 
@@ -111,7 +110,7 @@ async def servers(
         plan(current, observed)
 
     monkeypatch.setattr(planning, "plan", count_pass)
-    await store.raw.put(BUCKET_KEY, encode({"access": encode(BUCKET).decode()}))
+    await store.raw.put(tables.BUCKET.key(), encode({"access": encode(BUCKET).decode()}))
     async with servers.leader:
         await servers.start_leader()
         release = await new_release(servers.client, await servers.client.create_app(NewApp(name="platform")))

@@ -13,7 +13,6 @@ from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.model.apps import PortReservation
 from controller.model.resources import CopySource, Inventory
-from controller.state.bucket import BUCKET_KEY
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from controller.types import App, AppChange, Link, NetworkPeer, NewApp, NewDeployment, ProcessType, Scale
@@ -48,7 +47,7 @@ async def reserve(store: ControllerStore, app_id: str, first: int, last: int, ty
 
 async def add_two_teams(servers: ManagedServers) -> Inventory:
     """Add the apps `shop` and `cart` of one team and `x` of another. `shop` has the database `db`."""
-    await servers.store.raw.delete(BUCKET_KEY)
+    await servers.store.raw.delete(tables.BUCKET.key())
     for name, team in (("shop", "a"), ("cart", "a"), ("x", "b")):
         await servers.store.create_app(App(id=name, name=name, team_id=team))
     await reserve(servers.store, "x", 60000, 60000)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.errors import ResourceNotFound, ResourceNotReady
 from controller.model.resources import (
@@ -30,7 +31,6 @@ from controller.resources import records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.service import ResourceService
 from controller.state import keyspace
-from controller.state.bucket import BUCKET_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import App, NewApp
 from discovery.client import Store
@@ -158,7 +158,7 @@ async def test_backup_requests_are_pending_until_reported_and_restores_stay_with
 
     for is_draining, destination in ((True, "node one"), (False, f"S3 bucket {BUCKET.url}")):
         await shop.store.raw.put(
-            BUCKET_KEY, encode({"access": encode(replace(BUCKET, is_draining=is_draining)).decode()})
+            tables.BUCKET.key(), encode({"access": encode(replace(BUCKET, is_draining=is_draining)).decode()})
         )
         await shop.apply()
         await asyncio.sleep(1)

@@ -13,7 +13,6 @@ from controller.model.resources import RETENTION_S, Appliance, Inventory
 from controller.resources import records
 from controller.resources.inventory import InventoryStore
 from controller.resources.planner import EXPIRY_INTERVAL_S
-from controller.state.bucket import BUCKET_KEY
 from controller.types import App
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
@@ -47,7 +46,7 @@ async def test_new_leader_changes_nothing_for_an_unreadable_record_and_serves_ot
 ) -> None:
     store = servers.store.raw
     await cluster_version.advance(store, version)
-    await store.delete(BUCKET_KEY)
+    await store.delete(tables.BUCKET.key())
     shared, dedicated, other = await add_shared_server(servers), await servers.add("own"), await servers.add("other")
     await asyncio.sleep(5)
     inventory = await servers.inventory.read()

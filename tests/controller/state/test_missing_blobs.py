@@ -8,27 +8,23 @@ from pathlib import Path
 
 import pytest
 
+from controller import tables
 from controller.blobstore import daemon
 from controller.state import keyspace
-from controller.state.missing_blobs import (
-    BLOBSTORE_KEY,
-    PROBLEMS_KEY,
-    REPOSITORIES_PREFIX,
-    MissingBlobs,
-    find_missing,
-    read_records,
-)
+from controller.state.missing_blobs import MissingBlobs, find_missing, read_records
 from controller.state.store import ControllerStore, encode
 from controller.types import App, Artifact, Release
 from discovery.client import Services, Store
+from discovery.kit.supervisor import supervise
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import TlsFiles
+from hostd.tables import PROBLEMS
 from hostd.types import Condition, LayerRef
 from tests.controller.fake_host import LAYERS
-from tests.controller.scheduler.test_hosts import running_loop
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import bundle_chain
 
 
 async def test_current_slug_bundles_and_lfs_objects_are_reported(raw_store: Store) -> None:
@@ -37,7 +33,8 @@ async def test_current_slug_bundles_and_lfs_objects_are_reported(raw_store: Stor
         keyspace.app("1"): App(id="1", name="shop", release_id="r"),
         keyspace.release("1", "r"): Release(id="r", app_id="1", number=1, artifact_ids=("a",)),
         keyspace.artifact("a"): Artifact(id="a", kind="slug", layers=layers),
-        REPOSITORIES_PREFIX + "1": {"bundles": [{"digest": "bundle"}], "lfs_digests": list("edcba")},
+        tables.REPOSITORIES.prefix + "1": bundle_chain("bundle", lfs_digests="edcba"),
+        keyspace.app("0"): "unreadable",
     }.items():
         await raw_store.put(key, encode(value))
     records = await read_records(raw_store)
@@ -53,7 +50,7 @@ async def test_report_needs_a_blob_store_and_ends_with_the_need_or_the_checks(
     store: ControllerStore, discovery: MemoryDiscovery, tmp_path: Path
 ) -> None:
     async def need(*digests: str) -> None:
-        await store.raw.put(REPOSITORIES_PREFIX + "1", encode({"bundles": [], "lfs_digests": digests}))
+        await store.raw.put(tables.REPOSITORIES.prefix + "1", encode(bundle_chain(lfs_digests=digests)))
 
     tls_dir, stored = ensure_tls_dir(tmp_path / "tls"), hashlib.sha256(b"a").hexdigest()
     blob = tmp_path / "blobs" / "sha256" / stored[:2] / stored
@@ -61,27 +58,28 @@ async def test_report_needs_a_blob_store_and_ends_with_the_need_or_the_checks(
     blob.write_bytes(b"a")
     environment = {"BLOBSTORE_KEY": "key", "BLOBSTORE_DATA": str(tmp_path / "blobs"), "BLOBSTORE_RESERVE_MIB": "0"}
     await store.create_app(App(id="1", name="shop"))
-    await store.raw.put(BLOBSTORE_KEY, encode({"value": "key"}))
+    await store.raw.put(tables.BOOTSTRAP_OUTPUTS.key("blobstore-key"), encode({"value": "key"}))
     await need(*"abc", f"sha256:{stored}")
     async with Services(discovery.address) as services:
         checker = MissingBlobs(store.raw, services, TlsFiles(tls_dir / "ca.pem"))
         with pytest.raises(Unavailable, match="not running"):
             await checker.check()
-        async with running_loop(checker.run()):
+        async with supervise() as supervisor:
+            checker.start(supervisor)
             async with daemon.running(environment | job_environment(tls_dir, "blobstore"), "127.0.0.1") as port:
                 await services.register(Instance(id="a", service="blobstore", host="127.0.0.1", port=port))
                 await asyncio.sleep(35)
-                ((problem,),) = await store.list_of(PROBLEMS_KEY, list[Condition])
+                ((problem,),) = await store.list_of(PROBLEMS.key("blobs"), list[Condition])
                 assert (problem.app, problem.subject) == ("shop", "Git LFS objects")
                 assert problem.message.endswith("(a, b, c)")
                 await need()
                 await checker.check()
-                assert not await store.raw.get(PROBLEMS_KEY)
+                assert not await store.raw.get(PROBLEMS.key("blobs"))
                 await need("a")
                 await checker.check()
             await services.deregister("blobstore", "a")
-            await store.raw.delete(BLOBSTORE_KEY)
+            await store.raw.delete(tables.BOOTSTRAP_OUTPUTS.key("blobstore-key"))
             await asyncio.sleep(60)
-            assert await store.raw.get(PROBLEMS_KEY)
+            assert await store.raw.get(PROBLEMS.key("blobs"))
             await asyncio.sleep(90)
-            assert not await store.raw.get(PROBLEMS_KEY)
+            assert not await store.raw.get(PROBLEMS.key("blobs"))
