@@ -20,6 +20,7 @@ from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.cli import CliGroup, WriteFailed
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
+from hostd.cli.external import RecordCommand
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_json, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget, local_client
@@ -47,6 +48,11 @@ def _store_status(config: HostdConfig) -> StoreStatus:
 @click.group("discovery", cls=CliGroup, example="hostd discovery status")
 def discovery_group() -> None:
     """Inspect and maintain the cluster's key-value store."""
+
+
+discovery_group.add_command(RecordCommand("get", "Print a stored value, or list keys."))
+discovery_group.add_command(RecordCommand("put", "Store a value, to repair a record."))
+discovery_group.add_command(RecordCommand("delete", "Delete one key from the store."))
 
 
 @discovery_group.command("status", example="hostd discovery status --json")

@@ -61,13 +61,26 @@ class ExternalCommand(click.Command):
             Invalid: another host is selected, and the administrative commands act only on the local cluster.
             NotFound: the program is not installed.
         """
-        target: DaemonTarget = ctx.obj
         if self.name in ADMIN_COMMANDS:
-            target.require_local()
-            if target.run_dir or target.config_file:
-                os.environ["HOSTD_RUN_DIR"] = str(target.local_config().run_dir)
+            _export_run_dir(ctx.obj)
         program = require_program(str(self.name))
         os.execv(program, [program, *ctx.args])  # noqa: S606 — no shell is needed
+
+
+class RecordCommand(ExternalCommand):
+    """A subcommand of `hostd discovery` that needs the types of all records, including the controller's."""
+
+    def invoke(self, ctx: click.Context) -> NoReturn:
+        """Execute the command. Raises `Invalid` if another host is selected."""
+        _export_run_dir(ctx.obj)
+        arguments = [sys.executable, "-I", "-m", "controller.admin.records", str(self.name), *ctx.args]
+        os.execv(sys.executable, arguments)  # noqa: S606 — no shell is needed
+
+
+def _export_run_dir(target: DaemonTarget) -> None:
+    target.require_local()
+    if target.run_dir or target.config_file:
+        os.environ["HOSTD_RUN_DIR"] = str(target.local_config().run_dir)
 
 
 def find_program(name: str) -> str | None:

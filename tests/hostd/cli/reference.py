@@ -15,10 +15,12 @@ from controller.admin.backup.save import backup_command
 from controller.admin.blobstore import blobstore_command
 from controller.admin.bootstrap.command import bootstrap_command
 from controller.admin.domain import domain_command
+from controller.admin.records import records_command
 from controller.admin.rotate import rotate_command
 from controller.admin.router_settings import router_command
 from controller.admin.signin import signin_command
 from discovery.wire.cli import markdown_reference
+from hostd.cli.discovery import discovery_group
 from hostd.cli.main import cli
 from hostd.cli.node import run_daemon
 
@@ -51,7 +53,10 @@ def command_tree() -> click.Group:
         subcommand = copy.copy(command)
         subcommand.name = str(command.name).removeprefix("hostd ")
         root.add_command(subcommand)
-    root.lazy_commands = {name: path for name, path in cli.lazy_commands.items() if name != "daemon"}
+    root.lazy_commands = {name: path for name, path in cli.lazy_commands.items() if name not in ("daemon", "discovery")}
+    discovery = copy.copy(discovery_group)
+    discovery.commands = {**discovery_group.commands, **records_command.commands}
+    root.add_command(discovery)
     root.add_command(daemon)
     return root
 
