@@ -286,7 +286,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
     assert replace(await ControllerStore(stand_ins.store).app("shop"), updated_at=0) == replace(SHOP, team_id="new")
     assert [key for key in (*removed, keyspace.restore_journal(id)) if await stand_ins.store.get(key)] == []
     for key, value in {**kept, keyspace.log_drains(id): []}.items():
-        assert await stored_values(stand_ins, key) == [value]
+        assert encode(await stored_values(stand_ins, key)) == encode([value])
     (restored,) = await stored_values(stand_ins, keyspace.schedules(id), Schedule)
     assert (restored.due_at > started_at, replace(restored, due_at=1)) == (True, schedule)
 
