@@ -274,6 +274,8 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """Whether it runs as a replica with consistent data, even if it has no primary to follow."""
     requires_standby: bool = False
     """Whether commits wait while no standby is available."""
+    failing_tasks: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The agent's tasks that keep failing. Unset if there are none, because 0.3.0 compares encoded reports."""
 
 
 class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):

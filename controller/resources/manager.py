@@ -60,6 +60,7 @@ _TRANSIENT_KINDS = (
     "backup-test-blocked",
 )
 _SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK, CLUSTER_VERSION)
+_CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
 _REPORT_TABLES: tuple[Table[Any], ...] = (
     tables.MEMBER_REPORTS,
     tables.DATABASE_STATUSES,
@@ -92,7 +93,7 @@ class ResourceManager:
         """Start all loops for resources."""
         informers = self._informers
         informers.watch_together(*INVENTORY_TABLES)
-        informers.watch_together(*_REPORT_TABLES)
+        informers.watch_together(*_CONFIG_TABLES, *_REPORT_TABLES)
         self._planner.start(supervisor)
         self._background.start(supervisor)
         self._queue = supervisor.queue("database servers", self._reconcile)
@@ -101,6 +102,8 @@ class ResourceManager:
         informers.of(tables.RESOURCES).subscribe(self._on_resource_change)
         for reports in _REPORT_TABLES:
             informers.of(reports).subscribe_owners(self._add_by_id)
+        for configs in _CONFIG_TABLES:
+            informers.of(configs).subscribe(partial(self._on_config_change, configs))
         for settings in _SETTING_TABLES:
             informers.of(settings).subscribe(self._add_all)
         informers.of(tables.APPS).subscribe(self._on_app_change)
@@ -123,6 +126,10 @@ class ResourceManager:
         app = self._desired.apps.get(app_id)
         if app is not None and app.name == "controller":  # The members run the code of its release.
             self._add_all(app_id)
+
+    def _on_config_change(self, table: Table[Any], name: str) -> None:
+        if name not in self._informers.of(table).readable:  # A member cannot start until it is written again.
+            self._add_by_id(table.owner_id(name))
 
     def _on_resource_change(self, name: str) -> None:
         if name in self._names_by_resource:

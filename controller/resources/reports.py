@@ -241,6 +241,8 @@ def appliance_problems(
         yield problem("database-volume", f"has used {used_percent}% of its volume", hint)
     if error := next((report.error for report in status.databases.values() if report.error), ""):
         yield problem("database-change-failed", f"cannot create, change or delete a database: {error}", log_hint)
+    if tasks := sorted({task for report in status.members.values() for task in report.failing_tasks or ()}):
+        yield problem("task", f"has tasks that keep failing: {', '.join(tasks)[:200]}", log_hint)
     if error := current_history(appliance, status).error:
         yield problem("backup-failed", f"is not being backed up: {error}", log_hint)
     if appliance.verification.error:

@@ -17,13 +17,15 @@ class ChangeNotifier:
 
     def __init__(self) -> None:
         self.version = 0
+        self.subscribers: Subscribers[[]] = Subscribers()
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Increment the version and wake all waiting tasks."""
+        """Increment the version, wake all waiting tasks and call the subscribers."""
         self.version += 1
         self._event.set()
         self._event = asyncio.Event()
+        self.subscribers.notify()
 
     async def wait(self, version: int, timeout_s: float | None) -> bool:
         """Wait until the version differs from `version`. Return `False` on timeout."""

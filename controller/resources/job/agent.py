@@ -6,25 +6,30 @@ Environment variables: FLYNN_APP_ID (the appliance), MEMBER, MEMORY_BYTES, PORT_
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import dataclasses
 import errno
 import logging
 import os
 import shutil
 import signal
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 import msgspec
 
+from controller import tables
 from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport
 from controller.resources import store_keys
 from controller.resources.job.primary import PrimaryTasks
-from controller.resources.providers.base import LocalMember
+from controller.resources.providers.base import URGENT_BACKOFF, LocalMember
 from controller.resources.providers.registry import server_provider
 from discovery.client import Store
 from discovery.errors import LeaseNotFound
+from discovery.kit.health import first_leaf
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor, supervise
+from discovery.wire import clock
 from discovery.wire.errors import Conflict, ServiceError
 from discovery.wire.logging import configure
 from discovery.wire.tls.contexts import client_context
@@ -38,7 +43,7 @@ REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 20
 DISK_CHECK_INTERVAL_S = 10.0
 _DISK_FULL_THRESHOLD_BYTES = 1024 * 1024
 _STORE_TIMEOUT_S = 2.0
-_RETRY_DELAY_S = 0.25
+_REPORT_REPAIR_INTERVAL_S = 60.0
 
 
 class MemberAgent:
@@ -49,54 +54,60 @@ class MemberAgent:
         self._job_id = job_id
         self._provider = server_provider(member.config.provider)
         self._volume_used_percent = 0
+        self._lease = 0
+        self._published: MemberReport | None = None
+        self._published_s = 0.0
 
     async def run(self) -> None:
-        """Run until cancelled or until the server fails."""
+        """Run until cancelled, or until the server, its disks or its address fail. Only a new job can fix those.
+
+        The heartbeat continues during a clean shutdown, but ends at once if a disk fails.
+        """
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._send_heartbeats(), name="heartbeat")
-            group.create_task(self._watch_config(), name="config")
+            group.create_task(self._supervise_tasks(), name="tasks")
             group.create_task(self._check_disks(), name="disks")
-            group.create_task(self._act_as_primary(), name="primary")
             await self._provider.serve(self._member)
 
-    async def _watch_config(self) -> None:
+    async def _supervise_tasks(self) -> None:
         member = self._member
-        async for event in member.store.watch(store_keys.config_key(member.config.id)):
-            if event.value is not None:
-                member.config = msgspec.json.decode(event.value, type=ApplianceConfig)
-                if member.config.members.get(member.number, member.host_ip) not in (member.host_ip, ""):
-                    raise Conflict("the address of this node has changed, so the server must restart")
-                member.notifier.notify()
 
-    async def _send_heartbeats(self) -> None:
+        def has_moved() -> bool:
+            return member.config.members.get(member.number, "") not in (member.host_ip, "")
+
+        async with supervise(member.health) as supervisor:
+            member.loop(supervisor, "heartbeat", self._send_heartbeat, URGENT_BACKOFF)
+            _follow_config(supervisor, member.store, member.config.id, self._set_config)
+            supervisor.start("primary", self._act_as_primary)
+            await member.notifier.wait_until(has_moved, None)
+        raise Conflict("the address of this node has changed, so the server must restart")
+
+    def _set_config(self, config: ApplianceConfig, has_database_records: bool) -> None:
+        self._member.config, self._member.has_database_records = config, has_database_records
+        self._member.notifier.notify()
+
+    async def _send_heartbeat(self) -> float:
         member, store = self._member, self._member.store
         ttl_s = REPLICATED_HEARTBEAT_TTL_S if self._provider.members_max > 1 else SINGLE_HEARTBEAT_TTL_S
-        lease, published, is_failing = 0, None, False
-        while True:
-            version = member.notifier.version
-            status = MemberReport(
-                job_id=self._job_id,
-                role=member.role,
-                volume_used_percent=self._volume_used_percent,
-                is_promotable=member.is_promotable,
-                requires_standby=member.requires_standby,
-            )
-            try:
-                if lease:
-                    await store.lease_keep_alive(lease)
-                lease = lease or await store.lease_grant(ttl_s)
-                if status != published:
-                    key = store_keys.heartbeat_key(member.config.id, member.number)
-                    await store.put(key, msgspec.json.encode(status), lease=lease)
-                published, is_failing = status, False
-            except LeaseNotFound:
-                lease, published = 0, None
-                continue
-            except ServiceError as error:
-                if not is_failing:
-                    log.warning("failed to send the heartbeat: %s", error.message)
-                is_failing = True
-            await member.notifier.wait(version, _RETRY_DELAY_S if is_failing else ttl_s / 4)
+        try:
+            if self._lease:
+                await store.lease_keep_alive(self._lease)
+        except LeaseNotFound:
+            self._lease, self._published = 0, None
+        self._lease = self._lease or await store.lease_grant(ttl_s)
+        report = MemberReport(
+            job_id=self._job_id,
+            role=member.role,
+            volume_used_percent=self._volume_used_percent,
+            is_promotable=member.is_promotable,
+            requires_standby=member.requires_standby,
+            failing_tasks=tuple(failure.task for failure in member.health.problems()) or msgspec.UNSET,
+        )
+        if report != self._published or clock.monotonic_s() - self._published_s >= _REPORT_REPAIR_INTERVAL_S:
+            self._published = None  # The outcome of a failed write is unknown.
+            name = f"{member.config.id}/members/{member.number}"
+            await tables.MEMBER_REPORTS.put(store, name, report, lease=self._lease)
+            self._published, self._published_s = report, clock.monotonic_s()
+        return ttl_s / 4
 
     async def _check_disks(self) -> None:
         """Measure the volume, and end the job if its disks cannot be written, such as when the host's disk is full.
@@ -121,16 +132,11 @@ class MemberAgent:
     async def _act_as_primary(self) -> None:
         member = self._member
         while True:
-            await self._wait_for_role(is_primary=True)
+            await member.notifier.wait_until(lambda: member.role == "primary", None)
             log.info("this member is the primary")
-            async with asyncio.TaskGroup() as group:
-                primary_task = group.create_task(PrimaryTasks(member, self._provider, self._job_id).run())
-                await self._wait_for_role(is_primary=False)
-                primary_task.cancel()
-
-    async def _wait_for_role(self, *, is_primary: bool) -> None:
-        while (self._member.role == "primary") != is_primary:
-            await self._member.changed()
+            async with supervise(member.health) as supervisor:
+                PrimaryTasks(member, self._provider, self._job_id).start(supervisor)
+                await member.notifier.wait_until(lambda: member.role != "primary", None)
 
 
 def _write_probe(directory: Path) -> None:
@@ -139,13 +145,40 @@ def _write_probe(directory: Path) -> None:
         os.fsync(file.fileno())
 
 
-async def _wait_for_membership(store: Store, appliance_id: str, number: int) -> ApplianceConfig:
+def _follow_config(
+    supervisor: Supervisor, store: Store, appliance_id: str, on_change: Callable[[ApplianceConfig, bool], None]
+) -> None:
+    """Pass each configuration to `on_change`, with all its databases, and whether those have their own records.
+
+    An unreadable record keeps its last value. The tables are narrowed to the keys that the job's grant covers.
+    """
+    prefix = store_keys.appliance_prefix(appliance_id)
+    configs = dataclasses.replace(tables.APPLIANCE_CONFIGS, prefix=prefix + "config", name_pattern="")
+    databases = dataclasses.replace(tables.DATABASE_CONFIGS, prefix=prefix + "database_configs/", name_pattern="")
+    informers = Informers(store, supervisor)
+    informers.watch_together(configs, databases)
+
+    async def apply() -> None:
+        if (config := informers.of(configs).last_known.get("")) is not None:
+            separate = () if config.databases else tuple(informers.of(databases).last_known.values())
+            on_change(msgspec.structs.replace(config, databases=config.databases or separate), bool(separate))
+
+    loop = supervisor.loop("configuration", apply)
+    informers.of(configs).subscribe(loop.wake)
+    informers.of(databases).subscribe(loop.wake)
+
+
+async def _wait_for_membership(store: Store, appliance_id: str, number: int) -> tuple[ApplianceConfig, bool]:
     """Return the first configuration that lists this member. A retired member must not start its server."""
-    async with contextlib.aclosing(store.watch(store_keys.config_key(appliance_id))) as events:
-        async for event in events:
-            if event.value and (config := msgspec.json.decode(event.value, type=ApplianceConfig)).members.get(number):
-                return config
-    raise AssertionError("a watch never ends")
+    listings: asyncio.Queue[tuple[ApplianceConfig, bool]] = asyncio.Queue()
+
+    def on_change(config: ApplianceConfig, has_database_records: bool) -> None:
+        if config.members.get(number):
+            listings.put_nowait((config, has_database_records))
+
+    async with supervise() as supervisor:
+        _follow_config(supervisor, store, appliance_id, on_change)
+        return await listings.get()
 
 
 async def serve(env: Mapping[str, str]) -> None:
@@ -156,10 +189,11 @@ async def serve(env: Mapping[str, str]) -> None:
     tls = client_context(env["STORE_CERT"], env["STORE_KEY"], Path(env["STORE_CA"]).read_text(encoding="ascii"))
     async with Store(env["STORE_URL"], tls=tls, timeout_s=_STORE_TIMEOUT_S) as store:
         number = int(env["MEMBER"])
-        config = await _wait_for_membership(store, env["FLYNN_APP_ID"], number)
+        config, has_database_records = await _wait_for_membership(store, env["FLYNN_APP_ID"], number)
         member = LocalMember(
             number=number,
             config=config,
+            has_database_records=has_database_records,
             store=store,
             data_dir=DATA_DIR,
             run_dir=RUN_DIR,
@@ -185,10 +219,7 @@ def main() -> int:
     except* asyncio.CancelledError:
         log.info("stopped")
     except* ServiceError as errors:
-        error: BaseException = errors
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        log.error("%s", error)
+        log.error("%s", first_leaf(errors))
         status = 1
     return status
 

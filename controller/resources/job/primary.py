@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
+import dataclasses
 import logging
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from controller import tables
 from controller.model.resources import (
     ApplianceConfig,
     BackupHistory,
@@ -15,18 +19,23 @@ from controller.model.resources import (
     RepositoryAccess,
     database_digest,
 )
-from controller.resources import store_keys
-from controller.resources.providers.base import LocalMember, Provider, ServerProvider
-from discovery.types import Put
+from controller.resources.providers.base import URGENT_BACKOFF, LocalMember, Provider, ServerProvider
+from discovery.errors import RecordUnreadable
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from router.client import primary_key
+from router.tables import PRIMARIES
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 NIGHTLY_BACKUP_OFFSET_S = 3 * 3600
 """Backups are due at 03:00 UTC."""
 HISTORY_INTERVAL_S = 300.0
 RETRY_DELAY_S, BACKUP_RETRY_DELAY_MAX_S = 2.0, 300.0
+_BACKUP_BACKOFF = Backoff(RETRY_DELAY_S, BACKUP_RETRY_DELAY_MAX_S)
 
 
 def is_backup_due(history: BackupHistory, now_s: float) -> bool:
@@ -41,67 +50,72 @@ class PrimaryTasks:
     def __init__(self, member: LocalMember, provider: ServerProvider, job_id: str) -> None:
         self._member = member
         self._provider = provider
-        self._job_id = job_id.encode()
-        self._prefix = store_keys.appliance_prefix(member.config.id)
+        self._job_id = job_id
+        self._statuses: dict[str, DatabaseStatus] = {}
+        self._history: BackupHistory | None = None
+        self._served_request: tuple[RepositoryAccess | None, str] | None = None
+        self._backup_retry_delay_s = RETRY_DELAY_S
 
-    async def run(self) -> None:
-        """Run until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._announce(), name="announce")
-            group.create_task(self._apply_databases(), name="databases")
-            if isinstance(self._provider, Provider):
-                group.create_task(self._backup_loop(self._provider), name="backups")
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the tasks. The routers watch the key in which the announcement keeps this job's ID."""
+        member = self._member
+        own_key = dataclasses.replace(PRIMARIES, prefix=PRIMARIES.key(f"{member.config.name}/job"))
+        announce = partial(self._publish, own_key, "", self._job_id)
+        announcement = supervisor.loop("announcement", announce, backoff=URGENT_BACKOFF)
+        Informers(member.store, supervisor).of(own_key).subscribe(announcement.wake)
+        member.loop(supervisor, "databases", self._apply_databases)
+        if isinstance(self._provider, Provider):
+            self._backups = supervisor.loop("backups", partial(self._back_up, self._provider), backoff=_BACKUP_BACKOFF)
+            supervisor.on_cancel(member.notifier.subscribers.add(self._wake_backups_on_request))
 
-    async def _announce(self) -> None:
-        """Keep this job's ID in the key that the routers watch."""
-        store, key = self._member.store, primary_key(self._member.config.name)
-        value = None
-        async for event in store.watch(key):
-            value = value if event.is_current else event.value
-            while value != self._job_id:
-                try:
-                    if (await store.txn(self._member.primary_guards, [Put(key, self._job_id)])).succeeded:
-                        value = self._job_id
-                        break
-                except ServiceError as error:
-                    log.warning("failed to announce the primary: %s", error.message)
-                await asyncio.sleep(0.2)
+    async def _apply_databases(self) -> float:
+        databases = self._member.config.databases
+        self._statuses = statuses = {item.name: self._statuses.get(item.name, DatabaseStatus()) for item in databases}
+        for database in databases:
+            if statuses[database.name].digest == (digest := database_digest(database)):
+                continue
+            try:
+                await self._provider.ensure_database(self._member, database)
+                statuses[database.name] = DatabaseStatus(digest=digest)
+            except ServiceError as error:
+                log.warning("failed to set up database %s: %s", database.name, error.message)
+                statuses[database.name] = replace(statuses[database.name], error=error.message)
+        await self._publish_statuses()
+        return RETRY_DELAY_S if any(status.error for status in statuses.values()) else HISTORY_INTERVAL_S
 
-    async def _apply_databases(self) -> None:
-        member, statuses = self._member, dict[str, DatabaseStatus]()
-        published = None
-        while True:
-            version, databases = member.notifier.version, member.config.databases
-            statuses = {database.name: statuses.get(database.name, DatabaseStatus()) for database in databases}
-            for database in databases:
-                if statuses[database.name].digest == (digest := database_digest(database)):
-                    continue
-                try:
-                    await self._provider.ensure_database(member, database)
-                    statuses[database.name] = DatabaseStatus(digest=digest)
-                except ServiceError as error:
-                    log.warning("failed to set up database %s: %s", database.name, error.message)
-                    statuses[database.name] = replace(statuses[database.name], error=error.message)
-            if statuses != published and await self._publish("databases", statuses):
-                published = dict(statuses)
-            is_done = statuses == published and not any(status.error for status in statuses.values())
-            await member.notifier.wait(version, HISTORY_INTERVAL_S if is_done else RETRY_DELAY_S)
+    async def _publish_statuses(self) -> None:
+        member, has_records = self._member, self._member.has_database_records
+        prefix = f"{member.config.id}/database_reports/"
+        reports = {prefix + name: status for name, status in self._statuses.items() if has_records}
+        stored = await tables.DATABASE_REPORTS.list(member.store, prefix)
+        for name in sorted({*reports, *stored.readable, *stored.unreadable}):
+            if name in stored.unreadable or reports.get(name) != stored.readable.get(name):
+                await self._publish(tables.DATABASE_REPORTS, name, reports.get(name))
+        combined = None if has_records else self._statuses
+        await self._publish(tables.DATABASE_STATUSES, f"{member.config.id}/databases", combined)
 
-    async def _backup_loop(self, provider: Provider) -> None:
-        member, history, retry_delay_s = self._member, await self._stored_history(), RETRY_DELAY_S
-        while True:
-            config, delay_s = member.config, HISTORY_INTERVAL_S
-            if config.repository is not None:
-                history = await self._back_up_if_due(provider, config, config.repository, history)
-                if not await self._publish("backups", history) or history.error:
-                    delay_s, retry_delay_s = retry_delay_s, min(2 * retry_delay_s, BACKUP_RETRY_DELAY_MAX_S)
-                else:
-                    retry_delay_s = RETRY_DELAY_S
-            served = (config.repository, config.backup_request)
-            await member.notifier.wait_until(
-                lambda served=served: (member.config.repository, member.config.backup_request) != served,  # type: ignore[misc]
-                delay_s,
-            )
+    def _wake_backups_on_request(self) -> None:
+        if (self._member.config.repository, self._member.config.backup_request) != self._served_request:
+            self._backups.wake()
+
+    async def _back_up(self, provider: Provider) -> float | None:
+        config, name = self._member.config, f"{self._member.config.id}/backups"
+        self._served_request = (config.repository, config.backup_request)
+        if config.repository is None:
+            return None
+        if self._history is None:
+            with suppress(RecordUnreadable):  # The repository has the backups. At worst, a request is served twice.
+                self._history = await tables.BACKUP_HISTORIES.get(self._member.store, name)
+        self._history = await self._back_up_if_due(
+            provider, config, config.repository, self._history or BackupHistory()
+        )
+        await self._publish(tables.BACKUP_HISTORIES, name, self._history)
+        if not self._history.error:
+            self._backup_retry_delay_s = RETRY_DELAY_S
+            return HISTORY_INTERVAL_S
+        delay_s = self._backup_retry_delay_s
+        self._backup_retry_delay_s = min(2 * delay_s, BACKUP_RETRY_DELAY_MAX_S)
+        return delay_s
 
     async def _back_up_if_due(
         self, provider: Provider, config: ApplianceConfig, repository: RepositoryAccess, last: BackupHistory
@@ -120,25 +134,21 @@ class PrimaryTasks:
             log.warning("failed to back up: %s", error.message)
             destination = f" (the destination is the S3 bucket {repository.bucket.url})" if repository.bucket else ""
             history = replace(history, error=error.message + destination)
-        except (OSError, ValueError, msgspec.MsgspecError) as error:  # Raising would stop the server.
+        except (OSError, ValueError, msgspec.MsgspecError) as error:  # The user who waits for it must see this.
             log.exception("failed to back up")
             history = replace(history, error=str(error))
         return replace(
             history, repository=repository.name, request=config.backup_request, is_request_failed=is_requested
         )
 
-    async def _stored_history(self) -> BackupHistory:
-        while True:
-            try:
-                item = await self._member.store.get(self._prefix + "backups")
-                return msgspec.json.decode(item.value, type=BackupHistory) if item else BackupHistory()
-            except ServiceError:
-                await asyncio.sleep(RETRY_DELAY_S)
+    async def _publish(self, table: Table[T], name: str, record: T | None) -> None:
+        """Write or delete a record. Raises `TransactionFailed` if this member is no longer the elected primary."""
 
-    async def _publish(self, name: str, report: object) -> bool:
-        try:
-            write = Put(self._prefix + name, msgspec.json.encode(report))
-            return (await self._member.store.txn(self._member.primary_guards, [write])).succeeded
-        except ServiceError as error:
-            log.warning("failed to publish the state of the %s: %s", name, error.message)
-            return False
+        async def write(transaction: Transaction) -> None:
+            transaction.require(*self._member.primary_guards)
+            if record is not None:
+                await transaction.put(table, name, record)
+            elif await transaction.exists(table, name):
+                transaction.delete(table, name)
+
+        await transact(self._member.store, write)

@@ -17,12 +17,18 @@ from typing import ClassVar, NoReturn
 from controller.errors import EngineFailed
 from controller.model.resources import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
 from discovery.client import Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.health import TaskHealth
 from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.supervisor import Supervisor
 from discovery.types import Compare
 from discovery.wire.errors import Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
 COPY_STARTED, COPY_FINISHED = "flynn: copy started", "flynn: copy finished"
+RETRY_BACKOFF = Backoff(min_s=2.0)
+URGENT_BACKOFF = Backoff(min_s=0.25, max_s=0.25)
+"""For the writes on which a failover depends."""
 
 
 @dataclass(kw_only=True)
@@ -48,16 +54,26 @@ class LocalMember:
     primary_guards: Sequence[Compare] = ()
     """Conditions that the store must meet for this member to receive the appliance's connections."""
     notifier: ChangeNotifier = field(default_factory=ChangeNotifier)
+    health: TaskHealth = field(default_factory=TaskHealth)
+    has_database_records: bool = False
+    """Whether each database has its own record in the store, and therefore needs its own report."""
+
+    def loop(
+        self,
+        supervisor: Supervisor,
+        name: str,
+        reconcile: Callable[[], Awaitable[float | None]],
+        backoff: Backoff = RETRY_BACKOFF,
+    ) -> None:
+        """Start a loop that also runs after each change of `config` or `role`."""
+        loop = supervisor.loop(name, reconcile, backoff=backoff)
+        supervisor.on_cancel(self.notifier.subscribers.add(loop.wake))
 
     def set_role(self, role: MemberRole) -> None:
         """Report the server's role. A primary receives all connections, and manages databases and backups."""
         if role != self.role:
             self.role = role
             self.notifier.notify()
-
-    async def changed(self, timeout_s: float = 60.0) -> None:
-        """Wait until `config` or `role` changes, or for `timeout_s`."""
-        await self.notifier.wait(self.notifier.version, timeout_s)
 
 
 class ServerProvider(ABC):

@@ -136,7 +136,7 @@ async def test_only_relevant_jobs_start_a_pass_which_does_not_read_the_inventory
     await async_wait_until("the manager is idle", is_idle)
     count = servers.pass_count
     await running_app(servers.client, servers.host, name="second")
-    await servers.store.raw.put(store_keys.config_key(appliance.id), b"{}")
+    await servers.store.raw.put(store_keys.config_key(appliance.id), encode(await published_config(servers, appliance)))
     assert await is_idle()
     assert servers.pass_count == count
     monkeypatch.delattr(InventoryStore, "_decode")

@@ -91,6 +91,7 @@ async def test_member_is_the_primary_only_while_it_is_elected_and_accepts_writes
     assert await patroni.set("members/member_1", PRIMARY) == "primary"
     assert (await member.store.txn(member.primary_guards, [])).succeeded
     await patroni.set("config", {"synchronous_mode_strict": True})
+    assert [await patroni.set(key, "[") for key in ("config", "members/member_1")] == ["primary"] * 2
     assert (member.requires_standby, member.is_promotable) == (True, False)
     assert await patroni.set("leader", None) == "primary"
     assert await patroni.set("leader", "member_2") == "starting"

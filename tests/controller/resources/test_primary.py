@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.errors import EngineFailed
 from controller.model.resources import (
     ApplianceConfig,
@@ -35,14 +36,17 @@ from controller.resources.job import agent, task
 from controller.resources.job.primary import PrimaryTasks, is_backup_due
 from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember
 from controller.resources.providers.valkey import ValkeyProvider
+from controller.resources.reports import appliance_problems
 from controller.state.store import encode
 from discovery.client import Store, compare_exists
+from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from hostd.types import MIB
 from router.client import primary_key
 from tests.controller.resources.inventories import add_appliance, local_member
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.task_faults import task_faults
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
@@ -155,6 +159,12 @@ async def in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
         running.cancel()
 
 
+async def run_tasks(tasks: PrimaryTasks) -> None:
+    async with supervise() as supervisor:
+        tasks.start(supervisor)
+        await asyncio.Event().wait()
+
+
 async def test_member_reports_its_role_and_manages_databases_only_as_the_primary(
     raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,7 +225,7 @@ async def test_primary_backs_up_at_first_nightly_and_on_request(raw_store: Store
     async def history() -> BackupHistory:
         return (await InventoryStore(raw_store).status(member.config.id)).history
 
-    async with in_background(PrimaryTasks(member, provider, "first").run()):
+    async with in_background(run_tasks(PrimaryTasks(member, provider, "first"))):
         provider.error, member.config = "full disk", replace(member.config, backup_request="now")
         member.notifier.notify()
         await asyncio.sleep(1)
@@ -226,7 +236,7 @@ async def test_primary_backs_up_at_first_nightly_and_on_request(raw_store: Store
     for days, needs_full_backup in ((0, False), (1, False), (1, True)):
         step_wall_clock(days * 86400)
         member.config = replace(member.config, needs_full_backup=needs_full_backup)
-        async with in_background(PrimaryTasks(member, provider, "next").run()):
+        async with in_background(run_tasks(PrimaryTasks(member, provider, "next"))):
             pass
     assert provider.work == ["full", "full", "diff", "full"]
     assert member.config.repository
@@ -348,7 +358,7 @@ async def test_failing_backup_backs_off_and_keeps_only_the_history_of_the_same_r
         return len(history.backups), history.error
 
     member, provider = local_member(tmp_path, raw_store, databases=()), UnreadableRepositoryProvider()
-    async with in_background(PrimaryTasks(member, provider, "job").run()):
+    async with in_background(run_tasks(PrimaryTasks(member, provider, "job"))):
         assert await history_after(15, "unreadable", backup_request="1") == (1, "unreadable")
         assert [round(b - a) for a, b in itertools.pairwise(failure_times_s)] == [2, 4, 8]
         assert await history_after(1, "", backup_request="2") == (2, "")
@@ -362,9 +372,52 @@ async def test_primary_publishes_its_reports_after_an_outage_of_the_store(
     async with Store(discovery.address, timeout_s=1) as store:
         member = local_member(tmp_path, store)
         await discovery.stop()
-        async with in_background(PrimaryTasks(member, RecordingProvider(), "job").run()):
+        async with in_background(run_tasks(PrimaryTasks(member, RecordingProvider(), "job"))):
             await asyncio.sleep(3)
             await discovery.start()
             await asyncio.sleep(5)
         status = await InventoryStore(store).status(member.config.id)
     assert (len(status.databases), len(status.history.backups)) == (1, 1)
+
+
+async def test_member_follows_separate_database_records_and_outlives_unreadable_ones(
+    raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member, provider = local_member(tmp_path, raw_store, repository=None), RecordingProvider()
+    config, (database,) = member.config, member.config.databases
+    name, disabled = f"{config.id}/database_configs/{database.name}", replace(database, state="disabled")
+    monkeypatch.setattr(agent, "server_provider", lambda _: provider)
+    member.set_role("primary")
+    async with in_background(agent.MemberAgent(member, "job").run()):
+        for key, value, expected in (
+            (tables.DATABASE_CONFIGS.key(name), encode(database), database),
+            (store_keys.config_key(config.id), encode(replace(config, databases=())), database),
+            (store_keys.config_key(config.id), b"{", database),
+            (tables.DATABASE_CONFIGS.key(name), b"{", database),
+            (tables.DATABASE_CONFIGS.key(name), encode(disabled), disabled),
+        ):
+            await raw_store.put(key, value)
+            await asyncio.sleep(1)
+            status = await InventoryStore(raw_store).status(config.id)
+            assert status.databases == {database.name: DatabaseStatus(digest=database_digest(expected))}
+    assert (provider.work, (await tables.DATABASE_STATUSES.list(raw_store)).readable) == ([database, disabled], {})
+
+
+async def test_failing_task_of_a_member_is_reported_and_does_not_stop_the_server(
+    raw_store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    member, appliance = local_member(tmp_path, raw_store), add_appliance(Inventory())
+    monkeypatch.setattr(agent, "server_provider", lambda _: RecordingProvider())
+    member.set_role("primary")
+
+    async def reported_tasks() -> list[str]:
+        await asyncio.sleep(45)
+        problems = appliance_problems(appliance, [], await InventoryStore(raw_store).status(member.config.id), [])
+        return [problem.message.partition(": ")[2] for problem in problems if problem.kind == "task"]
+
+    with task_faults() as faults:
+        faults.set("announcement", "backups", "configuration", "databases")
+        async with in_background(agent.MemberAgent(member, "job").run()):
+            assert await reported_tasks() == ["announcement, backups, configuration, databases."]
+            faults.set()
+            assert await reported_tasks() == []

@@ -79,7 +79,7 @@ class LeaseRevoker:
         """React to the end of other members' heartbeats until cancelled."""
         prefix = store_keys.heartbeat_key(self._member.config.id)
         async for event in self._store.watch(prefix):
-            if event.is_current or event.value is not None:
+            if event.is_current or event.value is not None or not event.key.removeprefix(prefix).isdecimal():
                 continue
             if (number := int(event.key.removeprefix(prefix))) == self._member.number:
                 continue

@@ -24,8 +24,11 @@ from controller.resources.providers.postgres.failover import LeaseRevoker
 from controller.resources.providers.postgres.pgbackrest import PgBackRest
 from controller.resources.providers.postgres.settings import patroni_name
 from discovery.client import compare_value
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
+from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.files import write_private
 from discovery.wire.http.client import HttpClient
 
@@ -67,10 +70,15 @@ class PatroniSupervisor:
         """All members that Patroni lists, including this one."""
         self._is_elected = asyncio.Event()
         self._applied_settings: dict[str, Any] = {}
+        self._last_progress_s, self._last_position = clock.monotonic_s(), 0
         member.primary_guards = [compare_value(self._prefix + "leader", self._name.encode())]
 
     async def run(self) -> None:
-        """Run Patroni until cancelled. A primary then shuts down cleanly and releases the leader key."""
+        """Run Patroni until cancelled. A primary then shuts down cleanly and releases the leader key.
+
+        The tasks that track the role and the fence are not restarted, because they must see every event in order. If
+        one of them fails, the job ends, and a stopped server acknowledges nothing.
+        """
         member = self._member
         write_private(member.run_dir / "tls.crt", member.config.secrets.certificate)
         write_private(member.run_dir / "tls.key", member.config.secrets.private_key)
@@ -83,23 +91,33 @@ class PatroniSupervisor:
             group.create_task(self._watch_cluster(), name="patroni state")
             group.create_task(self._confirm_promotion(), name="promotion")
             group.create_task(revoker.run(), name="heartbeats")
-            group.create_task(self._configure_archiving(), name="archiving")
-            group.create_task(self._manage_cluster(), name="cluster")
-            group.create_task(self._repair_standby(), name="standby")
-            group.create_task(self._promote_last_member(), name="last member")
-            await wait_for_exit(process, "Patroni")
+            async with supervise(member.health) as supervisor:
+                member.loop(supervisor, "archiving", self._configure_archiving)
+                member.loop(
+                    supervisor, "cluster settings", self._manage_cluster, Backoff(_CHECK_INTERVAL_S, _CHECK_INTERVAL_S)
+                )
+                member.loop(supervisor, "last member", self._promote_last_member)
+                supervisor.every("standby repair", 5 * _CHECK_INTERVAL_S, self._repair_standby)
+                await wait_for_exit(process, "Patroni")
+
+    def _apply_key(self, key: str, value: bytes | None) -> None:
+        kind, _, name = key.removeprefix(self._prefix).partition("/")
+        if kind == "leader":
+            self._leader = (value or b"").decode(errors="replace")
+        elif kind == "members" and value:
+            self._peers[name] = msgspec.json.decode(value, type=_PatroniMember)
+        elif kind == "members":
+            self._peers.pop(name, None)
+        elif kind == "config":
+            config = msgspec.json.decode(value or b"{}", type=dict[str, Any])
+            self._member.requires_standby = bool(config.get("synchronous_mode_strict"))
 
     async def _watch_cluster(self) -> None:
         async for event in self._member.store.watch(self._prefix):
-            kind, _, name = event.key.removeprefix(self._prefix).partition("/")
-            if kind == "leader":
-                self._leader = (event.value or b"").decode()
-            elif kind == "members" and event.value:
-                self._peers[name] = msgspec.json.decode(event.value, type=_PatroniMember)
-            elif kind == "members":
-                self._peers.pop(name, None)
-            elif kind == "config":
-                self._member.requires_standby = bool(json.loads(event.value or b"{}").get("synchronous_mode_strict"))
+            try:
+                self._apply_key(event.key, event.value)
+            except DECODE_ERRORS:
+                log.warning("Patroni's key %s is unreadable, so its last value is used", event.key)
             own = self._peers.get(self._name, _PatroniMember())
             self._member.is_promotable = (own.role, own.state) == ("replica", "running")
             self._member.set_role(self._role())
@@ -132,32 +150,26 @@ class PatroniSupervisor:
                 await asyncio.sleep(_PROMOTION_POLL_INTERVAL_S)
 
     async def _configure_archiving(self) -> None:
-        while True:
-            config = self._member.config
-            if config.repository:
-                queue_max_bytes = settings.wal_limit_bytes(config.volume_bytes)
-                member_pgbackrest(self._member).configure(config.repository, queue_max_bytes)
-            await self._member.changed()
+        config = self._member.config
+        if config.repository:
+            member_pgbackrest(self._member).configure(config.repository, settings.wal_limit_bytes(config.volume_bytes))
 
-    async def _manage_cluster(self) -> None:
+    async def _manage_cluster(self) -> float | None:
         """On the primary, keep the shared settings current and switch over on request."""
         member = self._member
-        while True:
-            await member.changed(_CHECK_INTERVAL_S if member.role == "primary" else 60.0)
-            if member.role != "primary":
-                self._applied_settings = {}
-                continue
-            standbys = [n for n in member.config.members if self._is_streaming(patroni_name(n))]
-            try:
-                await self._apply_settings(has_standby=bool(standbys))
-                leaving = member.config.leaving_members
-                if member.number in leaving and any(number not in leaving for number in standbys):
-                    # Patroni would promote a named candidate without its quorum check, which loses commits if this
-                    # member dies meanwhile. If it elects another leaving member, that one switches over again.
-                    log.info("switching over to a standby")
-                    await self._request("POST", "/switchover", {"leader": self._name})
-            except EngineFailed as error:
-                log.warning("%s", error.message)
+        if member.role != "primary":
+            self._applied_settings = {}
+            return None
+        standbys = [n for n in member.config.members if self._is_streaming(patroni_name(n))]
+        await self._apply_settings(has_standby=bool(standbys))
+        leaving = member.config.leaving_members
+        if member.number in leaving and any(number not in leaving for number in standbys):
+            # Patroni would promote a named candidate without its quorum check, which loses commits if this
+            # member dies meanwhile. If it elects another leaving member, that one switches over again.
+            log.info("switching over to a standby")
+            await self._request("POST", "/switchover", {"leader": self._name})
+        awaits_standby = member.number in leaving or (len(member.config.members) > 1 and not standbys)
+        return _CHECK_INTERVAL_S if awaits_standby else None
 
     def _is_streaming(self, name: str) -> bool:
         """Return whether a standby streams, and is close enough to the primary that the WAL it needs still exists.
@@ -181,36 +193,27 @@ class PatroniSupervisor:
 
     async def _repair_standby(self) -> None:
         """Copy the data again if this standby is stuck, for example because the WAL that it needs is gone."""
-        last_progress_s, last_position = clock.monotonic_s(), 0
-        while True:
-            await asyncio.sleep(5 * _CHECK_INTERVAL_S)
-            own, leader = self._peers.get(self._name, _PatroniMember()), self._peers.get(self._leader)
-            has_source = self._leader != self._name and leader and (leader.role, leader.state) == ("primary", "running")
-            is_stuck = has_source and self._member.role == "starting" and own.state in ("running", "start failed")
-            if not is_stuck or own.xlog_location != last_position:
-                last_progress_s, last_position = clock.monotonic_s(), own.xlog_location
-            elif clock.monotonic_s() - last_progress_s > REINITIALIZE_AFTER_S:
-                log.warning("this standby makes no progress, so its data is copied from the primary again")
-                last_progress_s = clock.monotonic_s()
-                try:
-                    await self._request("POST", "/reinitialize", {"force": True})
-                except EngineFailed as error:
-                    log.warning("%s", error.message)
+        own, leader = self._peers.get(self._name, _PatroniMember()), self._peers.get(self._leader)
+        has_source = self._leader != self._name and leader and (leader.role, leader.state) == ("primary", "running")
+        is_stuck = has_source and self._member.role == "starting" and own.state in ("running", "start failed")
+        if not is_stuck or own.xlog_location != self._last_position:
+            self._last_progress_s, self._last_position = clock.monotonic_s(), own.xlog_location
+        elif clock.monotonic_s() - self._last_progress_s > REINITIALIZE_AFTER_S:
+            log.warning("this standby makes no progress, so its data is copied from the primary again")
+            self._last_progress_s = clock.monotonic_s()
+            await self._request("POST", "/reinitialize", {"force": True})
 
-    async def _promote_last_member(self) -> None:
+    async def _promote_last_member(self) -> float | None:
         """Take over without a quorum if all other members are retired.
 
         Members are retired only while another one is the primary, or by `flynn pg promote`.
         """
-        while True:
-            await self._member.changed(5 * _CHECK_INTERVAL_S)
-            is_last = list(self._member.config.members) == [self._member.number]
-            if is_last and not self._leader and self._member.is_promotable:
-                log.warning("taking over as the last member")
-                try:
-                    await self._request("POST", "/failover", {"candidate": self._name})
-                except EngineFailed as error:
-                    log.warning("%s", error.message)
+        if list(self._member.config.members) != [self._member.number] or self._member.role == "primary":
+            return None
+        if not self._leader and self._member.is_promotable:
+            log.warning("taking over as the last member")
+            await self._request("POST", "/failover", {"candidate": self._name})
+        return 5 * _CHECK_INTERVAL_S
 
     async def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
         """Call the local Patroni's REST API. Raises `EngineFailed`."""
