@@ -8,7 +8,8 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from hostd.types import NETWORK_POLICY_KEY, JobLink, NetworkPolicy, Port
+from hostd.tables import APP_NETWORKS
+from hostd.types import NETWORK_POLICY_KEY, AppNetwork, JobLink, NetworkPolicy, Port
 from tests.hostd.test_log_drains import put_record
 from tests.support.waiting import wait_until
 from vagrant.lab.node import sh, up_node
@@ -51,3 +52,9 @@ def test_policy_applies_to_running_and_new_jobs_even_without_hostd_or_the_store(
 
         put_record(node, NETWORK_POLICY_KEY, replace(POLICY, open_ports={"blue": BLOCK}))
         wait_until("the server has changed teams", lambda: admitted_apps() == {"rival"})
+
+        put_record(node, APP_NETWORKS.key("server"), AppNetwork(admitted_clients=("red",), ports=BLOCK))
+        for app, clients in POLICY.clients.items():
+            put_record(node, APP_NETWORKS.key(app), AppNetwork(clients=clients))
+        put_record(node, NETWORK_POLICY_KEY, NetworkPolicy(is_enabled=True, has_app_records=True))
+        wait_until("the records of the apps apply", lambda: admitted_apps() == {"friend"})

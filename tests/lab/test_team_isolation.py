@@ -87,3 +87,28 @@ def test_database_is_closed_to_other_teams(lab: Lab, node: Machine) -> None:
     assert members
     targets = (f"{url.hostname}/{url.port}", *(f"{job.host_ip}/{port}" for job in members for port in job.ports))
     assert results(node, "rival", "run", "--", *PROBE, *targets) == {"closed"}
+
+    rival = next(job for job in jobs if job.spec.labels.get("app_name") == "rival" and job.ports)
+    private_port = f"{rival.host_ip}/{rival.ports[0]}"
+    for member in members:
+        probe = ("nsenter", f"-t{member.pid}", "-n", *PROBE, private_port)
+        assert lab[member.host_id].run(*probe).split()[-1] == "closed"
+    assert node.run("hostd", "run", "--image", "base", "--", *PROBE, private_port).split()[-1] == "closed"
+    assert results(node, "rival", "run", "--", *PROBE, private_port) == {"open"}
+
+    def roles() -> list[str]:
+        (resource,) = json.loads(node.run("flynn", "-a", "hello", "resource", "list", "--json"))
+        return sorted(member["role"] for member in resource["members"])
+
+    wait_until("the members reach each other", lambda: roles() == ["primary", "standby"], 300)
+    node.run("flynn", "-a", "hello", "pg", "backups", "create", timeout_s=600)
+
+
+def test_valkey_cannot_be_told_to_connect_but_its_backups_are_restored(node: Machine) -> None:
+    redis = ("flynn", "-a", "rival", "redis")
+    node.run("flynn", "-a", "rival", "resource", "add", "redis", timeout_s=1200)
+    node.run(*redis, "console", "--", "SET", "marker", "blue")
+    result = node.try_run(*redis, "console", "--", "MIGRATE", node.address, "57000", "marker", "0", "1000")
+    assert "NOPERM" in result.out + result.err
+    node.run(*redis, "backups", "create", timeout_s=600)
+    node.run(*redis, "restore", "--at", "latest", timeout_s=600)

@@ -33,8 +33,8 @@ from controller.resources.providers.snapshots import (
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 
-_APP_RULES = "~* &* +@all -@admin +client|list +config|get +slowlog|get +sync +replconf"
-"""`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data."""
+_APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
+"""`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
 _MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
 _WRITE_MARKER = f"""#!lua flags=allow-oom
 redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""

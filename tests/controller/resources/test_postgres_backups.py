@@ -140,6 +140,7 @@ async def test_restore_reaches_its_time_or_names_the_last_time_before_a_gap(
     restores = programs.find(" restore --archive-mode=off")
     assert [item.text.partition("--target=1970-01-01 ")[2][:8] or "end" for item in restores] == targets
     assert [item.env["PGDATABASE"] for item in programs.find("^pg_dump|ANALYZE")] == ["db_1", "db_2"]
+    assert programs.find("^pg_dump")[0].env["PGUSER"] == "restore_db_1"
 
 
 def test_pgbackrest_pins_the_host_key_or_the_ca_of_its_repository(tmp_path: Path) -> None:

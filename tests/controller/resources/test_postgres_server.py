@@ -21,7 +21,7 @@ from controller.model.resources import Database
 from controller.resources import records
 from controller.resources.providers.base import COPY_STARTED, LocalMember
 from controller.resources.providers.postgres import client, failover, settings
-from controller.resources.providers.postgres.provider import PostgresProvider
+from controller.resources.providers.postgres.provider import SCRATCH_HBA_RULES, PostgresProvider, owner_env
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.resources.inventories import local_member
 from tests.support.ports import free_port
@@ -52,7 +52,7 @@ def member() -> Iterator[LocalMember]:
         member = local_member(Path(name))
         member.ports = (port,)
         hba_file = Path(name, "pg_hba.conf")
-        hba_file.write_text("\n".join(settings.HBA_RULES) + "\n")
+        hba_file.write_text("\n".join((*settings.HBA_RULES, *SCRATCH_HBA_RULES)) + "\n")
         # The directory is last, because its new owner could replace an entry with a symlink.
         for path in (hba_file, member.run_dir, name):
             shutil.chown(path, user or os.getuid())
@@ -135,3 +135,25 @@ async def test_data_is_replaced_only_on_request_and_by_a_complete_dump(member: L
     await load(dump, replaces_data=True)
     assert await sql(target, "SELECT count(*), to_regclass('old') FROM t") == "1000|"
     assert await PROVIDER.copy_marker(target) == COPY_STARTED
+
+
+async def test_restore_dumps_all_rows_with_only_the_rights_of_the_owner(member: LocalMember, tmp_path: Path) -> None:
+    database, other = records.new_database(7), records.new_database(7)
+    source, target = await ensure(member, database), await ensure(member, other)
+    await sql(
+        source,
+        f"""CREATE TABLE t AS SELECT 'marker' AS body;
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        ALTER DATABASE {database.name} CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE {database.name} FROM current_role;
+        SET ROLE NONE; CREATE TABLE of_login AS SELECT 1""",
+    )
+    await ensure(member, replace(database, logins=(records.new_login(database.name),)))
+    env = await owner_env(client.socket_env(member.run_dir, member.ports[0]), database.name)
+    for statement in ("TABLE pg_authid", "SELECT pg_read_file('PG_VERSION')", f"SET ROLE {other.name}"):
+        with pytest.raises(EngineFailed, match="permission denied"):
+            await client.query(env, f"RESET ROLE; {statement}")
+    with (tmp_path / "dump").open("w+b", buffering=0) as file:
+        await client.dump(env, file.fileno(), is_for_load=True)
+        file.seek(0)
+        await PROVIDER.load(target, file.fileno(), replaces_data=True)
+    assert await sql(target, "ALTER TABLE t DISABLE ROW LEVEL SECURITY; SELECT * FROM t, of_login") == "marker|1"

@@ -224,7 +224,7 @@ async def test_valkey_recovers_its_log_and_closes_sessions_only_when_a_password_
         await provider.ensure_database(member, replace(DATABASE, state=state, logins=logins))
         rules = (member.run_dir / "users.acl").read_text().partition("user default on")[2]
         assert [item for item in (OLD, NEW) if hashlib.sha256(item.password.encode()).hexdigest() in rules] == accepted
-        assert ("-@admin" in rules, programs.take("(?<= -e ).*")) == (True, commands)
+        assert ("-@admin -migrate" in rules, programs.take("(?<= -e ).*")) == (True, commands)
 
 
 async def test_valkey_replaces_data_only_with_a_readable_dump_that_fits(

@@ -114,6 +114,14 @@ _RESET_SETTINGS_SQL = (
     "DELETE FROM pg_db_role_setting; UPDATE pg_database SET datallowconn = true WHERE datname ~ '^db_';"
 )
 """An owner's settings for its database would otherwise apply to the administrator in a restored copy."""
+SCRATCH_HBA_RULES = ("local all postgres trust", "local samerole all trust")
+_RESTORE_LOGIN_SQL = """
+CREATE ROLE restore_{name} LOGIN BYPASSRLS;
+-- Current and former logins may own objects too.
+SELECT format('GRANT %I TO restore_{name}', rolname) FROM pg_roles WHERE starts_with(rolname, '{name}') \\gexec
+GRANT CONNECT ON DATABASE {name} TO restore_{name};
+ALTER DATABASE {name} CONNECTION LIMIT -1;
+"""
 _MARKER_SQL = """
 CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
 DELETE FROM marker WHERE written_at < now() - interval '1 day';
@@ -217,7 +225,7 @@ class PostgresProvider(Provider):
                 marker_sql = f"SELECT count(*) FROM marker WHERE token = '{token}'"  # noqa: S608
                 if token and not target_at and await query(env, marker_sql) != "1":
                     raise EngineFailed("the WAL archive has a gap", hint="restore to an earlier time")
-                await _copy(env | {"PGDATABASE": database}, session_env(url), replaces_data=True)
+                await _copy(await owner_env(env, database), session_env(url), replaces_data=True)
 
     def console(self, url: str, args: Sequence[str]) -> NoReturn:
         os.execve(BIN_DIR / "psql", ["psql", *args], engine_env(session_env(url)))  # noqa: S606
@@ -257,6 +265,15 @@ async def _copy(source_env: Mapping[str, str], target_env: Mapping[str, str], *,
         lambda fd: client.dump(source_env, fd, is_for_load=True),
         lambda fd: client.load(target_env, fd, replaces_data=replaces_data),
     )
+
+
+async def owner_env(admin_env: dict[str, str], database: str) -> dict[str, str]:
+    """Create a login in a restored server with only the rights of a database's owner, and return its variables.
+
+    The owner defines the objects that pg_dump reads. `SET ROLE` would not confine their code, which could reset it.
+    """
+    await query(admin_env, _RESTORE_LOGIN_SQL.format(name=database))
+    return admin_env | {"PGUSER": f"restore_{database}", "PGDATABASE": database, "PGOPTIONS": ""}
 
 
 def _dump_env(url: str) -> dict[str, str]:
@@ -340,7 +357,7 @@ async def _restored_server(pgbackrest: PgBackRest, directory: Path, target_at: f
     target_time = f"{datetime.fromtimestamp(target_at, UTC):%Y-%m-%d %H:%M:%S.%f}+00"
     target = ("--type=time", f"--target={target_time}", "--target-action=promote") if target_at else ()
     await pgbackrest.run("restore", "--archive-mode=off", *target, timeout_s=TRANSFER_TIMEOUT_S)
-    write_private(directory / "pgdata/pg_hba.conf", "local all postgres trust\n")
+    write_private(directory / "pgdata/pg_hba.conf", "\n".join(SCRATCH_HBA_RULES) + "\n")
     write_private(
         directory / "pgdata/postgresql.conf", _SCRATCH_SETTINGS + f"unix_socket_directories = '{directory}'\n"
     )
