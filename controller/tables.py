@@ -9,10 +9,10 @@ from __future__ import annotations
 import router.tables
 from controller.model.alerts import Alert, AlertChannel, NodeList, Problem
 from controller.model.apps import BundleChain, ParkedRecord, PortReservation, RestoreJournal
-from controller.model.audit import SegmentSummary
+from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
 from controller.model.ci import DeliveryQueue, Webhook
-from controller.model.cluster import ClusterCa, StoredRegistry
+from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
 from controller.model.resources import (
     Appliance,
     ApplianceConfig,
@@ -47,7 +47,7 @@ from controller.types import (
     Schedule,
     SshKey,
 )
-from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog
+from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 
 CATALOG = TableCatalog(router.tables.CATALOG)
 
@@ -74,7 +74,9 @@ RESOURCE_ENV = CATALOG.add(
 """The variables that an app's resources set. They take precedence over its release's."""
 
 # Apps and releases
-APP_NAMES = CATALOG.add(Table("/controller/app_names/", str, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False))
+APP_NAMES = CATALOG.add(
+    Table("/controller/app_names/", str, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False, check=check_name)
+)
 """By name, the ID of the app that has or has reserved it."""
 ARTIFACTS = CATALOG.add(Table("/controller/artifacts/", Artifact, owner=Owner.CLUSTER, backup=INCLUDE))
 RELEASES = CATALOG.add(Table("/controller/releases/", Release, owner=Owner.APP, backup=INCLUDE))
@@ -84,7 +86,9 @@ RELEASE_OUTCOMES = CATALOG.add(
     Table("/controller/release_outcomes/", str, owner=Owner.APP, backup=INCLUDE, is_derived=True)
 )
 """By `APP_ID/RELEASE_ID/served` or `APP_ID/RELEASE_ID/failed`. The latter holds the error."""
-DEPLOYMENT_LOCKS = CATALOG.add(Table("/controller/deploying/", str, owner=Owner.APP, backup=INCLUDE, is_json=False))
+DEPLOYMENT_LOCKS = CATALOG.add(
+    Table("/controller/deploying/", str, owner=Owner.APP, backup=INCLUDE, is_json=False, check=check_name)
+)
 """The ID of the app's running deployment."""
 DEPLOYMENT_EVENTS = CATALOG.add(
     Table("/controller/deployment_events/", DeploymentEvent, owner=Owner.DEPLOYMENT, backup=INCLUDE)
@@ -140,10 +144,12 @@ OIDC_REQUESTS = CATALOG.add(Table("/controller/signin/tickets/oidc/", OidcReques
 
 # The audit log, by `PARTITION/NAME`. Batches and segments are compressed lists of `AuditEntry`.
 AUDIT_BATCHES = CATALOG.add(
-    Table("/controller/audit/batches/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False)
+    Table("/controller/audit/batches/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False, check=unpack_entries)
 )
 AUDIT_SEGMENTS = CATALOG.add(
-    Table("/controller/audit/segments/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False)
+    Table(
+        "/controller/audit/segments/", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False, check=unpack_entries
+    )
 )
 AUDIT_INDEX = CATALOG.add(Table("/controller/audit/index/", SegmentSummary, owner=Owner.CLUSTER, backup=INCLUDE))
 
@@ -258,10 +264,12 @@ BOOTSTRAP_OUTPUTS = CATALOG.add(
     Table("/bootstrap/", dict[str, str], owner=Owner.CLUSTER, backup=INCLUDE, name_pattern=r"(?!(bucket|restoring)$).+")
 )
 """By step ID."""
-BUCKET = CATALOG.add(Table("/bootstrap/bucket", dict[str, str], owner=Owner.CLUSTER, backup=OMIT))
+BUCKET = CATALOG.add(Table("/bootstrap/bucket", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, check=bucket_of))
 """`access` is empty or a `BucketAccess` in JSON. Two clusters that shared it would delete each other's blobs."""
 CLUSTER_RESTORE = CATALOG.add(
-    Table("/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table(
+        "/bootstrap/restoring", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
+    )
 )
 """The ID of the backup that is being restored."""
 ROTATION_LOCK = CATALOG.add(Table("/discoverd/rotation/lock", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import discovery.tables
-from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
+from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 from hostd.types import (
     AppNetwork,
     ClusterRecord,
@@ -44,14 +44,16 @@ APP_NETWORKS = CATALOG.add(
 )
 """By app ID. A record outlives its app for as long as the app's fixed ports are reserved."""
 
-UPDATE_LOCK = CATALOG.add(Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True))
+UPDATE_LOCK = CATALOG.add(
+    Table("/update/lock", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
+)
 """The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
 UPDATE_VERSION = CATALOG.add(
-    Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table("/update/version", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
 """The version of the code that the cluster was installed with or last updated to."""
 PENDING_UPDATES = CATALOG.add(
-    Table("/update/pending/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table("/update/pending/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
 """By node UUID, the version that the node must switch to when it returns."""
 CLUSTER_VERSION = CATALOG.add(Table("/update/cluster_version", ClusterVersion, owner=Owner.CLUSTER, backup=OMIT))
@@ -63,7 +65,7 @@ SUSPENSIONS = CATALOG.add(Table("/controller/desired/suspended/", Suspension, ow
 
 # The controller writes these.
 CONTROLLER_LEADER = CATALOG.add(
-    Table("/controller/leader", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table("/controller/leader", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True)
 )
 """The job ID of the controller leader, under its lease."""
 VOLUMES = CATALOG.add(

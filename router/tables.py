@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 import hostd.tables
-from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog
+from discovery.kit.table import INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 from router.types import (
     AcmeResult,
     AcmeSettings,
@@ -49,7 +49,9 @@ ROUTE_PROBLEMS = CATALOG.add(
 )
 """One leased record for each router that cannot serve all routes. It maps route IDs to problems."""
 PORTS_REQUEST = CATALOG.add(
-    Table("/router/ports_request", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table(
+        "/router/ports_request", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
+    )
 )
 """A random ID. When it changes, every router reports the ports of its backends."""
 PORTS_REPLIES = CATALOG.add(
@@ -57,11 +59,27 @@ PORTS_REPLIES = CATALOG.add(
 )
 """By host address, the request ID and the ports."""
 INTERNAL_ROUTES = CATALOG.add(
-    Table("/router/internal/routes/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table(
+        "/router/internal/routes/",
+        str,
+        owner=Owner.CLUSTER,
+        backup=OMIT,
+        is_json=False,
+        check=check_name,
+        is_derived=True,
+    )
 )
 """By port, the service that it forwards to."""
 PRIMARIES = CATALOG.add(
-    Table("/router/internal/primaries/", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table(
+        "/router/internal/primaries/",
+        str,
+        owner=Owner.CLUSTER,
+        backup=OMIT,
+        is_json=False,
+        check=check_name,
+        is_derived=True,
+    )
 )
 """By `SERVICE/job`, the job ID of the primary. The job writes it, so the value is untrusted."""
 
@@ -71,7 +89,9 @@ ACME_STATUSES = CATALOG.add(
 )
 """By host name, like the tasks, results and orders."""
 ACME_JOB = CATALOG.add(
-    Table("/router/acme/work/job", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, is_derived=True)
+    Table(
+        "/router/acme/work/job", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
+    )
 )
 """The ID of the current ACME job. Every write of a job is conditional on it."""
 ACME_TASKS = CATALOG.add(Table("/router/acme/work/tasks/", AcmeTask, owner=Owner.CLUSTER, backup=OMIT, is_derived=True))

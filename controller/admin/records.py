@@ -16,6 +16,7 @@ from controller import tables
 from controller.admin import rootcommand
 from controller.admin.rootcommand import print_line
 from controller.state.record_check import printable
+from controller.state.store import new_id
 from discovery.client import VALUE_MAX_BYTES, Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Owner
@@ -63,6 +64,12 @@ async def _require(store: Store, key: str) -> KeyValue:
     return item
 
 
+async def _announce_change(store: Store, key: str) -> None:
+    """Make the controllers reload the users, teams and tokens, which they cache until their version changes."""
+    if tables.CATALOG.table_of(key) in (tables.USERS, tables.TEAMS, tables.TOKENS):
+        await tables.AUTH_VERSION.put(store, "", new_id())
+
+
 async def _list(run_dir: Path, prefix: str) -> None:
     async with rootcommand.connect(run_dir) as clients:
         print_line(f"{'STATE':<10} {'REVISION':>9} {'BYTES':>7}  KEY")
@@ -92,6 +99,7 @@ async def _put(run_dir: Path, key: str, value: bytes, revision: int | None, *, i
             )
         stored_revision, lease = (item.mod_revision, item.lease) if item else (0, 0)
         new_revision = await clients.store.replace(key, value, mod_revision=revision or stored_revision, lease=lease)
+        await _announce_change(clients.store, key)
     print_line(f"Stored {key} at revision {new_revision}.")
 
 
@@ -104,6 +112,7 @@ async def _delete(run_dir: Path, key: str, revision: int | None, *, is_forced: b
                 hint="repair it with `hostd discovery put`, or save it with `hostd discovery get` and pass --force",
             )
         await clients.store.remove(key, mod_revision=revision or item.mod_revision)
+        await _announce_change(clients.store, key)
     print_line(f"Deleted {key}.")
 
 

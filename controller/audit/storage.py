@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from controller.model.audit import AuditEntry, AuditPage, SegmentSummary
+from controller.model.audit import AuditEntry, AuditPage, SegmentSummary, unpack_entries
 from controller.tables import AUDIT_BATCHES, AUDIT_INDEX, AUDIT_SEGMENTS
 from discovery.client import Store, compare_exists
 from discovery.types import Delete, KeyValue, Put
@@ -36,8 +36,8 @@ def _pack(entries: Sequence[AuditEntry | msgspec.Raw]) -> bytes:
 def _unpack(item: KeyValue) -> list[AuditEntry] | None:
     """Return the entries of a batch or segment, or `None` if it is unreadable."""
     try:
-        return msgspec.json.decode(zlib.decompress(item.value), type=list[AuditEntry])
-    except (zlib.error, *DECODE_ERRORS):
+        return unpack_entries(item.value)
+    except DECODE_ERRORS:
         return None
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from typing import Literal
 
 import msgspec
@@ -49,3 +50,11 @@ class SegmentSummary(msgspec.Struct, frozen=True, array_like=True):
     first_at: float
     last_at: float
     size_bytes: int
+
+
+def unpack_entries(value: bytes) -> list[AuditEntry]:
+    """Decode a batch or segment. Raises one of `discovery.wire.fields.DECODE_ERRORS`."""
+    try:
+        return msgspec.json.decode(zlib.decompress(value), type=list[AuditEntry])
+    except zlib.error:
+        raise ValueError("invalid compressed data") from None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from controller.types import ImageRegistry
+from controller.types import BucketAccess, ImageRegistry
 
 
 class ClusterCa(msgspec.Struct, frozen=True, kw_only=True):
@@ -25,3 +25,10 @@ class StoredRegistry(ImageRegistry, frozen=True, kw_only=True):
 
     def without_password(self) -> ImageRegistry:
         return ImageRegistry(**{name: getattr(self, name) for name in ImageRegistry.__struct_fields__})
+
+
+def bucket_of(setting: dict[str, str]) -> BucketAccess | None:
+    """Decode the stored bucket setting. Raises one of `discovery.wire.fields.DECODE_ERRORS`."""
+    if "access" not in setting:
+        raise ValueError("the field `access` is missing")
+    return msgspec.json.decode(setting["access"], type=BucketAccess) if setting["access"] else None

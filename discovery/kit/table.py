@@ -56,6 +56,12 @@ class BackupPolicy(enum.Enum):
 INCLUDE, OMIT, CUSTOM = BackupPolicy.INCLUDE, BackupPolicy.OMIT, BackupPolicy.CUSTOM
 
 
+def check_name(text: str) -> None:
+    """Raise `ValueError` if a text record, such as an ID or a version, has a control character or looks like JSON."""
+    if not text.isprintable() or text.startswith(("{", "[", '"')):
+        raise ValueError("expected a plain name")
+
+
 class StoredItem(Protocol):
     """A key and its value, from the store or from a backup."""
 
@@ -94,6 +100,7 @@ class Table(Generic[T]):
         separator: What follows the owner's ID in a name, if the owner can have several records.
         name_pattern: A regular expression for the names, if the prefix also holds keys of another table.
         is_derived: Whether a loop can compute the records again. Only then does `put` replace an unreadable one.
+        check: Raises `ValueError` for a record that has the right type but cannot be used. It is then unreadable.
         to_stored: Converts a record to the form that is encoded, if that differs from its form in the API.
     """
 
@@ -106,6 +113,7 @@ class Table(Generic[T]):
     name_pattern: str = ""
     is_json: bool = True
     is_derived: bool = False
+    check: Callable[[T], object] | None = None
     to_stored: Callable[[T], T] = lambda record: record
 
     def key(self, name: str = "") -> str:
@@ -133,8 +141,12 @@ class Table(Generic[T]):
         """Decode a stored value. Raises `RecordUnreadable`, whose message never quotes the value."""
         try:
             if self.is_json:
-                return self._decoder.decode(value)
-            return cast(T, value.decode() if self.record_type is str else value)
+                record = self._decoder.decode(value)
+            else:
+                record = cast(T, value.decode() if self.record_type is str else value)
+            if self.check is not None:
+                self.check(record)
+            return record
         except DECODE_ERRORS as error:
             key = self.key(name)
             reason = re.sub(r"""['"].*['"]""", "...", str(error), flags=re.DOTALL)[:200]

@@ -23,6 +23,7 @@ from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost
 from tests.support.memory_store import MemoryDiscovery, memory_discovery
+from tests.support.records import forbid_undeclared_keys
 from tests.support.task_faults import forbid_task_bugs
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
@@ -58,6 +59,12 @@ def signer_in_process(monkeypatch: pytest.MonkeyPatch) -> None:
 def task_bugs() -> Iterator[list[BaseException]]:
     with forbid_task_bugs() as bugs:
         yield bugs
+
+
+@pytest.fixture(autouse=True)
+def undeclared_keys() -> Iterator[list[str]]:
+    with forbid_undeclared_keys() as keys:
+        yield keys
 
 
 @pytest.fixture

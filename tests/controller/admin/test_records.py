@@ -12,9 +12,11 @@ import pytest
 
 from controller import tables
 from controller.admin import records
+from controller.daemon import ControllerDaemon
 from controller.types import App
 from discovery.client import Store
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.users import sign_in
 
 GUIDE = Path(__file__).parents[3] / "docs" / "troubleshooting.md"
 KEY = tables.APPS.key("a1")
@@ -98,3 +100,10 @@ async def test_listing_marks_unreadable_keys_and_omits_values(
         ("unreadable", KEY + "2"),
         ("unknown", r"/other\x1b"),
     ]
+
+
+async def test_controller_notices_a_deleted_user(discovery: MemoryDiscovery, controller: ControllerDaemon) -> None:
+    await sign_in(controller, "alice")
+    (user_id,) = (await controller.backend.directory.read()).users
+    assert await run(discovery, "delete", tables.USERS.key(user_id), "--force") == 0
+    assert not (await controller.backend.directory.read()).users

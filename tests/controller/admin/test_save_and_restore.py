@@ -141,7 +141,9 @@ async def test_incomplete_backup_names_everything_that_it_lacks(shop: ShopCluste
     assert states == {"a": "missing", "b": "missing", "c": "missing", "data": "ready"}
 
 
-async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_restore(shop: ShopCluster) -> None:
+async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_restore(
+    shop: ShopCluster, undeclared_keys: list[str]
+) -> None:
     store, unknown_key = shop.stand_ins.store, "/controller/of_a_newer_version/1"
     restored_keys = [tables.APPS.key("other"), keyspace.volume("other", "data"), tables.ARTIFACTS.key("other")]
     unreadable_keys = [*restored_keys, tables.RESOURCES.key("other")]
@@ -156,6 +158,7 @@ async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_r
         }
     await shop.restore_on_empty_cluster()
     assert {item.key for item in (await store.range("/")).items if item.value == b"{"} == {*restored_keys, unknown_key}
+    assert undeclared_keys.pop() == unknown_key
     assert shop.stand_ins.databases == {"orders": b"rows"}
     assert await shop.is_started()
 
