@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 from starlette.types import Receive, Scope, Send
@@ -44,6 +45,7 @@ class MemoryMember:
 
     def __init__(self, log: list[bytes]) -> None:
         self._log = log
+        self.core = SimpleNamespace(wal=SimpleNamespace(entries=log))
         self._machine = StateMachine(None)
         for index, payload in enumerate(log, 1):
             self._machine.apply(payload, index)
