@@ -80,24 +80,28 @@ def unpack_limit_bytes(tar_bytes: int, entry_count: int) -> int:
     return max(tar_bytes, entry_count * slug.BYTES_PER_ENTRY) + _READ_AHEAD_BYTES
 
 
+def blob_path(directory: Path, descriptor: Mapping[str, Any]) -> Path:
+    """Return the file of a manifest's descriptor. The registry chooses the digest. Raises `BuildError`."""
+    digest = str(descriptor.get("digest"))
+    if not re.fullmatch(r"sha256:[0-9a-f]{64}", digest):
+        raise BuildError(f"The image's manifest has an invalid digest: {digest[:80]!r}", "Push the image again.")
+    return directory / digest.removeprefix("sha256:")
+
+
 def publish_directory(directory: Path, work_dir: Path) -> dict[str, Any]:
     """Upload an image in skopeo's `dir:` format, and return the `layers` and `image` fields of the `BuildResult`.
 
     Unlike `oci:`, that format keeps Docker's configuration unchanged. Raises `BuildError`.
     """
-
-    def blob(descriptor: Mapping[str, Any]) -> Path:
-        return directory / str(descriptor["digest"]).removeprefix("sha256:")
-
     manifest = json.loads((directory / "manifest.json").read_bytes())
     uploader = LayerUploader()
     accounts = work_dir / "accounts"
     (accounts / "etc").mkdir(parents=True)
     for descriptor in manifest.get("layers") or ():
-        file = blob(descriptor)
+        file = blob_path(directory, descriptor)
         limit_bytes = _scan_layer(file, accounts)
         uploader.add(PackedLayer(descriptor["digest"], file.stat().st_size, descriptor["mediaType"], limit_bytes), file)
-    config = json.loads(blob(manifest["config"]).read_bytes()).get("config") or {}
+    config = json.loads(blob_path(directory, manifest["config"]).read_bytes()).get("config") or {}
     return {"layers": uploader.finish(), "image": image_defaults(config, [accounts])}
 
 

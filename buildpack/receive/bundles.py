@@ -31,15 +31,15 @@ from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.model.apps import Bundle, BundleChain
-from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
+from controller.tables import LFS_UPLOADS, PUSH_LOCKS, REPOSITORIES
 from discovery.client import Store
 from discovery.errors import TransactionFailed
+from discovery.kit.table import Listing, Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)
 
-LFS_UPLOAD_KEY_PREFIX = "/buildpack/lfs/"
 BUNDLES_MAX = 50
 LEASE_TTL_S = 10
 RENEW_INTERVAL_S = 3.0
@@ -74,17 +74,14 @@ class BundleStore:
         self._leases: set[int] = set()
         self._update_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def all_chains(self) -> dict[str, BundleChain]:
+    async def all_chains(self) -> Listing[BundleChain]:
         """Return the bundle chain of every repository, by app ID."""
-        items = (await self._store.range(REPOSITORY_KEY_PREFIX)).items
-        return {
-            kv.key.removeprefix(REPOSITORY_KEY_PREFIX): msgspec.json.decode(kv.value, type=BundleChain) for kv in items
-        }
+        return await REPOSITORIES.list(self._store)
 
     async def last_push_lfs_digests(self, app_id: str) -> tuple[str, ...]:
         """Return the digests of the Git LFS objects that the app's last push references."""
-        entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
-        return msgspec.json.decode(entry.value, type=BundleChain).lfs_digests if entry else ()
+        chain = await REPOSITORIES.get(self._store, app_id)
+        return chain.lfs_digests if chain else ()
 
     async def lfs_objects(self, app_id: str) -> set[str]:
         """Return the digests of an app's LFS objects: those of its last push, and those uploaded for the next."""
@@ -92,23 +89,24 @@ class BundleStore:
 
     async def lfs_quota(self, app_id: str) -> LfsQuota:
         """Return an app's current LFS quota. Concurrent sessions on this node share one object."""
-        quota = self._quotas.setdefault(app_id, LfsQuota(self._store, f"{LFS_UPLOAD_KEY_PREFIX}{app_id}/"))
+        quota = self._quotas.setdefault(app_id, LfsQuota(self._store, app_id))
         await quota.load()
         return quota
 
     async def lfs_uploads(self) -> list[str]:
-        """Return the store keys of all apps' LFS uploads."""
-        return [kv.key for kv in (await self._store.range(LFS_UPLOAD_KEY_PREFIX)).items]
+        """Return the record names of all apps' LFS uploads."""
+        uploads = await LFS_UPLOADS.list(self._store)
+        return [*uploads.readable, *uploads.unreadable]
 
-    async def release_lfs_uploads(self, keys: Collection[str], blobs: Collection[str]) -> None:
+    async def release_lfs_uploads(self, names: Collection[str], blobs: Collection[str]) -> None:
         """Release the quota of those uploads whose digests are no longer in `blobs`."""
-        for key in keys:
-            if key.rpartition("/")[2] not in blobs:
-                await self._store.delete(key)
+        for name in names:
+            if name.rpartition("/")[2] not in blobs:
+                await LFS_UPLOADS.delete(self._store, name)
 
     async def delete(self, app_id: str) -> None:
         """Remove the bundle chain of a deleted app. The next cleanup deletes the unreferenced bundles."""
-        await self._store.delete(REPOSITORY_KEY_PREFIX + app_id)
+        await REPOSITORIES.delete(self._store, app_id)
 
     # The push lock
 
@@ -127,7 +125,7 @@ class BundleStore:
 
     async def is_locked(self, app_id: str) -> bool:
         """Return whether any instance holds the app's push lock."""
-        return await self._store.get(PUSH_KEY_PREFIX + app_id) is not None
+        return await PUSH_LOCKS.get(self._store, app_id) is not None
 
     async def _grant_lease(self) -> int:
         """Acquire a lease, retrying while the store has no leader or is recovering from a full disk."""
@@ -145,7 +143,7 @@ class BundleStore:
         has_reported = False
         while True:
             try:
-                await self._store.create(PUSH_KEY_PREFIX + app_id, b"", lease=lease)
+                await self._store.create(PUSH_LOCKS.key(app_id), b"", lease=lease)
                 return
             except TransactionFailed:
                 if clock.monotonic_s() > deadline_s:
@@ -156,12 +154,10 @@ class BundleStore:
             await asyncio.sleep(RETRY_DELAY_S)
 
     async def renew_leases(self) -> None:
-        """Renew the leases of this instance's push locks until cancelled."""
-        while True:
-            for lease in list(self._leases):
-                with suppress(ServiceError):  # if the lock is lost, compare-and-swap still protects the record
-                    await self._store.lease_keep_alive(lease)
-            await asyncio.sleep(RENEW_INTERVAL_S)
+        """Renew the leases of this instance's push locks. Call this every `RENEW_INTERVAL_S`."""
+        for lease in list(self._leases):
+            with suppress(ServiceError):  # if the lock is lost, compare-and-swap still protects the record
+                await self._store.lease_keep_alive(lease)
 
     # Downloading bundles
 
@@ -172,10 +168,10 @@ class BundleStore:
         """
         async with self._update_locks[app_id]:
             repository = await self._repositories.prepare(app_id)
-            entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
+            entry = await self._store.get(REPOSITORIES.key(app_id))
             if entry is None:
                 return StoredChain()
-            chain = msgspec.json.decode(entry.value, type=BundleChain)
+            chain = REPOSITORIES.decode(app_id, entry.value)
             refs_digests = ["", *(bundle.refs_digest for bundle in chain.bundles)]
             refs = await self._repositories.refs(repository)
             local_digest = refs_digest(refs)
@@ -203,10 +199,10 @@ class BundleStore:
         The record stays until a push replaces it, so another node can still restore the bundles from its copy.
         """
         async with self._update_locks[app_id]:
-            entry = await self._store.get(REPOSITORY_KEY_PREFIX + app_id)
+            entry = await self._store.get(REPOSITORIES.key(app_id))
             if entry is None:
                 return None
-            chain = msgspec.json.decode(entry.value, type=BundleChain)
+            chain = REPOSITORIES.decode(app_id, entry.value)
             disks, missing_digests = set(), {bundle.digest for bundle in chain.bundles}
             for instance in await self._blobstore.instance_urls():
                 disks.add((await self._blobstore.disk_status(instance)).id)
@@ -262,20 +258,17 @@ class BundleStore:
 
     async def record(self, app_id: str, previous: StoredChain, chain: BundleChain) -> None:
         """Store the chain of a push. Raises `PushOvertaken` if another push was recorded since `previous` was read."""
-        key, value = REPOSITORY_KEY_PREFIX + app_id, msgspec.json.encode(chain)
+
+        async def replace_chain(transaction: Transaction) -> None:
+            # An earlier attempt may have succeeded even though its response was lost.
+            is_changed = await transaction.put(REPOSITORIES, app_id, chain)
+            if is_changed and await transaction.revision_of(REPOSITORIES, app_id) != previous.revision:
+                raise PushOvertaken("another push updated the repository first", hint="git pull, then push again")
+
         deadline_s = clock.monotonic_s() + RECORD_TIMEOUT_S
         while True:
             try:
-                await self._store.replace(key, value, mod_revision=previous.revision)
-                return
-            except TransactionFailed as error:
-                entry = await self._store.get(key)
-                # An earlier attempt may have succeeded even though its response was lost.
-                if entry is not None and entry.value == value:
-                    return
-                raise PushOvertaken(
-                    "another push updated the repository first", hint="git pull, then push again"
-                ) from error
+                return await transact(self._store, replace_chain)
             except Unavailable:
                 if clock.monotonic_s() > deadline_s:
                     raise

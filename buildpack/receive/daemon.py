@@ -13,7 +13,7 @@ Environment (defaults in parentheses):
     SSH_PRIVATE_KEYS: one or more host keys in PEM format.
     CONTROLLER_URL (https://controller.discoverd), CONTROLLER_KEY.
     BLOBSTORE_URL (https://blobstore.discoverd), BLOBSTORE_KEY.
-    STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: access to `/buildpack/` in the discovery store.
+    STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: access to `/buildpack/` and to its own problems in the store.
     BUILD_ARTIFACT, STACK_ARTIFACT: the artifact IDs of the `build` and `stack` images.
     GIT_DATA (/data/repos), GIT_RESERVE_MIB (256): where repositories are stored, and the free space to keep.
     BUILD_DISK_MIB: the disk limit of a build (16384).
@@ -47,11 +47,13 @@ from typing import Any, cast
 import asyncssh
 import msgspec
 
-from buildpack.errors import KeyNotAllowed, PushRefused, RepositoryMissing
+from buildpack.errors import PushRefused, RepositoryMissing
 from buildpack.receive import activator, lfs
+from buildpack.receive.access import authorized_app
 from buildpack.receive.activator import CLEANUP_INTERVAL_S
 from buildpack.receive.audit import report_access
-from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, StoredChain
+from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.types import BuildSettings
@@ -69,16 +71,18 @@ from buildpack.receive.repositories import (
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
-from controller.errors import AppNotFound, AppProtected
-from controller.model.apps import BundleChain
+from controller.errors import AppProtected
 from controller.types import App, GitAccess, parse_app_name
 from discovery.client import Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import Acceptor, run_until_signal
-from discovery.wire.errors import Forbidden, Invalid, NotFound, ServiceError
-from discovery.wire.tls.contexts import client_context
+from discovery.wire.errors import Forbidden, Invalid, ServiceError
+from discovery.wire.tls.contexts import store_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
+from hostd.problems import REPORT_TASK, report_task_failures
 from hostd.types import MIB
 
 log = logging.getLogger("buildpack.receive.daemon")  # __name__ is "__main__" here
@@ -99,8 +103,7 @@ REPOSITORY_LOST_MESSAGE = b""" !     This app's repository was lost: no node in 
 """
 LINGER_S = 2 * PUSH_TIMEOUT_S
 """How long the daemon keeps running after a command starts. More pushes often follow, and git gc may be running."""
-UNREFERENCED_RETENTION_S = 2 * PUSH_TIMEOUT_S
-"""How long an unreferenced blob is retained. A push references its bundle only after its release is serving."""
+_CLEANUP_BACKOFF = Backoff(max_s=60.0)
 _PEM_BLOCK_PATTERN = re.compile(r"-----BEGIN [^-]+-----.+?-----END [^-]+-----", re.DOTALL)
 
 
@@ -139,7 +142,7 @@ class ReceiveSettings:
                 blobstore_url=get("BLOBSTORE_URL", "https://blobstore.discoverd"),
                 blobstore_key=environment["BLOBSTORE_KEY"],
                 store_url=environment["STORE_URL"],
-                store_tls=_store_tls(environment),
+                store_tls=store_context(environment),
                 controller_peer=ServicePeer.from_environment("controller", environment),
                 blobstore_peer=ServicePeer.from_environment("blobstore", environment),
                 api_keys=tuple(environment["CONTROLLER_KEY"].split(",")),
@@ -160,13 +163,6 @@ class ReceiveSettings:
             raise Invalid(f"{error.args[0]} is not set") from error
         except ValueError as error:
             raise Invalid(f"invalid number in the environment: {error}") from error
-
-
-def _store_tls(environment: Mapping[str, str]) -> ssl.SSLContext | None:
-    if "STORE_CERT" not in environment:
-        return None
-    ca_pem = Path(environment["STORE_CA"]).read_text(encoding="ascii")
-    return client_context(environment["STORE_CERT"], environment["STORE_KEY"], ca_pem)
 
 
 def default_builds_max() -> int:
@@ -242,11 +238,11 @@ class GitServer:
         self._bundles = bundles
         self._hooks = hooks
         self._slots = FairSemaphore(COMMANDS_MAX, KEY_COMMANDS_MAX)
-        self._linger_until_s = 0.0
+        self.linger_until_s = 0.0
 
     def linger(self) -> None:
         """Keep the daemon running for `LINGER_S`."""
-        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + LINGER_S)
+        self.linger_until_s = clock.monotonic_s() + LINGER_S
 
     async def handle(self, process: asyncssh.SSHServerProcess[bytes]) -> None:
         """Run one client command, and report any error to the client."""
@@ -297,7 +293,12 @@ class GitServer:
             "git_lfs" if request.operation else "git_fetch" if request.service == "upload-pack" else "git_push"
         )
         is_read = request.service == "upload-pack" or request.operation == "download"
-        app = await self._app(request.app, pusher, access, is_read=is_read)
+        async with authorized_app(self._controller, pusher, access, is_read=is_read) as app:
+            push = Push(app, self._repositories.path(app.id), pusher, deadline, access)
+            return await self._run_command(process, request, push)
+
+    async def _run_command(self, process: asyncssh.SSHServerProcess[bytes], request: GitCommand, push: Push) -> int:
+        app, pusher, access = push.app, push.pusher, push.access
         if request.service == "upload-pack":
             if not self._hooks.is_receiving(app.id):
                 await self._bundles.update(app.id)
@@ -318,7 +319,6 @@ class GitServer:
         self._repositories.check_space()
         log.info("push to %s by %s", app.name, pusher)
         await report_access(self._controller, msgspec.structs.replace(access, outcome="started"))
-        push = Push(app, self._repositories.path(app.id), pusher, deadline, access)
         with self._hooks.registered(push) as token:
             async with self._bundles.push_lock(app.id, lambda text: process.stderr.write(f"{text}\n".encode())):
                 push.stored_chain = await self._update_for_push(app, process)
@@ -349,83 +349,43 @@ class GitServer:
         await self._repositories.pack_refs(push.repository)
         return status
 
-    async def clean_up_until_idle(self, idle_timeout_s: float, has_clients: Callable[[], bool]) -> None:
-        """Clean up periodically, and return when the daemon is idle.
 
-        Idle means that no client is connected, `idle_timeout_s` has passed, and no command started within `LINGER_S`.
-        """
-        self._linger_until_s = max(self._linger_until_s, clock.monotonic_s() + idle_timeout_s)
-        while True:
-            next_cleanup_s = clock.monotonic_s() + CLEANUP_INTERVAL_S
-            while clock.monotonic_s() < next_cleanup_s:
-                await asyncio.sleep(min(1.0, CLEANUP_INTERVAL_S))
-                if clock.monotonic_s() > self._linger_until_s and not has_clients():
-                    return
-            await self.clean_up()
+class IdleExit:
+    """Cleans up periodically, and ends the daemon when nothing needs it."""
 
-    async def clean_up(self) -> None:
-        """Remove the data of deleted apps, and upload a repository again if its bundles are missing."""
-        try:
-            chains = await self._bundles.all_chains()
-            # List uploads before blobs, so that a new upload is not mistaken for a deleted one.
-            uploads = await self._bundles.lfs_uploads()
-            blobs = await self._delete_unreferenced_blobs()
-            await self._bundles.release_lfs_uploads(uploads, blobs)
-            for id in sorted({*self._repositories.ids(), *chains}):
-                await self._reconcile_repository(id, chains.get(id), blobs)
-        except ServiceError as error:
-            log.info("failed to clean up repositories and slugs: %s", error)
+    def __init__(
+        self, server: GitServer, cleanup: StorageCleanup, acceptor: Acceptor, has_clients: Callable[[], bool]
+    ) -> None:
+        self._server = server
+        self._cleanup = cleanup
+        self._acceptor = acceptor
+        self._has_clients = has_clients
 
-    async def _delete_unreferenced_blobs(self) -> set[str]:
-        """Delete unreferenced blobs, left by deleted apps and failed pushes. Return all digests listed beforehand."""
-        digests_by_instance = {
-            instance: {blob.digest for blob in await self._blobstore.list_blobs(instance)}
-            for instance in await self._blobstore.instance_urls()
-        }
-        referenced_digests = {
-            layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers
-        }
-        for chain in (await self._bundles.all_chains()).values():
-            referenced_digests |= {*chain.lfs_digests, *(bundle.digest for bundle in chain.bundles)}
-        for instance, digests in digests_by_instance.items():
-            for digest in sorted(digests - referenced_digests):
-                await self._blobstore.delete(instance, digest, min_age_s=UNREFERENCED_RETENTION_S)
-        return set().union(*digests_by_instance.values())
+    def start(self, supervisor: Supervisor, idle_timeout_s: float, *, is_cleanup_due: bool) -> None:
+        """Start both loops. The daemon waits `idle_timeout_s` for its first command."""
+        self._health = supervisor.health
+        self._earliest_exit_s = clock.monotonic_s() + idle_timeout_s
+        self._next_cleanup_s = clock.monotonic_s() + (0 if is_cleanup_due else CLEANUP_INTERVAL_S)
+        supervisor.loop("cleanup", self._clean_up, backoff=_CLEANUP_BACKOFF)
+        supervisor.loop("idle exit", self._exit_if_idle)
 
-    async def _reconcile_repository(self, id: str, chain: BundleChain | None, blobs: set[str]) -> None:
-        is_local = id in self._repositories.ids()
-        try:
-            await self._controller.app(id)
-            if is_local and not (chain and blobs.issuperset(bundle.digest for bundle in chain.bundles)):
-                async with self._bundles.push_lock(id, log.info):
-                    await self._bundles.restore_from_copy(id, chain)
-        except AppNotFound as error:
-            if error.detail.get("is_restorable"):
-                return
-            log.info("app %s was deleted; removing its repository", id)
-            await self._bundles.delete(id)
-            if is_local:
-                await self._repositories.remove(id)
-        except ServiceError as error:
-            log.info("failed to check the repository of app %s: %s", id, error)
+    async def _clean_up(self) -> float:
+        if clock.monotonic_s() >= self._next_cleanup_s:
+            await self._cleanup.run()
+            self._next_cleanup_s = clock.monotonic_s() + CLEANUP_INTERVAL_S
+        return self._next_cleanup_s - clock.monotonic_s()
 
-    async def _app(self, name: str, pusher: Pusher, access: GitAccess, *, is_read: bool) -> App:
-        """Return the app if the key may use it. An app that the key's owner may not see is reported as missing."""
-        not_found = AppNotFound(f"there is no app named {name!r}", hint=f"to create it: flynn create {name}")
-        try:
-            app = await self._controller.app(name)
-        except (AppNotFound, NotFound) as error:
-            pusher.check_app_access(name, None)
-            raise not_found from error
-        pusher.check_app_access(name, app)
-        if pusher.key.user_id:
-            allowed = await self._controller.repository_access(pusher.key, app)
-            if not allowed.can_fetch:
-                access.outcome = "refused"  # Only the audit log distinguishes a hidden app from a missing one.
-                raise not_found
-            if not (is_read or allowed.can_push):
-                raise KeyNotAllowed(f"you may not push to {name}", hint="ask an admin of the app for the deployer role")
-        return app
+    async def _exit_if_idle(self) -> float | None:
+        now_s = clock.monotonic_s()
+        remaining_s = max(self._earliest_exit_s, self._server.linger_until_s) - now_s
+        # A failing task keeps the daemon running, because its problem would end with the process.
+        has_problem = any(failure.task != REPORT_TASK for failure in self._health.problems())
+        has_work = has_problem or now_s >= self._next_cleanup_s
+        if remaining_s > 0 or has_work or self._acceptor.has_pending_handshakes or self._has_clients():
+            return min(max(remaining_s, 1.0), LINGER_S)
+        self._acceptor.stop_accepting()
+        signal.raise_signal(signal.SIGTERM)
+        return None
 
 
 def _refuse(process: asyncssh.SSHServerProcess[bytes], error: ServiceError) -> None:
@@ -544,29 +504,22 @@ async def running(
             ssh_clients = [client for client in clients if client.getsockname()[1] == port]
             api_clients = [client for client in clients if client not in ssh_clients]
             acceptor = Acceptor(listener, None, ssh_server.connection, CONNECTIONS_MAX)
-
-            async def clean_up() -> None:
-                if not clients:  # otherwise an unauthenticated client could trigger a cluster-wide scan
-                    await server.clean_up()
-                await server.clean_up_until_idle(
-                    settings.idle_timeout_s,
-                    lambda: acceptor.has_pending_handshakes or bool(ssh_server.connections) or api.has_clients(),
-                )
-                acceptor.stop_accepting()
-                signal.raise_signal(signal.SIGTERM)
-
+            cleanup = StorageCleanup(controller, blobstore, repositories, bundles)
+            idle_exit = IdleExit(server, cleanup, acceptor, lambda: bool(ssh_server.connections) or api.has_clients())
             async with (
                 api.listening(api_listener, api_clients, settings.api_tls) if api_listener else nullcontext(),
                 hooks.listening(),
-                asyncio.TaskGroup() as tasks,
+                supervise() as supervisor,
             ):
-                work = (acceptor.serve(ssh_clients), bundles.renew_leases(), clean_up())
-                background_tasks = [tasks.create_task(coroutine) for coroutine in work]
+                report_task_failures(supervisor, store, "gitreceive", socket.gethostname())
+                unserved_clients = iter(ssh_clients)  # A restarted listener must not serve them again.
+                supervisor.start("SSH listener", lambda: acceptor.serve(unserved_clients))
+                supervisor.every("push locks", RENEW_INTERVAL_S, bundles.renew_leases)
+                # An unauthenticated client must not be able to trigger a cluster-wide scan.
+                idle_exit.start(supervisor, settings.idle_timeout_s, is_cleanup_due=not clients)
                 try:
                     yield port
                 finally:
-                    for task in background_tasks:
-                        task.cancel()
                     ssh_server.close()
 
 

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from controller.blobstore.errors import BlobTooLarge
+from controller.tables import LFS_UPLOADS
 from discovery.client import Store
 from hostd.types import MIB
 
@@ -14,28 +15,28 @@ APP_OBJECTS_MAX = 10_000
 
 
 class LfsQuota:
-    """One app's uploads, stored as one key per digest below `prefix`.
+    """One app's uploads, stored as one record per digest.
 
     Concurrent uploads through other nodes are not counted until the next `load`.
     """
 
-    def __init__(self, store: Store, prefix: str) -> None:
+    def __init__(self, store: Store, app_id: str) -> None:
         self._store = store
-        self._prefix = prefix
+        self._prefix = f"{app_id}/"
         self._pending_sizes_bytes: list[int] = []
         self.uploaded_sizes_bytes: dict[str, int] = {}
         """The size in bytes, by digest."""
 
     async def load(self) -> None:
-        """Read the app's uploads from the store."""
+        """Read the app's uploads from the store. Raises `RecordUnreadable`."""
         known_digests = set(self.uploaded_sizes_bytes)
-        items = (await self._store.range(self._prefix)).items
+        sizes = (await LFS_UPLOADS.list(self._store, self._prefix)).complete()
         new_uploads = {
             digest: object_bytes
             for digest, object_bytes in self.uploaded_sizes_bytes.items()
             if digest not in known_digests
         }
-        self.uploaded_sizes_bytes = {kv.key.removeprefix(self._prefix): int(kv.value) for kv in items} | new_uploads
+        self.uploaded_sizes_bytes = {name.removeprefix(self._prefix): sizes[name] for name in sizes} | new_uploads
 
     @asynccontextmanager
     async def reserve(self, digest: str, size_bytes: int) -> AsyncIterator[None]:
@@ -53,7 +54,7 @@ class LfsQuota:
         self._pending_sizes_bytes.append(size_bytes)
         try:
             yield
-            await self._store.put(self._prefix + digest, str(size_bytes).encode())
+            await LFS_UPLOADS.put(self._store, self._prefix + digest, size_bytes)
             self.uploaded_sizes_bytes[digest] = size_bytes
         finally:
             self._pending_sizes_bytes.remove(size_bytes)

@@ -14,6 +14,7 @@ Environment:
     BLOBSTORE_BUCKET: a `BucketAccess` as JSON, to store blobs in S3.
     BLOBSTORE_RESERVE_MIB: disk space to leave free (default 5 % of the disk, at most 2 GiB).
     BLOBSTORE_APP_MIB: how much one app may store through an instance in three hours (default 10240).
+    STORE_URL, STORE_CERT, STORE_KEY, STORE_CA: where to report failing tasks. Blobs are served without the store.
     TLS_DIR: the directory with the job's certificate. If set, the store accepts only TLS.
 """
 
@@ -27,7 +28,7 @@ import os
 import re
 import socket
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -44,6 +45,8 @@ from controller.blobstore.tickets import Ticket, TicketRegistry
 from controller.blobstore.transfer_limits import AppQuotas, TransferPool
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.types import BucketAccess
+from discovery.client import Store
+from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import run_until_signal
@@ -59,7 +62,9 @@ from discovery.wire.http.server import (
     password_of,
 )
 from discovery.wire.tls import identity
+from discovery.wire.tls.contexts import store_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
+from hostd.problems import report_task_failures
 from hostd.types import MIB
 
 if TYPE_CHECKING:
@@ -331,16 +336,10 @@ class BlobStore:
                 report_progress()
                 yield upload
 
-    async def run_cleanup(self) -> None:
-        """Delete expired temporary blobs periodically, until cancelled."""
-        while True:
-            try:
-                count = await asyncio.to_thread(self._disk.delete_expired, clock.now_s(), TEMP_TTL_S)
-                if count:
-                    log.info("deleted %d expired temporary blobs", count)
-            except OSError:
-                log.exception("failed to delete expired temporary blobs")
-            await asyncio.sleep(CLEANUP_INTERVAL_S)
+    async def delete_expired(self) -> None:
+        """Delete expired temporary blobs."""
+        if count := await asyncio.to_thread(self._disk.delete_expired, clock.now_s(), TEMP_TTL_S):
+            log.info("deleted %d expired temporary blobs", count)
 
 
 async def _send(request: RequestContext, response: Response, report_progress: Callable[[], None]) -> Response:
@@ -392,16 +391,16 @@ async def running(environment: Mapping[str, str], host: str = "0.0.0.0") -> Asyn
         replicator = (BucketDrain if access.is_draining else BucketUploader)(disk, client, bucket)
     app_quota_bytes = int(environment.get("BLOBSTORE_APP_MIB", APP_QUOTA_BYTES // MIB)) * MIB
     store = BlobStore(disk, replicator, keys, bucket, app_quota_bytes=app_quota_bytes)
-    async with asyncio.TaskGroup() as tasks:
-        background_tasks = [tasks.create_task(store.run_cleanup()), tasks.create_task(replicator.run_repair())]
-        try:
-            port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
-            async with listen_tcp(store.application(), host, port, context=context) as port:
-                log.info("blob store listening on port %d", port)
-                yield port
-        finally:
-            for task in background_tasks:
-                task.cancel()
+    async with AsyncExitStack() as clients, supervise() as supervisor:
+        if store_url := environment.get("STORE_URL"):
+            cluster_store = await clients.enter_async_context(Store(store_url, tls=store_context(environment)))
+            report_task_failures(supervisor, cluster_store, "blobstore", socket.gethostname())
+        supervisor.every("temporary blobs", CLEANUP_INTERVAL_S, store.delete_expired)
+        replicator.start(supervisor)
+        port, context = int(environment.get("PORT", "0")), tls.server_context if tls else None
+        async with listen_tcp(store.application(), host, port, context=context) as port:
+            log.info("blob store listening on port %d", port)
+            yield port
 
 
 def main() -> None:

@@ -16,6 +16,7 @@ from controller.blobstore.client import STALL_TIMEOUT_S, BlobClient
 from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.types import DiskStatus
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 
@@ -42,6 +43,9 @@ class Replicator:
         self._client = client
         self._never_copied_digests: set[str] = set()
         """Blobs stored while there was no other disk. No offline node has a copy, so `REPAIR_DELAY_S` is skipped."""
+        self._first_seen_s: dict[str, float] = {}
+        self._sole_instance_url = ""
+        self._next_scan_s = 0.0
 
     async def replicate(self, digest: str) -> None:
         """Copy a permanent blob to another disk. Succeed without copying if there is no other disk.
@@ -108,48 +112,28 @@ class Replicator:
         except TimeoutError as error:
             raise Unavailable(f"the upload to the blob store at {url} stalled") from error
 
-    async def run_repair(self) -> None:
-        """Replicate blobs that only this disk has, until cancelled.
+    def start(self, supervisor: Supervisor) -> None:
+        """Start replicating the blobs that only this disk has."""
+        supervisor.loop("blob repair", self._repair)
 
-        If an offline node may have a copy of a blob, the repair waits for `REPAIR_DELAY_S`.
-        """
-        first_seen_s: dict[str, float] = {}
-        while True:
-            urls: list[str] = []
-            own_url = ""
-            # Take a snapshot, because a blob stored during this pass may be missing from the listing.
-            never_copied_before = set(self._never_copied_digests)
-            try:
-                instance_urls = await self._client.instance_urls()
-                urls, failures = await self._find_peers(instance_urls)
-                if len(instance_urls) == 1 and not urls and not failures:
-                    own_url = instance_urls[0]
-                peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
-                unreplicated_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
-                now_s = clock.monotonic_s()
-                first_seen_s = {digest: first_seen_s.get(digest, now_s) for digest in sorted(unreplicated_digests)}
-                due_digests = {digest for digest, seen_s in first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
-                self._never_copied_digests -= never_copied_before - unreplicated_digests
-                for digest in sorted(due_digests | (unreplicated_digests & self._never_copied_digests)) if urls else ():
-                    with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
-                        await self._copy(digest, bytes_per_s=REPAIR_BYTES_PER_S)
-                        log.info("replicated %s, which had only one copy", digest)
-            except (ServiceError, OSError) as error:
-                log.warning("failed to replicate blobs that have only one copy, will retry: %s", error)
-            if own_url:
-                await self._wait_for_second_instance(own_url)
-            else:
-                await asyncio.sleep(
-                    SCAN_INTERVAL_S if urls and not self._never_copied_digests else FAST_SCAN_INTERVAL_S
-                )
-
-    async def _wait_for_second_instance(self, own_url: str) -> None:
-        """Wait for up to `SCAN_INTERVAL_S` while this is the only instance.
-
-        Looking up the instances is much cheaper than a scan, which needs a TLS handshake and lists the whole disk.
-        """
-        with contextlib.suppress(TimeoutError, ServiceError, OSError):  # the next scan reports a failed lookup
-            async with asyncio.timeout(SCAN_INTERVAL_S):
-                await asyncio.sleep(FAST_SCAN_INTERVAL_S)
-                while await self._client.instance_urls() == [own_url]:
-                    await asyncio.sleep(FAST_SCAN_INTERVAL_S)
+    async def _repair(self) -> float:
+        """Make one pass. If an offline node may have a copy of a blob, its repair waits for `REPAIR_DELAY_S`."""
+        # Take a snapshot, because a blob stored during this pass may be missing from the listing.
+        never_copied_before = set(self._never_copied_digests)
+        instance_urls = await self._client.instance_urls()
+        if instance_urls == [self._sole_instance_url] and clock.monotonic_s() < self._next_scan_s:
+            return FAST_SCAN_INTERVAL_S  # A scan needs a TLS handshake and lists the whole disk.
+        urls, failures = await self._find_peers(instance_urls)
+        peer_digests = {blob.digest for url in urls for blob in await self._client.list_blobs(url)}
+        unreplicated_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)} - peer_digests
+        now_s = clock.monotonic_s()
+        self._sole_instance_url = instance_urls[0] if len(instance_urls) == 1 and not urls and not failures else ""
+        self._next_scan_s = now_s + SCAN_INTERVAL_S
+        self._first_seen_s = {digest: self._first_seen_s.get(digest, now_s) for digest in unreplicated_digests}
+        due_digests = {digest for digest, seen_s in self._first_seen_s.items() if now_s - seen_s >= REPAIR_DELAY_S}
+        self._never_copied_digests -= never_copied_before - unreplicated_digests
+        for digest in sorted(due_digests | (unreplicated_digests & self._never_copied_digests)) if urls else ():
+            with contextlib.suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
+                await self._copy(digest, bytes_per_s=REPAIR_BYTES_PER_S)
+                log.info("replicated %s, which had only one copy", digest)
+        return SCAN_INTERVAL_S if urls and not self._never_copied_digests else FAST_SCAN_INTERVAL_S

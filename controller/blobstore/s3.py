@@ -14,7 +14,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any
 from urllib.parse import urlsplit
@@ -28,7 +28,7 @@ from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.replication import Replicator
 from controller.blobstore.types import Blob
 from controller.types import BucketAccess
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.errors import Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -188,28 +188,20 @@ class BucketUploader(Replicator):
         super().__init__(disk, client)
         self._bucket = bucket
         self._move_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._previous_digests: set[str] = set()
 
     async def _copy(self, digest: str, *, bytes_per_s: int = 0) -> None:
         async with self._move_locks[digest]:
             await self._bucket.move_from_disk(self._disk, digest.removeprefix("sha256:"))
 
-    async def run_repair(self) -> None:
-        """Move blobs from this disk to the bucket, until cancelled.
-
-        Such blobs were stored before the bucket was configured, or while it was unreachable.
-        """
-        previous_digests: set[str] = set()
-        while True:
-            current_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)}
-            for digest in sorted(current_digests & previous_digests):
-                try:
-                    await self._copy(digest)
-                except (ServiceError, OSError) as error:
-                    log.warning("failed to move %s to the bucket, will retry: %s", digest, error)
-                    if not isinstance(error, BlobCorrupt):  # the remaining blobs would also fail
-                        break
-            previous_digests = current_digests
-            await asyncio.sleep(BUCKET_MOVE_INTERVAL_S)
+    async def _repair(self) -> float:
+        """Move the blobs that were stored before the bucket was configured, or while it was unreachable."""
+        current_digests = {blob.digest for blob in await asyncio.to_thread(self._disk.list)}
+        for digest in sorted(current_digests & self._previous_digests):
+            with suppress(BlobNotFound, BlobCorrupt):  # deleted or quarantined since the listing
+                await self._copy(digest)
+        self._previous_digests = current_digests
+        return BUCKET_MOVE_INTERVAL_S
 
 
 class BucketDrain(Replicator):

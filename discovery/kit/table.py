@@ -260,6 +260,11 @@ class Transaction:
         self.add(Put(key, value, lease))
         return True
 
+    async def revision_of(self, table: Table[Any], name: str = "") -> int:
+        """Return the revision of a record, or 0 if it is absent, and commit only if it is unchanged."""
+        stored = await self._read(table.key(name))
+        return stored.mod_revision if stored else 0
+
     def delete(self, table: Table[Any], name: str = "") -> None:
         """Delete a record."""
         self.add(Delete(table.key(name)))

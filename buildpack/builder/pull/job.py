@@ -46,9 +46,9 @@ def check_runnable(directory: Path, name: str) -> None:
     """Raise `BuildError` unless the directory has a container image for this machine."""
     try:
         descriptor = json.loads((directory / "manifest.json").read_bytes())["config"]
-        config = json.loads((directory / descriptor["digest"].removeprefix("sha256:")).read_bytes())
+        config = json.loads(image.blob_path(directory, descriptor).read_bytes())
         platform = f"{config['os']}/{config['architecture']}"
-    except (KeyError, TypeError, ValueError, FileNotFoundError) as error:
+    except (AttributeError, KeyError, TypeError, ValueError, FileNotFoundError) as error:
         raise BuildError(f"{name} is not a container image in the OCI or Docker schema 2 format") from error
     if platform != _PLATFORM:
         raise BuildError(

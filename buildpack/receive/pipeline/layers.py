@@ -14,6 +14,7 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.types import Blob
 from controller.client import ControllerClient
 from controller.types import Release
+from discovery.errors import RecordUnreadable
 from hostd.types import MIB, LayerRef
 
 
@@ -24,7 +25,10 @@ async def reusable_layers(
     if release is None or not release.artifact_ids:
         return {}
     stored_digests = await blobstore.all_digests()
-    artifacts = [artifact for artifact in await controller.artifacts() if artifact.id in release.artifact_ids]
+    try:
+        artifacts = [artifact for artifact in await controller.artifacts() if artifact.id in release.artifact_ids]
+    except RecordUnreadable:  # It may be another app's, and the build can upload its layers again.
+        return {}
     return {
         layer.digest: layer for artifact in artifacts for layer in artifact.layers if layer.digest in stored_digests
     }

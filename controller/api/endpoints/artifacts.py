@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps.pulls import check_login
 from controller.auth.permissions import Permission
@@ -26,7 +27,8 @@ endpoints = EndpointGroup()
 @endpoints.add("GET", "/artifacts", Permission.ARTIFACT_LIST)
 async def list_artifacts(request: ApiRequest[None]) -> list[Artifact]:
     """List images and slugs."""
-    return await request.backend.store.all_artifacts()
+    # git-receive deletes the blobs that this list does not refer to, so it must never skip a record.
+    return list((await tables.ARTIFACTS.list(request.backend.store.raw)).complete().values())
 
 
 @endpoints.add("POST", "/artifacts", Permission.ARTIFACT_CREATE)

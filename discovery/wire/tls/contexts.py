@@ -7,7 +7,7 @@ import logging
 import socket
 import ssl
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -136,3 +136,11 @@ def read_ca_file(path: Path) -> str:
     except OSError as error:
         raise Invalid(f"cannot read {path}: {error.strerror}", hint=hint) from error
     return pem
+
+
+def store_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
+    """Return the context with which a job reaches `STORE_URL`, or `None` if it has no store certificate."""
+    if "STORE_CERT" not in environment:
+        return None
+    ca_pem = Path(environment["STORE_CA"]).read_text(encoding="ascii")
+    return client_context(environment["STORE_CERT"], environment["STORE_KEY"], ca_pem)

@@ -22,6 +22,7 @@ from buildpack.builder.image import (
     default_processes,
     health_check,
     image_defaults,
+    publish_directory,
     unpack_limit_bytes,
     web_port,
 )
@@ -270,3 +271,13 @@ def test_pull_job_checks_logins_and_copies_a_pinned_image_unless_it_is_cached(
             json.dumps([{"host": "a.test", "username": "me", "password": password}])
         )
         assert job.main() == status
+
+
+@pytest.mark.parametrize("digest", ["sha256:../secret", "/etc/passwd", f"sha256:{'a' * 64}/..", None])
+def test_digest_in_a_manifest_cannot_name_another_file(tmp_path: Path, digest: str | None) -> None:
+    descriptor = {"digest": digest}
+    (tmp_path / "manifest.json").write_text(json.dumps({"config": descriptor, "layers": [descriptor]}))
+    with pytest.raises(BuildError, match="invalid digest"):
+        job.check_runnable(tmp_path, "image")
+    with pytest.raises(BuildError, match="invalid digest"):
+        publish_directory(tmp_path, tmp_path)

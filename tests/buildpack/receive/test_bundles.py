@@ -15,8 +15,7 @@ import pytest
 from buildpack.errors import PushOvertaken
 from buildpack.receive import activator, bundles, daemon
 from buildpack.receive.bundles import BundleStore, StoredChain
-from buildpack.receive.pipeline.build import Builder
-from buildpack.receive.push import HookServer
+from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.repositories import Repositories
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
@@ -239,7 +238,7 @@ async def test_record_with_stale_revision_is_refused(tmp_path: Path, cluster: Gi
             await bundle_store.record("id", StoredChain(), first)
         with pytest.raises(PushOvertaken):
             await bundle_store.record("id", StoredChain(), second)
-        assert await bundle_store.all_chains() == {"id": first}
+        assert (await bundle_store.all_chains()).complete() == {"id": first}
 
 
 async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: GitTestCluster) -> None:
@@ -341,7 +340,10 @@ async def test_local_copy_is_reset_only_if_every_disk_lacks_a_bundle(
         assert await bundle_store.reset_if_lost(id, 1) == StoredChain(
             revision, msgspec.structs.replace(lost, bundles=())
         )
-        assert (list(await repositories.refs(path)), await bundle_store.all_chains()) == (["HEAD"], {id: lost})
+        assert (list(await repositories.refs(path)), (await bundle_store.all_chains()).complete()) == (
+            ["HEAD"],
+            {id: lost},
+        )
 
 
 async def test_cleanup_keeps_recent_and_referenced_data_and_releases_the_rest(
@@ -356,10 +358,7 @@ async def test_cleanup_keeps_recent_and_referenced_data_and_releases_the_rest(
     digests = {name: sha256_digest(name.encode()) for name in ("recent", "referenced", "abandoned")}
     async with Store(cluster.store_url) as store, ControllerClient(settings.controller_url, "key") as controller:
         bundle_store = BundleStore(store, blobs, repositories)
-        hooks = HookServer(
-            controller, Builder(controller, blobs, settings.build), repositories, bundle_store, tmp_path, builds_max=1
-        )
-        server = daemon.GitServer(controller, blobs, repositories, bundle_store, hooks)
+        cleanup = StorageCleanup(controller, blobs, repositories, bundle_store)
         for name, digest in digests.items():
             async with (await bundle_store.lfs_quota("uploader")).reserve(digest, 1):
                 await blobs.store(digest, content(name), timeout_s=TIMEOUT_S)
@@ -373,11 +372,11 @@ async def test_cleanup_keeps_recent_and_referenced_data_and_releases_the_rest(
         for id in (cluster.controller.add_app("remote").id, "deleted"):
             await bundle_store.record(id, StoredChain(), chain)
         cluster.controller.add_app("example")
-        await server.clean_up()
+        await cleanup.run()
         stored = await bundle_store.update("id-example")
-        await server.clean_up()
+        await cleanup.run()
         assert await bundle_store.update("id-example") == stored
-        assert (set(await bundle_store.all_chains()), repositories.ids()) == (
+        assert (set((await bundle_store.all_chains()).complete()), repositories.ids()) == (
             {"id-remote", "id-example"},
             ["id-example"],
         )

@@ -18,6 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from buildpack.errors import PushRefused
+from buildpack.receive import access as key_access
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
@@ -385,6 +386,37 @@ async def test_client_disconnect_stops_build(server: GitTestServer) -> None:
         return (await git("push", server.url("example"), "master")).status == 0
 
     await async_wait_until("the server has aborted the first push and accepts another", push_again, TIMEOUT_S)
+
+
+@pytest.mark.parametrize("revoked", ["key", "role", "user", "app"])
+async def test_revocation_ends_a_running_push_and_its_build(
+    server: GitTestServer, monkeypatch: pytest.MonkeyPatch, revoked: str
+) -> None:
+    monkeypatch.setattr(key_access, "CHECK_INTERVAL_S", 0.05)
+    controller, git, fingerprint = server.controller, server.git(), server.fingerprint()
+    controller.add_app("example")
+    controller.command = lambda new: SLOW_BUILD_COMMAND
+    controller.keys[fingerprint] = replace(controller.keys[fingerprint], user_id="alice")
+    controller.repository_access = GitPermissions(can_fetch=True, can_push=True)
+    await git.commit(STATIC_SITE_FILES)
+    process = await git.start("push", server.url("example"), "master")
+    await wait_for_build_output(controller)
+    controller.is_unavailable = True  # An outage is not a revocation.
+    await asyncio.sleep(0.2)
+    controller.is_unavailable = False
+    assert process.returncode is None
+    if revoked == "key":
+        del controller.keys[fingerprint]
+    elif revoked == "app":
+        server.restrict_key("key", "id-other")
+    else:
+        controller.repository_access = GitPermissions(can_fetch=revoked == "role", can_push=False)
+    output, _ = await asyncio.wait_for(process.communicate(), TIMEOUT_S)
+    assert process.returncode != 0
+    assert b"to example was revoked" in output
+    await async_wait_until("the job is stopped", lambda: controller.stopped_jobs == ["job-0"], TIMEOUT_S)
+    await async_wait_until("the source is removed", lambda: server.temporary_blobs() == [], TIMEOUT_S)
+    assert (controller.releases, controller.git_accesses[-1].outcome) == ([], "refused")
 
 
 async def test_concurrent_push_to_same_app_is_refused(server: GitTestServer) -> None:

@@ -10,10 +10,11 @@ import pytest
 from buildpack.receive import lfs_quota
 from buildpack.receive.lfs_quota import APP_MAX_BYTES, LfsQuota
 from controller.blobstore.errors import BlobTooLarge
+from controller.tables import LFS_UPLOADS
 from discovery.client import Store
 from tests.discovery.conftest import running_daemon
 
-PREFIX = "/uploads/app/"
+APP_ID = "app"
 HALF_BYTES = APP_MAX_BYTES // 2
 
 
@@ -31,13 +32,13 @@ async def upload(quota: LfsQuota, digest: str, size_bytes: int) -> None:
 
 async def stored_sizes_bytes(store: Store) -> dict[str, int]:
     """Return the uploads as another node sees them."""
-    quota = LfsQuota(store, PREFIX)
+    quota = LfsQuota(store, APP_ID)
     await quota.load()
     return quota.uploaded_sizes_bytes
 
 
 async def test_uploads_in_progress_count_toward_the_size_limit(store: Store) -> None:
-    quota = LfsQuota(store, PREFIX)
+    quota = LfsQuota(store, APP_ID)
     async with quota.reserve("first", HALF_BYTES), quota.reserve("second", HALF_BYTES):
         await quota.load()  # Each new session reloads the shared quota.
         with pytest.raises(BlobTooLarge):
@@ -49,7 +50,7 @@ async def test_finished_and_running_uploads_count_toward_the_object_limit(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lfs_quota, "APP_OBJECTS_MAX", 2)
-    quota = LfsQuota(store, PREFIX)
+    quota = LfsQuota(store, APP_ID)
     await upload(quota, "first", 0)
     async with quota.reserve("second", 0):
         with pytest.raises(BlobTooLarge):
@@ -57,7 +58,7 @@ async def test_finished_and_running_uploads_count_toward_the_object_limit(
 
 
 async def test_failed_upload_releases_its_reservation(store: Store) -> None:
-    quota = LfsQuota(store, PREFIX)
+    quota = LfsQuota(store, APP_ID)
     with pytest.raises(ConnectionResetError):
         async with quota.reserve("interrupted", APP_MAX_BYTES):
             raise ConnectionResetError
@@ -66,7 +67,7 @@ async def test_failed_upload_releases_its_reservation(store: Store) -> None:
 
 
 async def test_repeated_upload_is_counted_once(store: Store) -> None:
-    quota = LfsQuota(store, PREFIX)
+    quota = LfsQuota(store, APP_ID)
     for digest in ("first", "second", "first"):
         await upload(quota, digest, HALF_BYTES)
     with pytest.raises(BlobTooLarge):
@@ -74,11 +75,11 @@ async def test_repeated_upload_is_counted_once(store: Store) -> None:
 
 
 async def test_load_sees_uploads_and_removals_on_other_nodes(store: Store) -> None:
-    quota = LfsQuota(store, PREFIX)
-    await upload(LfsQuota(store, PREFIX), "remote", APP_MAX_BYTES)
+    quota = LfsQuota(store, APP_ID)
+    await upload(LfsQuota(store, APP_ID), "remote", APP_MAX_BYTES)
     await quota.load()
     with pytest.raises(BlobTooLarge):
         await upload(quota, "local", 1)
-    await store.delete(PREFIX + "remote")
+    await LFS_UPLOADS.delete(store, f"{APP_ID}/remote")
     await quota.load()
     await upload(quota, "local", APP_MAX_BYTES)

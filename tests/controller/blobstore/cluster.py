@@ -61,13 +61,13 @@ class BlobStoreCluster:
         return {name for name in self.ports if self.blob_path(name, digest).exists()}
 
 
-async def store_blob(url: str, content: bytes, name: str = "some-slug") -> str:
+async def store_blob(url: str, content: bytes, name: str = "some-slug", *, service_url: str = BLOBSTORE_URL) -> str:
     """Store a blob the way a push does, by uploading a temporary blob and committing it. Return its digest."""
 
     async def chunks() -> AsyncIterator[bytes]:
         for start in range(0, len(content), 1_000_000):
             yield content[start : start + 1_000_000]
 
-    client = BlobClient(BLOBSTORE_URL, "key")
+    client = BlobClient(service_url, "key")
     await client.put_temp(url, name, chunks())
     return (await client.commit_temp(url, name)).digest

@@ -20,6 +20,7 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import InsufficientStorage
 from controller.blobstore.types import DiskStatus
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
@@ -77,13 +78,12 @@ async def test_single_instance_does_not_rescan_until_another_one_registers() -> 
     disk.list.return_value = []
     disk.status.return_value = client.disk_status.return_value = Mock(spec=DiskStatus, id="own", free_bytes=1)
     client.instance_urls.return_value = ["https://one"]
-    async with asyncio.TaskGroup() as group:
-        repair = group.create_task(replication.Replicator(disk, client).run_repair())
+    async with supervise() as supervisor:
+        replication.Replicator(disk, client).start(supervisor)
         await async_wait_until("five lookups have run", lambda: client.instance_urls.await_count >= 5)
         assert disk.list.call_count == 1
         client.instance_urls.return_value = ["https://one", "https://two"]
         await async_wait_until("another scan has started", lambda: disk.list.call_count > 1)
-        repair.cancel()
 
 
 async def test_replicas_are_restored_after_a_node_loses_its_data(stores: BlobStoreCluster) -> None:

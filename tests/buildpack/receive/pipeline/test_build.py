@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from buildpack.errors import AppBuildFailed, PushInProgress
-from buildpack.receive.bundles import BundleStore, StoredChain
+from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.jobs import JobRunner
@@ -41,6 +41,7 @@ from controller.types import (
     UploadInfo,
 )
 from discovery.client import Store
+from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.types import JobSpec
@@ -191,11 +192,10 @@ async def test_only_jobs_of_an_undeployed_release_are_stopped_as_orphans(
 
 @pytest.fixture
 async def bundle_store(tmp_path: Path, discovery: MemoryDiscovery) -> AsyncIterator[BundleStore]:
-    async with Store(discovery.address) as store, asyncio.TaskGroup() as tasks:
+    async with Store(discovery.address) as store, supervise() as supervisor:
         bundles = BundleStore(store, BlobClient("", ""), Repositories(tmp_path, tmp_path, reserve_bytes=0))
-        renewal = tasks.create_task(bundles.renew_leases())
+        supervisor.every("push locks", RENEW_INTERVAL_S, bundles.renew_leases)
         yield bundles
-        renewal.cancel()
 
 
 @pytest.fixture
