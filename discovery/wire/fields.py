@@ -51,6 +51,8 @@ def encode_update(stored: bytes, old: Any, new: Any) -> bytes:
 
     An unknown field disappears with the object that contains it.
     """
+    if new == old:
+        return stored
     encoded = msgspec.json.encode(new)
     if msgspec.json.encode(old) == stored:
         return encoded

@@ -1,0 +1,118 @@
+"""The supervisor and its work queues."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections import Counter
+
+import pytest
+
+from discovery.errors import RecordUnreadable
+from discovery.kit.supervisor import supervise
+from discovery.wire.errors import Unavailable
+
+
+@pytest.mark.parametrize("kind", ["start", "loop"])
+@pytest.mark.parametrize(
+    ("error", "early", "late"),
+    [
+        (KeyError("hunter2"), ["unexpected KeyError"], ["unexpected KeyError"]),
+        (ExceptionGroup("", [OSError()]), ["unexpected OSError"], ["unexpected OSError"]),
+        (asyncio.CancelledError(), ["unexpected CancelledError"], ["unexpected CancelledError"]),
+        (Unavailable("no leader"), [], ["no leader"]),
+        (RecordUnreadable("bad"), [], []),
+    ],
+)
+async def test_failing_task_backs_off_is_reported_and_recovers(
+    kind: str, error: BaseException, early: list[str], late: list[str]
+) -> None:
+    errors = [error]
+
+    async def run() -> None:
+        if errors:
+            raise errors[0]
+        if kind == "start":
+            await asyncio.Event().wait()
+
+    async with supervise() as supervisor:
+        health, notices = supervisor.health, []
+        health.subscribe(lambda: notices.append(len(health.problems())))
+        getattr(supervisor, kind)("task", run)
+        await asyncio.sleep(30)
+        assert [failure.reason for failure in health.problems()] == early
+        await asyncio.sleep(70)
+        assert [failure.reason for failure in health.problems()] == late
+        assert 10 < health.failure_counts["task"] < 16
+        errors.clear()
+        await asyncio.sleep(30)
+        assert notices == ([1, 0] if late else [])
+
+
+async def test_failing_busy_and_stuck_keys_do_not_delay_another() -> None:
+    passes: Counter[str] = Counter()
+
+    async def reconcile(key: str) -> None:
+        passes[key] += 1
+        if key != "quiet":
+            queue.add(key)
+        if key == "failing":
+            raise ValueError
+        await asyncio.sleep(1000 if key == "stuck" else 0.1)
+
+    async with supervise() as supervisor:
+        queue = supervisor.queue("task", reconcile, concurrency=2)
+        for key in ("stuck", "failing", "busy"):
+            queue.add(key)
+        await asyncio.sleep(10)
+        queue.add("quiet")
+        queue.add("quiet")
+        await asyncio.sleep(0.3)
+        assert (passes["quiet"], passes["stuck"]) == (1, 1)
+        assert passes["busy"] > 90 and passes["failing"] < 15
+        assert [failure.key for failure in supervisor.health.problems()] == ["failing"]
+    assert not supervisor.health.problems()
+
+
+async def test_loop_runs_when_woken_or_due_and_otherwise_sleeps() -> None:
+    delays_s, started_s, times_s = [10.0, 100.0, None], asyncio.get_running_loop().time(), []
+
+    async def reconcile() -> float | None:
+        times_s.append(round(asyncio.get_running_loop().time() - started_s))
+        return delays_s.pop(0)
+
+    async with supervise() as supervisor:
+        loop = supervisor.loop("task", reconcile)
+        await asyncio.sleep(15)
+        loop.wake()
+        await asyncio.sleep(1000)
+    assert times_s == [0, 10, 15]
+
+
+async def test_block_ends_although_cleanup_raises_and_starts_a_task() -> None:
+    async def run() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            supervisor.start("late", asyncio.Event().wait)
+            raise OSError
+
+    with pytest.raises(KeyError):
+        async with asyncio.timeout(5), supervise() as supervisor:
+            supervisor.start("task", run)
+            await asyncio.sleep(1)
+            raise KeyError
+    assert supervisor.health.pass_counts == {"task": 1, "late": 0}
+
+
+async def test_tasks_have_the_context_of_the_block() -> None:
+    term, seen = contextvars.ContextVar("term", default=0), []
+
+    async def run() -> None:
+        seen.append(term.get())
+
+    term.set(1)
+    async with supervise() as supervisor:
+        contextvars.Context().run(supervisor.loop, "task", run)
+        await asyncio.sleep(1)
+    assert seen == [1]
