@@ -69,7 +69,8 @@ async def test_failing_busy_and_stuck_keys_do_not_delay_another() -> None:
         queue.add("quiet")
         await asyncio.sleep(0.3)
         assert (passes["quiet"], passes["stuck"]) == (1, 1)
-        assert passes["busy"] > 90 and passes["failing"] < 15
+        assert passes["busy"] > 90
+        assert passes["failing"] < 15
         assert [failure.key for failure in supervisor.health.problems()] == ["failing"]
     assert not supervisor.health.problems()
 
@@ -97,7 +98,7 @@ async def test_block_ends_although_cleanup_raises_and_starts_a_task() -> None:
             supervisor.start("late", asyncio.Event().wait)
             raise OSError
 
-    with pytest.raises(KeyError):
+    with pytest.raises(KeyError):  # noqa: PT012 — the block is what is tested
         async with asyncio.timeout(5), supervise() as supervisor:
             supervisor.start("task", run)
             await asyncio.sleep(1)
