@@ -42,7 +42,7 @@ from controller.auth.authenticator import Authenticator, parse_keys
 from controller.ci.builds import BuildClient
 from controller.ci.runner import DeliveryRunner
 from controller.edge.acme.launcher import AcmeLauncher
-from controller.edge.acme.manager import manage_certificates
+from controller.edge.acme.manager import AcmeManager
 from controller.edge.autoscaling.loop import Autoscaler
 from controller.edge.certificates.manager import CertificateManager
 from controller.edge.domains import AliasDomains
@@ -236,14 +236,13 @@ class ControllerDaemon:
         return scheduler
 
     def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:
-        load = LoadTracker(self.store.raw)
+        load = LoadTracker(informers)
         sleep = SleepManager(self.store, self._services, self.desired, self.hosts, load, scheduler.crash_history)
-        supervisor.start("load", load.run)
-        supervisor.start("sleep", sleep.run)
-        supervisor.start("autoscaler", Autoscaler(self.store, self.desired, self.hosts, load).run)
-        supervisor.start("alias domains", AliasDomains(self.store.raw, self._settings.domain).run)
-        supervisor.start("certificates", CertificateManager(self.store.raw, self.desired).run)
-        supervisor.start("acme", lambda: manage_certificates(self.store.raw, AcmeLauncher(self.store, self.hosts)))
+        sleep.start(supervisor, informers)
+        Autoscaler(self.store, self.desired, self.hosts, load).start(supervisor, informers)
+        AliasDomains(self.store.raw, self._settings.domain).start(supervisor, informers)
+        CertificateManager(self.store.raw, self.desired).start(supervisor, informers)
+        AcmeManager(self.store.raw, AcmeLauncher(self.store, self.hosts)).start(supervisor, informers)
 
     def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
         supervisor.start("cron", Cron(self.store, self.desired, self.hosts, self.jobs).run)

@@ -11,18 +11,19 @@ import builtins
 import contextlib
 import hashlib
 import ipaddress
-import logging
 import os
 import re
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NoReturn, TypeVar
 from urllib.parse import unquote
 
 import msgspec
 
-from discovery.client import Store, compare_revision
-from discovery.types import Delete, Put, WatchEvent
+from discovery.client import Store
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Table, Transaction, transact
+from discovery.types import Delete, Put
 from hostd.types import INTERNAL_ROUTER_PORTS
 from router import tables
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
@@ -38,7 +39,6 @@ from router.types import (
     RouteStatus,
 )
 
-log = logging.getLogger(__name__)
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 ROUTES_PREFIX = "/router/routes/"
@@ -85,6 +85,10 @@ INTERNAL_PORTS = INTERNAL_ROUTER_PORTS
 INTERNAL_PREFIX = "/router/internal/"
 INTERNAL_ROUTES_PREFIX = INTERNAL_PREFIX + "routes/"
 """Key prefix, followed by a port, of the name of the service (UTF-8) that the port forwards to."""
+UNKNOWN_OWNER = "?"
+"""The owner of a `placeholder_route`."""
+NO_SERVICE = "?"
+"""A service name that no instance can register."""
 AUTOMATIC_PORTS = range(3000, 3501)
 """The ports for TCP and UDP routes that do not specify one."""
 ALLOWED_NETWORKS_MAX = 100
@@ -289,6 +293,31 @@ def route_key(route: Route) -> str:
     return f"{ROUTES_PREFIX}{route.kind}/{route.port}" + (f"/{route.domain}" if route.domain else "")
 
 
+def placeholder_route(name: str) -> Route | None:
+    """Return a route to no service that claims the domain, path or port in the name of an unreadable record.
+
+    Returns `None` if no valid route can have this name.
+    """
+    kind, _, address = name.partition("/")
+    first, _, rest = address.partition("/")
+    route = Route(id=f"unreadable/{name}", kind="http", service=NO_SERVICE, owner=UNKNOWN_OWNER)
+    with contextlib.suppress(InvalidRoute, ValueError):
+        if kind == "http":
+            return validate_route(msgspec.structs.replace(route, domain=first, path=rest))
+        if kind in ("tcp", "udp"):
+            mode = "terminate" if rest else "off"
+            return validate_route(
+                msgspec.structs.replace(route, kind=kind, port=int(first), domain=rest, tls_mode=mode)
+            )
+    return None
+
+
+def with_placeholders(known: Mapping[str, Route], unreadable_names: Iterable[str]) -> list[Route]:
+    """Return the known routes, and a placeholder for each unreadable record that is not among them."""
+    placeholders = (placeholder_route(name) for name in unreadable_names if name not in known)
+    return [*known.values(), *filter(None, placeholders)]
+
+
 def internal_route_key(port: int) -> str:
     """Return the store key of the internal route on a port of `INTERNAL_PORTS`."""
     return f"{INTERNAL_ROUTES_PREFIX}{port}"
@@ -365,6 +394,18 @@ def _with_port(route: Route, routes: Sequence[Route]) -> Route:
     raise RouteExists(message, hint="specify a port", owner="")
 
 
+def _record_name(route: Route) -> str:
+    return route_key(route).removeprefix(tables.ROUTES.prefix)
+
+
+def _conflict_error(existing: Route) -> RouteExists:
+    if existing.owner == UNKNOWN_OWNER:
+        message = f"{route_name(existing)} is reserved by a route whose record is unreadable"
+        return RouteExists(message, hint="`hostd doctor` on a node shows how to repair it", owner="")
+    hint = "remove the existing route first (see `flynn route`), or choose another name"
+    return RouteExists(f"{route_name(existing)} is already routed", hint=hint, owner=existing.owner)
+
+
 class Routes:
     """The cluster's routes."""
 
@@ -372,14 +413,14 @@ class Routes:
         self._store = store
 
     async def list(self, owner: str = "", *, kind: str = "") -> list[Route]:
-        """Return all routes, or those of `owner` or of one `kind`, oldest first."""
-        routes = []
-        for item in (await self._store.range(ROUTES_PREFIX + kind)).items:
-            try:
-                routes.append(decode_route(item.value))
-            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.warning("ignoring malformed route %s: %s", item.key, error)
+        """Return all readable routes, or those of `owner` or of one `kind`, oldest first."""
+        routes = (await tables.ROUTES.list(self._store, kind)).readable.values()
         return sorted((r for r in routes if owner in ("", r.owner)), key=lambda r: (r.created_at, r.id))
+
+    async def claims(self) -> builtins.list[Route]:
+        """Return all routes, with a placeholder for each unreadable one. Only this can show that a name is free."""
+        listing = await tables.ROUTES.list(self._store)
+        return sorted(with_placeholders(listing.readable, listing.unreadable), key=lambda r: (r.created_at, r.id))
 
     async def statuses(self, owner: str = "") -> builtins.list[RouteStatus]:
         """Return the routes, each with any problem that a router has reported for it."""
@@ -412,9 +453,10 @@ class Routes:
             RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
                 `detail["owner"]` is the owner of the existing route.
         """
-        while True:
-            last_added = await self._store.get(LAST_ADDED_KEY)
-            routes = await self.list()
+
+        async def add(transaction: Transaction) -> Route:
+            await transaction.exists(tables.LAST_ADDED)
+            routes = await self.claims()
             count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
             if count_max is not None and count >= count_max:
                 raise InvalidRoute(
@@ -423,17 +465,13 @@ class Routes:
                 )
             new_route = validate_route(_with_port(route, routes))
             if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
-                raise RouteExists(
-                    f"{route_name(conflict)} is already routed",
-                    hint="remove the existing route first (see `flynn route`), or choose another name",
-                    owner=conflict.owner,
-                )
-            result = await self._store.txn(
-                [compare_revision(LAST_ADDED_KEY, last_added.mod_revision if last_added else 0)],
-                [Put(route_key(new_route), encode_route(new_route)), Put(LAST_ADDED_KEY, new_route.id.encode())],
+                raise _conflict_error(conflict)
+            transaction.add(
+                Put(route_key(new_route), encode_route(new_route)), Put(tables.LAST_ADDED.key(), new_route.id.encode())
             )
-            if result.succeeded:
-                return new_route
+            return new_route
+
+        return await transact(self._store, add)
 
     async def remove(self, id: str) -> Route:
         """Remove a route by its ID and return it.
@@ -442,7 +480,7 @@ class Routes:
             RouteNotFound: No route has this ID.
         """
         route = await self.get(id)
-        await self._store.delete(route_key(route))
+        await self._delete(route)
         return route
 
     async def update(self, id: str, **fields: object) -> Route:
@@ -456,30 +494,35 @@ class Routes:
             InvalidRoute: See `validate_route`.
             RouteNotFound: No route has this ID.
         """
-        key = route_key(await self.get(id))
-        while (item := await self._store.get(key)) and (route := decode_route(item.value)).id == id:
+        name = _record_name(await self.get(id))
+
+        async def update(transaction: Transaction) -> Route:
+            route = await transaction.get(tables.ROUTES, name)
+            if route is None or route.id != id:
+                raise RouteNotFound(f"route {id} was just removed")
             updated_route = validate_route(change(route))
-            if updated_route == route:
-                return route
-            if route_key(updated_route) != key:
+            if _record_name(updated_route) != name:
                 raise InvalidRoute(
                     "a route's domain, path and port cannot be changed", hint="add a new route and remove this one"
                 )
-            put = Put(key, encode_route(updated_route))
-            if (await self._store.txn([compare_revision(key, item.mod_revision)], [put])).succeeded:
-                return updated_route
-        raise RouteNotFound(f"route {id} was just removed")
+            if updated_route != route:
+                await transaction.put(tables.ROUTES, name, updated_route)
+            return updated_route
+
+        return await transact(self._store, update)
 
     async def remove_owned(self, owner: str) -> int:
         """Remove all routes of an owner and return how many were removed."""
         routes = await self.list(owner)
         for route in routes:
-            await self._store.delete(route_key(route))
+            await self._delete(route)
         return len(routes)
 
-    def watch(self) -> AsyncIterator[WatchEvent]:
-        """Watch all routes: a snapshot, an `is_current` event, then changes. Decode values with `decode_route`."""
-        return self._store.watch(ROUTES_PREFIX)
+    async def _delete(self, route: Route) -> None:
+        """Delete a route, unless another one has taken its name meanwhile."""
+        await tables.ROUTES.update(
+            self._store, _record_name(route), lambda stored: stored if stored and stored.id != route.id else None
+        )
 
 
 def encode_route(route: Route) -> bytes:
@@ -590,13 +633,9 @@ def inline_record(route: Route) -> CertificateRecord | None:
     return msgspec.structs.replace(record, owner=route.owner)
 
 
-def decode_certificate(key: str, value: bytes) -> CertificateRecord | None:
-    """Decode a stored certificate record. Return `None` if it is malformed, or stored under another name."""
-    try:
-        record = msgspec.json.decode(value, type=CertificateRecord)
-    except (msgspec.MsgspecError, UnicodeDecodeError):
-        return None
-    return record if key == CERTIFICATES_PREFIX + record.name and is_host_name(record.name) else None
+def is_record_for(name: str, record: CertificateRecord) -> bool:
+    """Return whether a certificate record belongs under the name at which it is stored."""
+    return record.name == name and is_host_name(name)
 
 
 class Certificates:
@@ -609,18 +648,28 @@ class Certificates:
 
     async def list(self) -> dict[str, CertificateRecord]:
         """Return all well-formed records by name."""
-        items = (await self._store.range(CERTIFICATES_PREFIX)).items
-        return {record.name: record for item in items if (record := decode_certificate(item.key, item.value))}
+        records = (await tables.CERTIFICATES.list(self._store)).readable
+        return {name: record for name, record in records.items() if is_record_for(name, record)}
 
     async def get(self, name: str) -> CertificateRecord | None:
-        """Return the record for exactly this name, if there is one."""
-        item = await self._store.get(CERTIFICATES_PREFIX + name)
-        return decode_certificate(item.key, item.value) if item else None
+        """Return the record for exactly this name, if there is one. Raises `RecordUnreadable`."""
+        record = await tables.CERTIFICATES.get(self._store, name)
+        return record if record and is_record_for(name, record) else None
+
+    async def select(self, names: Iterable[str]) -> dict[str, CertificateRecord]:
+        """Like `list`, but read only these names."""
+        records = {}
+        for name in names:
+            with contextlib.suppress(RecordUnreadable):
+                if record := await self.get(name):
+                    records[name] = record
+        return records
 
     async def put(self, record: CertificateRecord) -> bool:
         """Store a record, unless the name has one of higher precedence: `custom`, then `acme`, then `cluster_ca`.
 
-        Returns whether the record was stored.
+        Returns whether the record was stored. Only a `custom` record replaces an unreadable one, and any other raises
+        `RecordUnreadable`.
         """
         rank = self._PRECEDENCE.index
         return await self._swap(record.name, record, lambda old: not old or rank(old.source) <= rank(record.source))
@@ -636,14 +685,23 @@ class Certificates:
     async def _swap(
         self, name: str, new: CertificateRecord | None, may_replace: Callable[[CertificateRecord | None], bool]
     ) -> bool:
-        key = CERTIFICATES_PREFIX + name
-        write = Put(key, msgspec.json.encode(new)) if new else Delete(key)
-        while True:
-            item = await self._store.get(key)
-            if not may_replace(decode_certificate(key, item.value) if item else None):
-                return False
-            if (await self._store.txn([compare_revision(key, item.mod_revision if item else 0)], [write])).succeeded:
+        async def swap(transaction: Transaction) -> bool:
+            try:
+                old = await transaction.get(tables.CERTIFICATES, name)
+            except RecordUnreadable:
+                if new is None or new.source != "custom" or not may_replace(None):
+                    raise
+                transaction.add(Put(tables.CERTIFICATES.key(name), tables.CERTIFICATES.encode(new)))
                 return True
+            if not may_replace(old if old and is_record_for(name, old) else None):
+                return False
+            if new:
+                await transaction.put(tables.CERTIFICATES, name, new)
+            else:
+                transaction.delete(tables.CERTIFICATES, name)
+            return True
+
+        return await transact(self._store, swap)
 
 
 def access_log_prefix(app_id: str) -> str:
@@ -661,88 +719,68 @@ def basic_auth_digest(salt: str, username: str, password: str) -> str:
 
 
 async def read_problems(store: Store) -> dict[str, str]:
-    """Return the problems that the routers report under `PROBLEMS_PREFIX`, merged. Raises `Unavailable`."""
-    problems: dict[str, str] = {}
-    for item in (await store.range(PROBLEMS_PREFIX)).items:
-        problems |= msgspec.json.decode(item.value, type=dict[str, str])
-    return problems
+    """Return the problems in the routers' readable reports, by route ID. Raises `Unavailable`."""
+    reports = (await tables.ROUTE_PROBLEMS.list(store)).readable.values()
+    return {route_id: problem for report in reports for route_id, problem in report.items()}
 
 
 async def read_settings(store: Store) -> EdgeSettings:
     """Return the routers' settings. Raises `Unavailable`."""
-    return await _read_record(store, SETTINGS_KEY, EdgeSettings())
+    return await tables.SETTINGS.get(store) or EdgeSettings()
 
 
 async def update_settings(store: Store, change: Callable[[EdgeSettings], EdgeSettings]) -> EdgeSettings:
     """Apply `change` to the routers' settings atomically, and return the result. Raises `Unavailable`."""
-    return await _update_record(store, SETTINGS_KEY, EdgeSettings(), change)
+    return await _update_record(store, tables.SETTINGS, "", change)
 
 
 async def read_policy(store: Store, app_id: str) -> AppPolicy:
     """Return an app's policy. Raises `Unavailable`."""
-    return await _read_record(store, POLICIES_PREFIX + app_id, AppPolicy())
+    return await tables.POLICIES.get(store, app_id) or AppPolicy()
 
 
 async def update_policy(store: Store, app_id: str, change: Callable[[AppPolicy], AppPolicy]) -> AppPolicy:
     """Apply `change` to an app's policy atomically, and return the result. Raises `Unavailable`."""
-    return await _update_record(store, POLICIES_PREFIX + app_id, AppPolicy(), change)
+    return await _update_record(store, tables.POLICIES, app_id, change)
 
 
-async def _read_record(store: Store, key: str, default: RecordT) -> RecordT:
-    item = await store.get(key)
-    return msgspec.json.decode(item.value, type=type(default)) if item else default
+async def _update_record(
+    store: Store, table: Table[RecordT], name: str, change: Callable[[RecordT], RecordT]
+) -> RecordT:
+    """Update a record that is stored only while it has a field that differs from the default, or an unknown one."""
 
+    async def update(transaction: Transaction) -> RecordT:
+        old = await transaction.get(table, name) or table.record_type()
+        new = change(old)
+        if new != old:
+            stored = await store.get(table.key(name))  # If this differs from `old`, the commit fails.
+            if table.encode(new, replacing=stored.value if stored else None) == b"{}":
+                transaction.delete(table, name)
+            else:
+                await transaction.put(table, name, new)
+        return new
 
-async def _update_record(store: Store, key: str, default: RecordT, change: Callable[[RecordT], RecordT]) -> RecordT:
-    while True:
-        item = await store.get(key)
-        old = msgspec.json.decode(item.value, type=type(default)) if item else default
-        if (new := change(old)) == old:
-            return new
-        write = Delete(key) if new == default else Put(key, msgspec.json.encode(new))
-        if (await store.txn([compare_revision(key, item.mod_revision if item else 0)], [write])).succeeded:
-            return new
+    return await transact(store, update)
 
 
 async def read_acme_statuses(store: Store) -> dict[str, AcmeStatus]:
-    """Return the status of every name that ACME has worked on, by name. Raises `Unavailable`."""
-    items = (await store.range(ACME_STATUS_PREFIX)).items
-    return {status.name: status for status in (msgspec.json.decode(item.value, type=AcmeStatus) for item in items)}
+    """Return the readable statuses of the names that ACME has worked on, by name. Raises `Unavailable`."""
+    return (await tables.ACME_STATUSES.list(store)).readable
 
 
 async def read_load(store: Store) -> list[LoadReport]:
-    """Return the current reports of all routers. Malformed ones are omitted. Raises `Unavailable`."""
-    reports = []
-    for item in (await store.range(LOAD_PREFIX)).items:
-        with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):
-            reports.append(msgspec.json.decode(item.value, type=LoadReport))
-    return reports
-
-
-async def watch_load(store: Store) -> AsyncIterator[dict[str, LoadReport]]:
-    """Yield the reports of all routers by store key, at first and after every change. Malformed ones are omitted."""
-    reports: dict[str, LoadReport] = {}
-    is_current = False
-    async for event in store.watch(LOAD_PREFIX):
-        is_current |= event.is_current
-        reports.pop(event.key, None)
-        if event.value is not None:
-            try:
-                reports[event.key] = msgspec.json.decode(event.value, type=LoadReport)
-            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.warning("ignoring malformed load report %s: %s", event.key, error)
-        if is_current:
-            yield dict(reports)
+    """Return the routers' readable reports. Raises `Unavailable`."""
+    return list((await tables.LOAD_REPORTS.list(store)).readable.values())
 
 
 async def update_acme_settings(store: Store, change: Callable[[AcmeSettings], AcmeSettings]) -> AcmeSettings:
     """Apply `change` to the ACME settings atomically, and return the result. Raises `Unavailable`."""
-    return await _update_record(store, ACME_SETTINGS_KEY, AcmeSettings(), change)
+    return await _update_record(store, tables.ACME_SETTINGS, "", change)
 
 
 async def read_acme_settings(store: Store) -> AcmeSettings:
     """Return the ACME settings, including their secrets. Raises `Unavailable`."""
-    return await _read_record(store, ACME_SETTINGS_KEY, AcmeSettings())
+    return await tables.ACME_SETTINGS.get(store) or AcmeSettings()
 
 
 async def lookup_name(name: str, resolver: tuple[str, int] | None) -> tuple[str, ...]:
@@ -763,9 +801,5 @@ async def request_backend_ports(store: Store, request_id: str) -> None:
 
 async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
     """Return the replies received so far for a request, by router host address. Raises `Unavailable`."""
-    ports_by_host = {}
-    for item in (await store.range(PORTS_REPLIES_PREFIX)).items:
-        reply_id, ports = msgspec.json.decode(item.value, type=tuple[str, frozenset[int]])
-        if reply_id == request_id:
-            ports_by_host[item.key.removeprefix(PORTS_REPLIES_PREFIX)] = ports
-    return ports_by_host
+    replies = (await tables.PORTS_REPLIES.list(store)).readable
+    return {host: ports for host, (reply_id, ports) in replies.items() if reply_id == request_id}

@@ -9,6 +9,7 @@ Run as `python3 -m router.daemon` on the host's network. It is configured by env
     TLS_DIR                 The directory with the CA bundle that verifies the platform's services.
 
 While discovery is unavailable, the last routing table stays in effect. If HAProxy exits, it is restarted immediately.
+A task that fails is reported and retried, while HAProxy keeps serving.
 """
 
 from __future__ import annotations
@@ -19,44 +20,49 @@ import logging
 import os
 import resource
 import signal
+import socket
 import tempfile
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from uuid import uuid4
 
-import msgspec
-
 from discovery.client import Services, Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.health import TaskHealth
+from discovery.kit.informer import Informer, Informers
+from discovery.kit.leased import LeasedRecords
+from discovery.kit.supervisor import supervise
+from discovery.kit.table import Transaction, transact
+from discovery.kit.workqueue import WorkQueue
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire import logging as wire_logging
-from discovery.wire.errors import ServiceError
 from discovery.wire.tls.services import TlsFiles
-from hostd.types import HOST_SERVICE, INTERNAL_ROUTER_HOST, ROUTED_PORTS_PREFIX, ROUTER_STATS_SOCKET, serious_conditions
-from router.client import PORTS_REPLIES_PREFIX, PORTS_REQUEST_KEY, PROBLEMS_PREFIX, Routes, decode_route, validate_route
-from router.errors import InvalidCertificate
-from router.expired import ExpiredInstances, has_expired
+from hostd.problems import report_task_failures
+from hostd.tables import ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
+from hostd.types import INTERNAL_ROUTER_HOST, ROUTER_STATS_SOCKET
+from router import tables
+from router.client import (
+    CERTIFICATE_PROBLEM_PREFIX,
+)
+from router.files import watch_directory
 from router.haproxy.config import BUFFER_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
+from router.instances import InstanceTracker
 from router.internal import InternalRouter
 from router.metrics import RouteMetrics
 from router.records import EdgeRecords
 from router.sleep.holder import RequestHolder
 from router.sleep.load import LoadReporter
-from router.table import RoutingTable, build_table
+from router.table import RoutingTable, build_table, with_instances
 from router.types import Route
 from router.udp import UdpRouter
 
 log = logging.getLogger(__name__)
 
-CONTROL_SERVICES = frozenset({"controller", "gitreceive"})
-"""These services depend on their node's disk and clock, so their requests avoid nodes with a serious condition."""
 RETRY_DELAY_S = 1.0
-PUBLISH_INTERVAL_S = 20
+PROBLEMS_TTL_S = 60
 SERVER_CLEANUP_INTERVAL_S = 10.0
-PROBE_INTERVAL_S = 1.0
-CA_POLL_INTERVAL_S = 1.0
-PROBE_TIMEOUT_S = 1.5
-"""This exceeds TCP's initial retransmission timeout of one second, so that one lost packet is tolerated."""
+RESYNC_INTERVAL_S = 60.0
 RELOAD_DEFERRED_MESSAGE = (
     "not applied yet: waiting up to 15 minutes for connections from before earlier reloads to close"
 )
@@ -86,316 +92,213 @@ class RouterDaemon:
         self._ca_file = ca_file
         self._ca_pem = ca_file.read_text(encoding="ascii") if ca_file else ""
         self._host_ip = host_ip
-        self._ports: list[int] = []
-        self._ports_changed = asyncio.Event()
-        self._haproxy = Haproxy(settings)
         self._store = store
-        self._services = services
-        self._routes: dict[str, Route] = {}
-        self._metrics = RouteMetrics(self._haproxy, self._routes.values())
         self._stats_socket = stats_socket
-        self._certificate_problems: dict[str, str] = {}
-        self._published_problems: dict[str, str] = {}
-        self._problems_changed = asyncio.Event()
-        self._udp = UdpRouter(settings, self._problems_changed.set)
-        self._instances: dict[tuple[str, str], Instance] = {}
-        self._expired = ExpiredInstances()
-        self._internal = InternalRouter(settings, internal_address, store, self._instances.values(), host_ip)
-        self._unreachable_hosts: frozenset[str] = frozenset()
-        self._has_routes = asyncio.Event()
-        self._has_instances = asyncio.Event()
-        self._table_changed = asyncio.Event()
-        self._records = EdgeRecords(store, self._table_changed.set)
-        self._is_draining = asyncio.Event()
-        self._holder = RequestHolder(settings, store, self._known_instances, self._table_changed.set)
-
-    def desired_table(self) -> RoutingTable:
-        """Return the routing table for the current routes and instances."""
-        by_service: dict[str, list[Instance]] = {}
-        for instance in self._instances.values():
-            by_service.setdefault(instance.service, []).append(instance)
-        unhealthy_hosts = {
-            instance.host for instance in by_service.get(HOST_SERVICE, ()) if serious_conditions(instance.meta)
-        }
-        for instance in self._fallback_instances(set(by_service)):
-            by_service.setdefault(instance.service, []).append(instance)
-        for service in CONTROL_SERVICES & by_service.keys():
-            healthy_instances = [
-                instance
-                for instance in by_service[service]
-                if instance.host not in unhealthy_hosts | self._unreachable_hosts
-            ]
-            by_service[service] = healthy_instances or by_service[service]
-        for instances in by_service.values():
-            instances[:] = filter(self._holder.is_usable, instances)
-        return build_table(
-            self._routes.values(),
-            by_service,
-            self._unreachable_hosts,
-            ca_pem=self._ca_pem,
-            settings=self._records.settings,
-            policies=self._records.policies,
-            certificates=self._haproxy.certificates.selection.records,
-        )
-
-    def _fallback_instances(self, registered_services: set[str]) -> list[Instance]:
-        # Compare the owner, because a new app can take a deleted app's name. System apps have no reserved ports.
-        owners = {r.service: r.owner for r in self._routes.values() if r.service not in CONTROL_SERVICES}
-        return [
-            instance
-            for instance in self._expired.all()
-            if instance.service not in registered_services
-            and owners.get(instance.service) == instance.meta.get("app", "")
-            and instance.host not in self._unreachable_hosts
-        ]
+        self.health = TaskHealth()
+        self._haproxy = Haproxy(settings)
+        self._haproxy_exit: asyncio.Future[int] | None = None
+        self._watched_pid = 0
+        self._records = EdgeRecords(self._records_changed, self._haproxy.certificates.selection.replace_route)
+        self._instances = InstanceTracker(services, self._service_changed)
+        self._metrics = RouteMetrics(self._haproxy, self._records.routes.values())
+        self._udp = UdpRouter(settings, self._status_changed)
+        self._internal = InternalRouter(settings, internal_address, store, self._instances.registered, host_ip)
+        self._holder = RequestHolder(settings, store, self._instances.known, self._service_changed)
+        self._load = LoadReporter(self._haproxy, self._holder, store, host_ip)
+        self._table: RoutingTable | None = None
+        """The desired table, apart from the servers of `_changed_services`. `None` if it must be built again."""
+        self._changed_services: set[str] = set()
+        self._table_loop: WorkQueue | None = None
+        self._id = uuid4().hex
+        self._problem_records = LeasedRecords(store, tables.ROUTE_PROBLEMS, PROBLEMS_TTL_S)
+        self._ports: tuple[list[int], list[int]] | None = None
+        """The bound TCP and UDP ports, once HAProxy has started."""
 
     async def run(self) -> None:
         """Serve until cancelled, then drain and stop both HAProxy processes."""
         try:
-            async with asyncio.TaskGroup() as group:
-                # These tasks continue during the drain, so that sessions to a former primary are still closed.
-                group.create_task(self._watch_instances())
-                group.create_task(self._internal.run(self._has_instances))
-                group.create_task(self._holder.run())
-                group.create_task(self._release_held_requests())
+            # These tasks continue during the drain, so that sessions to a former primary are still closed.
+            async with supervise(self.health) as supervisor:
+                informers = Informers(self._store, supervisor)
+                report_task_failures(supervisor, self._store, "router", socket.gethostname())
+                self._records.start(informers)
+                self._instances.start(supervisor)
+                self._internal.start(supervisor, informers, self._instances.synced)
+                self._holder.start(supervisor, informers)
                 try:
-                    await self._serve_public_routes()
+                    await self._serve_public_routes(informers)
                 finally:
-                    self._is_draining.set()
-                    await asyncio.gather(
-                        self._haproxy.drain(DRAIN_TIMEOUT_S), self._internal.haproxy.drain(DRAIN_TIMEOUT_S)
-                    )
+                    self._table_loop = supervisor.loop("held requests during the drain", self._release_held_requests)
+                    drains = self._haproxy.drain(DRAIN_TIMEOUT_S), self._internal.haproxy.drain(DRAIN_TIMEOUT_S)
+                    await asyncio.gather(self._udp.stop(), *drains)
         finally:
             await asyncio.gather(self._haproxy.stop(), self._internal.haproxy.stop())
 
+    async def _serve_public_routes(self, informers: Informers) -> None:
+        async with supervise(self.health) as supervisor:
+            self._haproxy.certificates.start(supervisor, informers, self._records_changed)
+            await informers.wait_synced(
+                tables.ROUTES, tables.SETTINGS, tables.POLICIES, tables.CERTIFICATES, tables.SLEEP_STATES
+            )
+            await self._instances.synced.wait()
+            self._table_loop = supervisor.loop("routing table", self._reconcile, backoff=Backoff(max_s=RETRY_DELAY_S))
+            self._cleanup_loop = supervisor.loop("drained servers", self._delete_drained_servers)
+            self._problems_loop = supervisor.loop("route problems", self._publish_problems)
+            self._ports_loop = supervisor.every("routed ports", RESYNC_INTERVAL_S, self._publish_ports)
+            self._udp.start(supervisor)
+            self._load.start(supervisor)
+            informers.of(tables.SLEEP_STATES).subscribe(self._load.wake)
+            if stats_socket := self._stats_socket:
+                supervisor.start("statistics socket", lambda: self._metrics.serve(stats_socket))
+            if ca_file := self._ca_file:
+                ca_loop = supervisor.every("CA bundle", RESYNC_INTERVAL_S, lambda: self._read_ca(ca_file))
+                supervisor.start("CA directory", lambda: watch_directory(ca_file.parent, ca_loop.wake))
+            if self._host_ip:
+                request = informers.of(tables.PORTS_REQUEST)
+                request.subscribe(supervisor.queue("backend ports", lambda _: self._report_backend_ports(request)).add)
+            await asyncio.Future()
+
+    def desired_table(self) -> RoutingTable:
+        """Return the routing table. After a change of instances, only their services' backends are built again."""
+        records, unreachable_hosts = self._records, self._instances.unreachable_hosts
+        table, self._table = self._table, None  # After an exception, start from scratch.
+        if table is None:
+            routes = records.served_routes()
+            table = build_table(
+                routes,
+                self._usable_instances(routes),
+                unreachable_hosts,
+                ca_pem=self._ca_pem,
+                settings=records.settings,
+                policies=records.policies,
+                certificates=self._haproxy.certificates.selection.records,
+            )
+        elif self._changed_services:
+            routes = [route for service in self._changed_services for route in records.served_routes(service)]
+            table = with_instances(table, routes, self._usable_instances(routes), unreachable_hosts)
+        self._table, self._changed_services = table, set()
+        return table
+
+    def _usable_instances(self, routes: Iterable[Route]) -> dict[str, list[Instance]]:
+        owners_by_service: dict[str, set[str]] = {}
+        for route in routes:
+            owners_by_service.setdefault(route.service, set()).add(route.owner)
+        return {
+            service: list(filter(self._holder.is_usable, self._instances.routable(service, owners)))
+            for service, owners in owners_by_service.items()
+        }
+
+    def _records_changed(self) -> None:
+        self._table = None
+        self._wake_table_loop()
+
+    def _service_changed(self, service: str) -> None:
+        self._internal.service_changed(service)
+        if self._records.served_routes(service):
+            self._changed_services.add(service)
+            self._wake_table_loop()
+
+    def _wake_table_loop(self, *_: object) -> None:
+        if self._table_loop:
+            self._table_loop.wake()
+
+    def _status_changed(self) -> None:
+        self._problems_loop.wake()
+        http3_ports = [self._haproxy.settings.https_port] if self._haproxy.running_table.http3_hosts else []
+        ports = self._haproxy.tcp_ports(), http3_ports + self._udp.ports()
+        if self._haproxy.is_alive and ports != self._ports:
+            self._ports = ports
+            self._ports_loop.wake()
+
+    async def _reconcile(self) -> float | None:
+        haproxy, table = self._haproxy, self.desired_table()
+        if self._haproxy_exit and self._haproxy_exit.done():
+            log.warning("HAProxy exited with status %s, restarting it", self._haproxy_exit.result())
+            self._haproxy_exit = None
+        self._udp.update(table.udp)
+        try:
+            async with self._metrics.changing_backends():
+                await haproxy.apply(table)
+        finally:  # After a failed reload, the changes that need none have still been applied.
+            self._watch_haproxy()
+            self._holder.update(haproxy.running_table)
+            self._load.wake()
+            self._status_changed()
+            if haproxy.has_draining_servers:
+                self._cleanup_loop.add_after("", SERVER_CLEANUP_INTERVAL_S)
+        # Poll for a port to be freed or an old process to exit.
+        return RETRY_DELAY_S if haproxy.port_errors or haproxy.is_reload_deferred else None
+
+    def _watch_haproxy(self) -> None:
+        """Reconcile as soon as the current process exits."""
+        if self._haproxy.pid != self._watched_pid:
+            self._watched_pid = self._haproxy.pid
+            log.info("HAProxy %d serves %d routes", self._haproxy.pid, len(self._records.routes))
+            self._haproxy_exit = asyncio.ensure_future(self._haproxy.wait_exited())
+            self._haproxy_exit.add_done_callback(self._wake_table_loop)
+
     async def _release_held_requests(self) -> None:
         """Keep answering held requests during the drain, when no table is applied any more."""
-        await self._is_draining.wait()
-        while True:
-            self._table_changed.clear()
-            self._holder.update(self.desired_table())
-            await self._table_changed.wait()
+        self._holder.update(self.desired_table())
 
-    async def _serve_public_routes(self) -> None:
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_routes())
-            group.create_task(self._records.run())
-            group.create_task(self._haproxy.certificates.watch(self._store))
-            group.create_task(self._haproxy.certificates.run(self._table_changed.set))
-            await self._haproxy.certificates.is_current.wait()
-            await self._records.wait_current()
-            await self._holder.is_current.wait()
-            await self._has_routes.wait()
-            await self._has_instances.wait()
-            group.create_task(self._reconcile())
-            group.create_task(self._udp.run())
-            group.create_task(self._delete_drained_servers())
-            group.create_task(self._probe_hosts())
-            group.create_task(LoadReporter(self._haproxy, self._holder, self._store, self._host_ip).run())
-            group.create_task(self._publish_problems())
-            if self._stats_socket:
-                group.create_task(self._metrics.serve(self._stats_socket))
-            if self._ca_file:
-                group.create_task(self._watch_ca(self._ca_file))
-            if self._host_ip:
-                group.create_task(self._publish_ports())
-                group.create_task(self._udp.publish_ports(self._store, self._host_ip))
-                group.create_task(self._report_backend_ports())
+    async def _delete_drained_servers(self) -> float | None:
+        await self._haproxy.delete_drained_servers()
+        return SERVER_CLEANUP_INTERVAL_S if self._haproxy.has_draining_servers else None
 
-    async def _watch_ca(self, path: Path) -> None:
-        """Reload HAProxy when hostd has replaced the CA bundle."""
-        while True:
-            await asyncio.sleep(CA_POLL_INTERVAL_S)
-            try:
-                ca_pem = path.read_text(encoding="ascii")
-            except OSError as error:
-                log.warning("failed to read the CA bundle, keeping the previous one: %s", error)
-                continue
-            if ca_pem != self._ca_pem:
-                self._ca_pem = ca_pem
-                self._table_changed.set()
+    async def _read_ca(self, path: Path) -> None:
+        """Reload HAProxy if hostd has replaced the CA bundle."""
+        ca_pem = path.read_text(encoding="ascii")
+        if ca_pem != self._ca_pem:
+            self._ca_pem = ca_pem
+            self._records_changed()
 
-    async def _watch_routes(self) -> None:
-        async for event in Routes(self._store).watch():
-            if event.is_current:
-                self._has_routes.set()
-            else:
-                old_route = self._routes.get(event.key)
-                self._update_route(event.key, event.value)
-                self._haproxy.certificates.selection.replace_route(old_route, self._routes.get(event.key))
-            self._table_changed.set()
-
-    def _update_route(self, key: str, value: bytes | None) -> None:
-        """Apply a change to a stored route. An invalid route is degraded or skipped, so it cannot affect others."""
-        old_route = self._routes.pop(key, None)
-        if old_route is not None:
-            self._certificate_problems.pop(old_route.id, None)
-        if value is None:
+    def _problems(self) -> Iterator[tuple[str, str, str]]:
+        """Yield the app ID, the route ID and the problem of what is not served as configured, the worst last."""
+        haproxy, udp_problems, selection = self._haproxy, self._udp.problems(), self._haproxy.certificates.selection
+        for name, problem in haproxy.certificates.problems().items():
+            yield selection.owner(name) or "", CERTIFICATE_PROBLEM_PREFIX + name, problem
+            yield from ((route.owner, route.id, problem) for route in selection.routes(name))
+        yield from ((route.owner, route.id, problem) for route, problem in self._records.problems())
+        if not (udp_problems or haproxy.port_errors or haproxy.is_reload_deferred):
             return
-        try:
-            route = decode_route(value)
-            try:
-                route = validate_route(route)
-            except InvalidCertificate as error:
-                self._certificate_problems[route.id] = f"served without its certificate: {error.message}"
-                route = msgspec.structs.replace(route, certificate="", private_key="")
-            self._routes[key] = route
-        except Exception as error:  # noqa: BLE001 — a bad route must not stop the router
-            log.error("ignoring invalid route %s: %s", key, error)
+        for route in self._records.routes.values():
+            if route.id in udp_problems:
+                yield route.owner, route.id, udp_problems[route.id]
+            elif route.kind == "tcp" and route.port in haproxy.port_errors:
+                yield route.owner, route.id, f"not served: port {route.port}: {haproxy.port_errors[route.port]}"
+            elif route.kind != "udp" and haproxy.is_reload_deferred and not haproxy.serves(route):
+                yield route.owner, route.id, RELOAD_DEFERRED_MESSAGE
 
-    def problems(self) -> dict[str, str]:
-        """Return the problem of each route that cannot be served as configured, by route ID."""
-        errors = self._haproxy.port_errors
-        port_problems = {
-            r.id: f"not served: port {r.port}: {errors[r.port]}"
-            for r in self._routes.values()
-            if r.kind == "tcp" and r.port in errors
-        }
-        deferred_routes = {
-            r.id: RELOAD_DEFERRED_MESSAGE
-            for r in self._routes.values()
-            if self._haproxy.is_reload_deferred and r.kind != "udp" and not self._haproxy.serves(r)
-        }
-        certificate_problems = self._haproxy.certificates.problems() | self._certificate_problems
-        return certificate_problems | deferred_routes | port_problems | self._udp.problems()
-
-    async def _publish_problems(self) -> None:
-        """Publish `problems` for `flynn route`, under a lease that expires when this router stops."""
-        key = PROBLEMS_PREFIX + uuid4().hex
-        while True:
-            self._problems_changed.clear()
-            problems = self.problems()
-            try:
-                if problems:
-                    lease = await self._store.lease_grant(3 * PUBLISH_INTERVAL_S)
-                    await self._store.put(key, msgspec.json.encode(problems), lease=lease)
-                elif self._published_problems:
-                    await self._store.delete(key)
-                self._published_problems = problems
-            except ServiceError as error:
-                log.warning("failed to publish route status: %s", error)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PUBLISH_INTERVAL_S):
-                    await self._problems_changed.wait()
+    async def _publish_problems(self) -> float | None:
+        """Publish each app's problems for `flynn route`."""
+        records: dict[str, dict[str, str]] = {}
+        for app_id, route_id, problem in self._problems():
+            records.setdefault(f"{self._id}/{app_id}", {})[route_id] = problem
+        return await self._problem_records.publish(records)
 
     async def _publish_ports(self) -> None:
-        """Publish the bound TCP route ports, so that hostd opens them to jobs. Other programs' ports stay closed."""
-        published_ports = None
-        while await self._ports_changed.wait():
-            self._ports_changed.clear()
-            while (ports := self._ports) != published_ports:
-                try:
-                    await self._store.put(ROUTED_PORTS_PREFIX + self._host_ip, msgspec.json.encode(ports))
-                    published_ports = ports
-                except ServiceError:
-                    published_ports = None
-                    await asyncio.sleep(RETRY_DELAY_S)
+        """Publish the routes' bound ports, so that hostd opens them to jobs. Other programs' ports stay closed."""
+        if not self._host_ip or self._ports is None:
+            return
+        tcp_ports, udp_ports = self._ports
 
-    async def _report_backend_ports(self) -> None:
-        """On request, report the ports that this router may connect to, so that the controller does not reuse them."""
-        async for event in self._store.watch(PORTS_REQUEST_KEY):
-            if event.value is not None:
-                ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
-                ports |= {instance.port for instance in self._known_instances()}
-                ports |= {target.port for target in self._internal.targets.values() if target}
-                ports |= self._udp.backend_ports()
-                reply = msgspec.json.encode((event.value.decode(), sorted(ports)))
-                try:
-                    await self._store.put(PORTS_REPLIES_PREFIX + self._host_ip, reply)
-                except ServiceError as error:  # the controller retries
-                    log.warning("failed to report backend ports: %s", error.message)
+        async def publish(transaction: Transaction) -> None:
+            await transaction.put(ROUTED_TCP_PORTS, self._host_ip, tcp_ports)
+            if udp_ports:
+                await transaction.put(ROUTED_UDP_PORTS, self._host_ip, udp_ports)
+            elif await transaction.exists(ROUTED_UDP_PORTS, self._host_ip):
+                transaction.delete(ROUTED_UDP_PORTS, self._host_ip)
 
-    def _known_instances(self) -> list[Instance]:
-        return [*self._expired.all(), *self._instances.values()]
+        await transact(self._store, publish)
 
-    async def _watch_instances(self) -> None:
-        async for event in self._services.watch():
-            if event.instance is None:
-                self._has_instances.set()
-            elif event.kind == "down":
-                await self._remove_instance(event.instance)
-            else:
-                if event.kind == "up":
-                    self._expired.discard_replaced_by(event.instance)
-                self._instances[event.instance.service, event.instance.id] = event.instance
-            self._internal.changed.set()
-            self._table_changed.set()
-
-    async def _remove_instance(self, instance: Instance) -> None:
-        if instance.service == HOST_SERVICE or any(r.service == instance.service for r in self._routes.values()):
-            # Query the hosts, because the event for this instance's host may follow. Discovery answers from memory.
-            with contextlib.suppress(ServiceError):
-                if has_expired(instance, await self._services.instances(HOST_SERVICE)):
-                    self._expired.add(instance, clock.monotonic_s())
-        self._instances.pop((instance.service, instance.id), None)
-
-    async def _probe_hosts(self) -> None:
-        """Exclude hosts that this router cannot reach. Lease expiry is slower, and does not happen without a quorum."""
-        while True:
-            if self._expired.discard_old(clock.monotonic_s()):
-                self._table_changed.set()
-            hosts = {i.host: i.port for i in self._known_instances() if i.service == HOST_SERVICE}
-            async with asyncio.TaskGroup() as group:
-                probes = {h: group.create_task(_is_reachable(h, port)) for h, port in hosts.items() if len(hosts) > 1}
-            unreachable_hosts = frozenset(host for host, probe in probes.items() if not probe.result())
-            if unreachable_hosts != self._unreachable_hosts:
-                log.info("unreachable hosts: %s", ", ".join(sorted(unreachable_hosts)) or "none")
-                self._unreachable_hosts = unreachable_hosts
-                self._table_changed.set()
-            await asyncio.sleep(PROBE_INTERVAL_S)
-
-    async def _reconcile(self) -> None:
-        exit_future: asyncio.Future[int] | None = None
-        while True:
-            self._table_changed.clear()
-            retry_delay_s: float | None = RETRY_DELAY_S
-            try:
-                old_pid = self._haproxy.pid
-                table = self.desired_table()
-                self._udp.update(table.udp)
-                async with self._metrics.changing_backends():
-                    await self._haproxy.apply(table)
-                self._udp.set_has_http3(bool(self._haproxy.running_table.http3_hosts))
-                self._ports = self._haproxy.tcp_ports()
-                self._ports_changed.set()
-                if self._haproxy.pid != old_pid:
-                    log.info("HAProxy %d serves %d routes", self._haproxy.pid, len(self._routes))
-                    if exit_future is not None:
-                        exit_future.cancel()
-                    exit_future = asyncio.ensure_future(self._haproxy.wait_exited())
-                    exit_future.add_done_callback(lambda _: self._table_changed.set())
-                if self.problems() != self._published_problems:
-                    self._problems_changed.set()
-                if not self._haproxy.port_errors and not self._haproxy.is_reload_deferred:
-                    retry_delay_s = None  # Otherwise poll for a port to be freed or an old process to exit.
-            except Exception as error:  # The last table stays in effect until the retry.
-                log.error("failed to apply the routing table: %s", error, exc_info=not isinstance(error, ServiceError))
-            self._holder.update(self._haproxy.running_table)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(retry_delay_s):
-                    await self._table_changed.wait()
-            if exit_future is not None and exit_future.done():
-                log.warning("HAProxy exited with status %s, restarting it", exit_future.result())
-                exit_future = None
-
-    async def _delete_drained_servers(self) -> None:
-        while True:
-            await asyncio.sleep(SERVER_CLEANUP_INTERVAL_S)
-            with contextlib.suppress(ServiceError):
-                await self._haproxy.delete_drained_servers()
-
-
-async def _is_reachable(host: str, port: int) -> bool:
-    """Return whether a host is reachable. A refused connection counts, because hostd is down during an update."""
-    try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            _, writer = await asyncio.open_connection(host, port)
-            writer.close()
-    except ConnectionRefusedError:
-        return True
-    except (OSError, TimeoutError):
-        return False
-    return True
+    async def _report_backend_ports(self, request: Informer[str]) -> None:
+        """Report the ports that this router may connect to, so that the controller does not reuse them."""
+        if request_id := request.readable.get(""):
+            ports = {server.port for backend in self._haproxy.running_table.backends for server in backend.servers}
+            ports |= {instance.port for instance in self._instances.known()}
+            ports |= {target.port for target in self._internal.targets.values() if target}
+            ports |= self._udp.backend_ports()
+            await tables.PORTS_REPLIES.put(self._store, self._host_ip, (request_id, frozenset(ports)))
 
 
 def connections_max() -> int:

@@ -38,6 +38,10 @@ class ExpiredInstances:
         """Return the instances of all services, including the hosts themselves."""
         return [instance for entries in self._by_service.values() for instance, _ in entries.values()]
 
+    def of(self, service: str) -> list[Instance]:
+        """Return the instances of one service."""
+        return [instance for instance, _ in self._by_service.get(service, {}).values()]
+
     def add(self, instance: Instance, now_s: float) -> None:
         """Record that an instance has expired."""
         self._by_service.setdefault(instance.service, {})[instance.id] = instance, now_s

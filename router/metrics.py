@@ -19,7 +19,7 @@ import msgspec
 
 from discovery.wire.errors import ServiceError
 from hostd.types import RouteStats
-from router.client import route_name
+from router.client import UNKNOWN_OWNER, route_name
 from router.haproxy.process import Haproxy
 from router.haproxy.runtime_api import RuntimeApi
 from router.haproxy.stats import parse_stats
@@ -106,7 +106,8 @@ class RouteMetrics:
             await self._read()
             self._has_reported = True
             names = {backend.route_id: name for name, backend in self._haproxy.running_backends().items()}
-            return [self._stats(route, names[route.id]) for route in self._routes if route.id in names]
+            routes = (route for route in self._routes if route.id in names and route.owner != UNKNOWN_OWNER)
+            return [self._stats(route, names[route.id]) for route in routes]
 
     def _stats(self, route: Route, backend_name: str) -> RouteStats:
         totals, reading = self._totals.get(route.id, Counter()), Counter(self._readings.get(backend_name))

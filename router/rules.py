@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from router.client import covering_names, host_names, is_host_name
+from router.client import UNKNOWN_OWNER, covering_names, host_names, is_host_name
 from router.types import AppPolicy, EdgeSettings, Route
 
 _APP_ID_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
@@ -70,7 +70,7 @@ class HttpRule(msgspec.Struct, frozen=True, order=True, gc=False):
 
     @property
     def is_protected(self) -> bool:
-        return bool(self.allowed_networks or self.digests)
+        return bool(self.allowed_networks or self.digests) or self.owner == UNKNOWN_OWNER
 
 
 def http_rules(
@@ -93,6 +93,8 @@ def http_rules(
             if domains_by_name.setdefault(name, domain) == domain and key not in rules:
                 rules[key] = msgspec.structs.replace(rule, key=key)
                 rules_by_owner.setdefault(route.owner, []).append(rules[key])
+    if UNKNOWN_OWNER in rules_by_owner:  # An unreadable route may be a protected route of any app on its host.
+        rules_by_owner = {UNKNOWN_OWNER: list(rules.values())}
     for owner_rules in rules_by_owner.values():
         rules |= {rule.key: _with_flag(rule, RouteFlag.GUARDED) for rule in _guarded_rules(owner_rules)}
     return tuple(rules.values())

@@ -6,6 +6,7 @@ can be changed through its runtime API.
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import functools
 import hashlib
@@ -172,6 +173,24 @@ def build_table(
     )
 
 
+def with_instances(
+    table: RoutingTable,
+    routes: Iterable[Route],
+    instances: Mapping[str, Iterable[Instance]],
+    unreachable_hosts: Container[str],
+) -> RoutingTable:
+    """Return a result of `build_table` with new servers for some of its routes. It shares everything else."""
+    backends, udp_rules = list(table.backends), {rule.port: rule for rule in table.udp}
+    for route in routes:
+        candidates, name = instances.get(route.service, ()), backend_name(route)
+        if route.kind == "udp":
+            udp_rules[route.port] = _udp_rule(route, candidates, unreachable_hosts)
+        else:
+            index = bisect.bisect_left(backends, name, key=lambda backend: backend.name)
+            backends[index] = _backend(route, name, _usable_instances(candidates, unreachable_hosts), table.ca_pem)
+    return replace(table, backends=tuple(backends), udp=tuple(udp_rules.values()))
+
+
 def _usable_instances(
     instances: Iterable[Instance], unreachable_hosts: Container[str], protocol: str = "tcp"
 ) -> list[Instance]:
@@ -198,7 +217,7 @@ def _backend(route: Route, name: str, instances: Iterable[Instance], ca_pem: str
     )
 
 
-# Most changes affect only instances or certificates. These caches spare them the work for each route.
+# These caches spare a change of certificates the work for each route.
 @functools.lru_cache(maxsize=1)
 def _backend_names(routes: tuple[Route, ...]) -> tuple[str, ...]:
     return tuple(map(backend_name, routes))

@@ -47,7 +47,7 @@ LOAD_REPORTS = CATALOG.add(Table("/router/load/", LoadReport, owner=Owner.CLUSTE
 ROUTE_PROBLEMS = CATALOG.add(
     Table("/router/problems/", dict[str, str], owner=Owner.CLUSTER, backup=OMIT, is_derived=True)
 )
-"""One leased record for each router that cannot serve all routes. It maps route IDs to problems."""
+"""By `ROUTER/APP_ID` and under a lease, the problems by route ID. A 0.3.0 router has one record for all apps."""
 PORTS_REQUEST = CATALOG.add(
     Table(
         "/router/ports_request", str, owner=Owner.CLUSTER, backup=OMIT, is_json=False, check=check_name, is_derived=True
@@ -76,6 +76,7 @@ PRIMARIES = CATALOG.add(
         str,
         owner=Owner.CLUSTER,
         backup=OMIT,
+        name_pattern=r"[^/]+/job",
         is_json=False,
         check=check_name,
         is_derived=True,

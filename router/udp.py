@@ -24,11 +24,8 @@ from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
-import msgspec
-
-from discovery.client import Store
-from discovery.wire.errors import ServiceError
-from hostd.types import ROUTED_UDP_PORTS_PREFIX
+from discovery.kit.supervisor import Supervisor
+from discovery.wire import clock
 from router.haproxy.config import HaproxySettings
 from router.table import UdpRule
 
@@ -144,85 +141,93 @@ async def _running_nginx(config: str, sock: socket.socket, *, switches_user: boo
 
 
 class _Forwarder:
-    """The socket and the nginx of one route. `on_status` is called when `is_bound` or `problem` changes."""
+    """The socket and the nginx of one port. They outlive a failed pass. `on_exit` is called when nginx exits."""
 
-    def __init__(self, rule: UdpRule, sessions_max: int, on_status: Callable[[], None]) -> None:
+    def __init__(self, rule: UdpRule, settings: HaproxySettings, on_exit: Callable[[], None]) -> None:
         self.rule = rule
-        self.is_bound = False
+        self.socket: socket.socket | None = None
         self.problem = ""
-        self._sessions_max = sessions_max
-        self._on_status = on_status
-        self._changed = asyncio.Event()
+        self._settings = settings
+        self._on_exit = on_exit
+        self._nginx = contextlib.AsyncExitStack()
+        self._exit: asyncio.Future[int] | None = None
+        self._config = ""
+        self._started_s = 0.0
 
-    def update(self, rule: UdpRule, sessions_max: int) -> None:
-        if (rule, sessions_max) != (self.rule, self._sessions_max):
-            self.rule, self._sessions_max = rule, sessions_max
-            self._changed.set()
+    async def ensure(self, rule: UdpRule, sessions_max: int) -> float | None:
+        """Serve a rule. Return the seconds until the next check, while it has a problem."""
+        self.rule = rule
+        try:
+            self.socket = self.socket or _bind(self._settings, rule.port)
+        except OSError as error:
+            self._set_problem(f"not served: UDP port {rule.port}: {error.strerror}")
+            return RETRY_DELAY_S
+        try:
+            await self._ensure_nginx(render(rule, self.socket.getsockname()[0], sessions_max), self.socket)
+        except OSError as error:
+            self._set_problem(f"not served: {error}; see `flynn -a router log`")
+            return RETRY_DELAY_S
+        if clock.monotonic_s() - self._started_s >= RETRY_DELAY_S:  # nginx has accepted its configuration.
+            self._set_problem("")
+        return RETRY_DELAY_S if self.problem else None
 
-    async def run(self, settings: HaproxySettings) -> None:
-        """Serve the route until cancelled."""
-        while True:
-            try:
-                sock = _bind(settings, self.rule.port)
-                break
-            except OSError as error:
-                self._set_problem(f"not served: UDP port {self.rule.port}: {error.strerror}")
-                await asyncio.sleep(RETRY_DELAY_S)
-        with sock:
-            self.is_bound = True
-            self._on_status()
-            while True:
-                try:
-                    await self._serve_until_changed(sock, switches_user=bool(settings.user))
-                except OSError as error:
-                    self._set_problem(f"not served: {error}; see `flynn -a router log`")
-                    await asyncio.sleep(RETRY_DELAY_S)
+    async def _ensure_nginx(self, config: str, sock: socket.socket) -> None:
+        if self._exit and self._exit.done():
+            status = self._exit.result()
+            await self._stop_nginx()
+            raise ChildProcessError(f"nginx exited with status {status}")
+        if config != self._config:
+            await self._stop_nginx()
+            nginx = _running_nginx(config, sock, switches_user=bool(self._settings.user))
+            process = await self._nginx.enter_async_context(nginx)
+            self._config, self._started_s = config, clock.monotonic_s()
+            self._exit = asyncio.ensure_future(process.wait())
+            self._exit.add_done_callback(lambda _: self._on_exit())
 
-    async def _serve_until_changed(self, sock: socket.socket, *, switches_user: bool) -> None:
-        self._changed.clear()
-        config = render(self.rule, sock.getsockname()[0], self._sessions_max)
-        async with _running_nginx(config, sock, switches_user=switches_user) as process, asyncio.TaskGroup() as group:
-            waits = [group.create_task(process.wait()), group.create_task(self._changed.wait())]
-            done, _ = await asyncio.wait(waits, timeout=RETRY_DELAY_S, return_when=asyncio.FIRST_COMPLETED)
-            if not done:  # nginx has accepted its configuration.
-                self._set_problem("")
-                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            exit_status = process.returncode
-            for task in waits:
-                task.cancel()
-        if exit_status is not None:
-            raise ChildProcessError(f"nginx exited with status {exit_status}")
+    async def _stop_nginx(self) -> None:
+        self._exit, self._config = None, ""
+        await self._nginx.aclose()
+
+    async def close(self) -> None:
+        """Stop nginx and release the port."""
+        await self._stop_nginx()
+        if self.socket:
+            self.socket.close()
+            self.socket = None
 
     def _set_problem(self, problem: str) -> None:
         if problem != self.problem:
             log.log(logging.ERROR if problem else logging.INFO, "route %s: %s", self.rule.route_id, problem or "served")
             self.problem = problem
-            self._on_status()
 
 
 class UdpRouter:
-    """Runs an nginx for each UDP route. Failures are reported through `problems` and `on_problems`, and not raised."""
+    """Runs an nginx for each UDP route. `on_status` is called when `problems` or `ports` may have changed."""
 
-    def __init__(self, settings: HaproxySettings, on_problems: Callable[[], None]) -> None:
+    def __init__(self, settings: HaproxySettings, on_status: Callable[[], None]) -> None:
         self._settings = settings
-        self._on_problems = on_problems
+        self._on_status = on_status
         self._rules: Sequence[UdpRule] = ()
         self._forwarders: dict[int, _Forwarder] = {}
-        self._http3_ports: list[int] = []
-        self._rules_changed = asyncio.Event()
-        self._ports_changed = asyncio.Event()
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Serve the rules of `update`. Call `stop` after the supervisor has ended."""
+        self._queue = supervisor.queue("UDP routes", self._reconcile)
+
+    async def stop(self) -> None:
+        """Stop every nginx."""
+        await asyncio.gather(*(forwarder.close() for forwarder in self._forwarders.values()))
 
     def update(self, rules: Sequence[UdpRule]) -> None:
         """Set the routes to serve, oldest first."""
         if rules != self._rules:
             self._rules = rules
-            self._rules_changed.set()
+            for port in self._forwarders.keys() | {rule.port for rule in rules[:ROUTES_MAX]}:
+                self._queue.add(str(port))
 
-    def set_has_http3(self, has_http3: bool) -> None:
-        """Set whether HAProxy serves HTTP/3, whose port is published along with those of the routes."""
-        if has_http3 != bool(self._http3_ports):
-            self._http3_ports = [self._settings.https_port] if has_http3 else []
-            self._ports_changed.set()
+    def ports(self) -> list[int]:
+        """Return the ports that are bound."""
+        return sorted(port for port, forwarder in self._forwarders.items() if forwarder.socket)
 
     def problems(self) -> dict[str, str]:
         """Return the problem of each route that is not served, by route ID."""
@@ -236,38 +241,14 @@ class UdpRouter:
         """Return the ports that datagrams may be forwarded to."""
         return {port for forwarder in self._forwarders.values() for _, port in forwarder.rule.servers}
 
-    async def run(self) -> None:
-        """Serve until cancelled, then stop every nginx."""
-        tasks: dict[int, asyncio.Task[None]] = {}
-        async with asyncio.TaskGroup() as group:
-            while await self._rules_changed.wait():
-                self._rules_changed.clear()
-                rules = {rule.port: rule for rule in self._rules[:ROUTES_MAX]}
-                sessions_max = sessions_per_route(len(rules))
-                for port in tasks.keys() - rules.keys():
-                    tasks.pop(port).cancel()
-                    del self._forwarders[port]
-                for port, rule in rules.items():
-                    if port not in tasks:
-                        self._forwarders[port] = _Forwarder(rule, sessions_max, self._report_status)
-                        tasks[port] = group.create_task(self._forwarders[port].run(self._settings))
-                    self._forwarders[port].update(rule, sessions_max)
-                self._report_status()
-
-    def _report_status(self) -> None:
-        self._ports_changed.set()
-        self._on_problems()
-
-    async def publish_ports(self, store: Store, host_ip: str) -> None:
-        """Publish the bound ports until cancelled, so that hostd opens them to jobs."""
-        key = ROUTED_UDP_PORTS_PREFIX + host_ip
-        while True:
-            self._ports_changed.clear()
-            ports = self._http3_ports + sorted(port for port, f in self._forwarders.items() if f.is_bound)
-            try:
-                item, value = await store.get(key), msgspec.json.encode(ports)
-                if (item.value if item else b"[]") != value:
-                    await (store.put(key, value) if ports else store.delete(key))
-                await self._ports_changed.wait()
-            except ServiceError:
-                await asyncio.sleep(RETRY_DELAY_S)
+    async def _reconcile(self, key: str) -> float | None:
+        port, rules, delay_s = int(key), {rule.port: rule for rule in self._rules[:ROUTES_MAX]}, None
+        if port in rules:
+            if port not in self._forwarders:
+                self._forwarders[port] = _Forwarder(rules[port], self._settings, lambda: self._queue.add(key))
+            delay_s = await self._forwarders[port].ensure(rules[port], sessions_per_route(len(rules)))
+        elif port in self._forwarders:
+            await self._forwarders[port].close()
+            del self._forwarders[port]
+        self._on_status()
+        return delay_s

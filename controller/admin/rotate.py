@@ -64,7 +64,7 @@ T = TypeVar("T")
 ROTATION_UNFINISHED_KEY = PROBLEMS.key("rotation")
 LOCK_TTL_S = 20
 RELOAD_DELAY_S = 3.0
-"""The time within which every daemon reloads a changed `ca.pem`. The slowest, the router, polls once a second."""
+"""The time within which every daemon reloads a changed `ca.pem`. The slowest, the router, reloads HAProxy."""
 PROPAGATION_TIMEOUT_S = 120.0
 DATABASE_RESTART_TIMEOUT_S = 900.0
 _POLL_INTERVAL_S = 0.5

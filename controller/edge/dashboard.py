@@ -9,7 +9,8 @@ from controller.state.validation import is_system
 from controller.types import App
 from discovery.wire.errors import NotFound
 from hostd.client import NodeRecords
-from router.client import host_names, read_settings, route_key
+from router.client import host_names, read_settings
+from router.tables import ROUTES
 from router.types import EdgeSettings, Route
 
 DASHBOARD = "dashboard"
@@ -51,7 +52,7 @@ async def _find_route(store: ControllerStore, settings: EdgeSettings) -> Route |
     app = await dashboard_app(store)
     default_names = [f"{DASHBOARD}.{domain}" for domain in (settings.domain, *settings.previous_domains)]
     for name in [settings.dashboard_domain] if settings.dashboard_domain else default_names:
-        stored = await store.get(route_key(Route(id="", kind="http", service=DASHBOARD, domain=name)), Route)
-        if app and stored and stored[0].owner == app.id:
-            return stored[0]
+        route = await ROUTES.get(store.raw, f"http/{name}/")
+        if app and route and route.owner == app.id:
+            return route
     return None

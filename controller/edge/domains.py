@@ -6,26 +6,24 @@ sslip.io resolves a name that contains an IP address to that address.
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
-import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
 from controller.types import RouteUrl
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
-from hostd.client import NodeRecords
-from hostd.types import NODES_PREFIX, Node
-from router.client import SETTINGS_KEY, Certificates, covering_names, host_names, update_settings
+from hostd.tables import NODES
+from hostd.types import Node
+from router.client import Certificates, covering_names, host_names, update_settings
+from router.tables import SETTINGS
 from router.types import CertificateRecord, EdgeSettings, Route
 
-log = logging.getLogger(__name__)
 PLACEHOLDER_DOMAINS = frozenset({"flynn.test", "cluster.test"})
 """The default domains of `make up` and `hostd bootstrap`. They do not resolve, so URLs use an alias instead."""
-RETRY_DELAY_S = 2.0
 _SINGLE_READS_MAX = 10
 """For more routes than this, all certificates are read in one request."""
 _LOOPBACK_ADDRESS = "127.0.0.1"
@@ -96,10 +94,8 @@ async def route_urls(store: Store, routes: Sequence[Route], settings: EdgeSettin
 
 
 async def _has_public_certificate(store: Store, name: str, all_records: Mapping[str, CertificateRecord] | None) -> bool:
-    records = [
-        await Certificates(store).get(candidate) if all_records is None else all_records.get(candidate)
-        for candidate in covering_names(name)
-    ]
+    by_name = await Certificates(store).select(covering_names(name)) if all_records is None else all_records
+    records = map(by_name.get, covering_names(name))
     return any(record and record.is_public and record.expires_at > clock.now_s() for record in records)
 
 
@@ -110,26 +106,20 @@ class AliasDomains:
         self._store = store
         self._initial_domain = initial_domain
 
-    async def run(self) -> None:
-        """Reconcile after every change until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            for prefix in (NODES_PREFIX, SETTINGS_KEY):
-                group.create_task(self._follow(prefix))
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Reconcile after every change."""
+        loop = supervisor.loop("alias domains", self._reconcile)
+        informers.of(NODES).subscribe(loop.wake)
+        informers.of(SETTINGS).subscribe(loop.wake)
 
-    async def _follow(self, prefix: str) -> None:
-        async for _ in self._store.watch(prefix):
-            while not await self._reconcile():
-                await asyncio.sleep(RETRY_DELAY_S)
+    async def _reconcile(self) -> None:
+        nodes = await NODES.list(self._store)
 
-    async def _reconcile(self) -> bool:
-        def change(settings: EdgeSettings) -> EdgeSettings:
-            domain = settings.domain or self._initial_domain
-            return with_aliases(replace(settings, domain=domain), nodes) if domain else settings
+        def change(old: EdgeSettings) -> EdgeSettings:
+            domain = old.domain or self._initial_domain
+            new = with_aliases(replace(old, domain=domain), nodes.readable.values()) if domain else old
+            if nodes.unreadable:  # Any of the old aliases may be that node's.
+                return replace(new, alias_domains=tuple(dict.fromkeys((*old.alias_domains, *new.alias_domains))))
+            return new
 
-        try:
-            nodes = await NodeRecords(self._store).list()
-            await update_settings(self._store, change)
-        except ServiceError as error:
-            log.warning("failed to update the alias domains: %s", error.message)
-            return False
-        return True
+        await update_settings(self._store, change)

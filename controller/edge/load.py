@@ -1,22 +1,43 @@
-"""Mirror the routers' load reports in the controller leader."""
+"""Index the routers' load reports by app, in the controller leader."""
 
 from __future__ import annotations
 
-from discovery.client import Store
-from router.client import watch_load
-from router.types import LoadReport
+from discovery.kit.informer import Informers
+from discovery.kit.notifier import Subscribers
+from router.tables import LOAD_REPORTS
+from router.types import ServiceLoad
+
+AppLoad = dict[tuple[str, str, str], ServiceLoad]
+"""An app's load by the name of the report, the router's address and the service."""
 
 
 class LoadTracker:
     """The latest report of each router. The report of a router that stops or loses the store expires with its lease."""
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self.reports: dict[str, LoadReport] = {}
-        """By store key. A host has two routers while one replaces the other."""
-        self.is_current = False
+    def __init__(self, informers: Informers) -> None:
+        self._informer = informers.of(LOAD_REPORTS)
+        self.reports = self._informer.readable
+        """By name. A host has two routers while one replaces the other."""
+        self.subscribers: Subscribers[[str]] = Subscribers()
+        """They get the ID of each app whose load has changed."""
+        self._by_report: dict[str, dict[str, AppLoad]] = {}
+        self._informer.subscribe(self._update)
 
-    async def run(self) -> None:
-        """Follow the reports until cancelled."""
-        async for reports in watch_load(self._store):
-            self.reports, self.is_current = reports, True
+    @property
+    def is_complete(self) -> bool:
+        """Whether all reports are known. Otherwise, an app without load may still have requests."""
+        return self._informer.synced.is_set() and not self._informer.unreadable
+
+    def of_app(self, app_id: str) -> AppLoad:
+        """Return an app's entries in all readable reports."""
+        return {key: load for by_app in self._by_report.values() for key, load in by_app.get(app_id, {}).items()}
+
+    def _update(self, name: str) -> None:
+        before, after = self._by_report.pop(name, {}), dict[str, AppLoad]()
+        if report := self.reports.get(name):
+            for service, load in report.services.items():
+                after.setdefault(load.app_id, {})[name, report.host_ip, service] = load
+            self._by_report[name] = after
+        for app_id in before | after:
+            if before.get(app_id) != after.get(app_id):
+                self.subscribers.notify(app_id)

@@ -13,35 +13,32 @@ measured on this leader's monotonic clock, so a new leader starts from zero.
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 
-import msgspec
-
-from controller.edge.load import LoadTracker
+from controller import tables
+from controller.edge.load import AppLoad, LoadTracker
 from controller.scheduler.backoff import CrashHistory
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.diff import JobGroup
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
-from controller.state.ownership import linked_app_ids
-from controller.state.store import ControllerStore, encode, event_put
+from controller.state.ownership import linked_app_names
+from controller.state.store import ControllerStore, event_put
 from controller.types import is_web
-from discovery.client import Services, compare_exists, compare_missing, compare_revision, compare_value
-from discovery.kit.notifier import ChangeNotifier
-from discovery.types import Delete, Put
+from discovery.client import Services
+from discovery.kit.index import RecordIndex
+from discovery.kit.informer import Informers, InstanceInformer
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
-from router.client import POLICIES_PREFIX, Routes, decode_route
-from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
+from router.tables import LOAD_REPORTS, POLICIES, ROUTES, SLEEP_STATES
+from router.types import AppPolicy, Route, SleepState
 
 log = logging.getLogger(__name__)
 
 ROUTER_SERVICE = "router"
-POLL_INTERVAL_S = 0.5
-UNUSED_POLL_INTERVAL_S = 60.0
+RECHECK_INTERVAL_S = 5.0
+"""How often an app is checked while its web jobs are starting or crashing, since both states end with time."""
 FAILING_CRASHES_MIN = 3
 """After this many crashes per desired job, requests are refused instead of held."""
 FAILING_WINDOW_S = 60.0
@@ -49,18 +46,6 @@ FAILING_WINDOW_S = 60.0
 START_GRACE_S = 600.0
 """How long a starting job keeps its app awake. Sleep then stops a job that hangs, so that a wake replaces it."""
 DRAINING, ASLEEP, FAILING = SleepState(phase="draining"), SleepState(phase="asleep"), SleepState(phase="failing")
-
-AppLoad = dict[tuple[str, str, str], ServiceLoad]
-"""An app's load by the key of the report, the router's address and the service."""
-
-
-def loads_by_app(reports: Mapping[str, LoadReport]) -> dict[str, AppLoad]:
-    """Group the routers' reports by app ID."""
-    loads: defaultdict[str, AppLoad] = defaultdict(dict)
-    for key, report in reports.items():
-        for service, load in report.services.items():
-            loads[load.app_id][key, report.host_ip, service] = load
-    return dict(loads)
 
 
 def wakeable_app_ids(routes: Collection[Route]) -> set[str]:
@@ -92,112 +77,104 @@ class SleepManager:
         self._hosts = hosts
         self._load = load
         self._crashes = crashes
-        self._notifier = ChangeNotifier()
-        self._current_watches: set[str] = set()
-        self._policies: dict[str, tuple[float, int]] = {}
-        """The `sleep_after_s` of each app that can sleep, and the revision of its policy."""
-        self._routes: dict[str, Route] = {}
-        self._wakeable_app_ids: set[str] | None = None
-        """The cached result of `wakeable_app_ids` for `_routes`."""
-        self._router_ips: dict[str, str] = {}
         self._idle_since_s: dict[str, tuple[object, float]] = {}
-        """By app ID, the activity that was last observed, and when it was first observed."""
-        self._settled_versions: tuple[int, int] | None = None
-        """The notifiers' versions at a pass that found every app asleep. Only a change then calls for another pass."""
+        """For each idle app, the activity that was last observed, and when it was first observed."""
 
-    async def run(self) -> None:
-        """Reconcile until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_policies(), name="sleep policies")
-            while not (self._policies or self._desired.sleep_states):
-                await self._notifier.wait(self._notifier.version, UNUSED_POLL_INTERVAL_S)
-            group.create_task(self._watch_routes(), name="sleep routes")
-            group.create_task(self._watch_routers(), name="sleep routers")
-            while True:
-                try:
-                    if len(self._current_watches) == 3 and self._desired.is_current and self._load.is_current:
-                        await self._reconcile()
-                except ServiceError as error:
-                    log.warning("failed to update the sleep state of an app, will retry: %s", error.message)
-                await asyncio.sleep(POLL_INTERVAL_S)
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Reconcile an app after each change that concerns it, and when its idle time has passed."""
+        self._informers = informers
+        self._queue = supervisor.queue("sleep", self._reconcile)
+        self._policies = informers.of(POLICIES)
+        self._routes = informers.of(ROUTES)
+        self._apps = informers.of(tables.APPS)
+        self._routes_by_app = RecordIndex(self._routes, lambda route: [route.owner])
+        self._apps_by_name = RecordIndex(self._apps, lambda app: [app.name])
+        self._apps_by_link = RecordIndex(self._apps, linked_app_names)
+        self._routes_by_app.subscribe(self._app_changed)
+        self._apps_by_link.subscribe(self._link_changed)
+        self._routers = InstanceInformer(self._services, ROUTER_SERVICE, self._routers_changed)
+        supervisor.start("routers", self._routers.run)
+        self._policies.subscribe(self._queue.add)
+        self._desired.subscribe(self._app_changed)
+        self._hosts.subscribe_apps(supervisor, self._app_changed)
+        self._load.subscribers.add(self._app_changed)
 
-    async def _watch_policies(self) -> None:
-        async for event in self._store.watch(POLICIES_PREFIX):
-            app_id = event.key.removeprefix(POLICIES_PREFIX)
-            self._policies.pop(app_id, None)
-            try:
-                if event.is_current:
-                    self._current_watches.add("policies")
-                elif (after_s := msgspec.json.decode(event.value or b"{}", type=AppPolicy).sleep_after_s) > 0:
-                    self._policies[app_id] = after_s, event.revision
-            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.error("failed to decode %s: %s", event.key, error)
-            self._notifier.notify()
+    def _app_changed(self, app_id: str) -> None:
+        if app_id in self._policies.readable or app_id in self._desired.sleep_states:
+            self._queue.add(app_id)
 
-    async def _watch_routes(self) -> None:
-        async for event in Routes(self._store).watch():
-            self._routes.pop(event.key, None)
-            try:
-                if event.is_current:
-                    self._current_watches.add("routes")
-                elif event.value is not None:
-                    self._routes[event.key] = decode_route(event.value)
-            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.error("failed to decode %s: %s", event.key, error)
-            self._wakeable_app_ids = None
-            self._notifier.notify()
+    def _link_changed(self, app_name: str) -> None:
+        for app_id in self._apps_by_name.get(app_name):
+            self._app_changed(app_id)
 
-    async def _watch_routers(self) -> None:
-        async for event in self._services.watch(ROUTER_SERVICE):
-            if event.instance is None:
-                self._current_watches.add("routers")
-            elif event.kind == "down":
-                self._router_ips.pop(event.instance.id, None)
-            else:
-                self._router_ips[event.instance.id] = event.instance.host
+    def _routers_changed(self, _: object) -> None:
+        for app_id in self._policies.readable:
+            self._queue.add(app_id)
 
-    async def _reconcile(self) -> None:
-        desired = self._desired
-        if (versions := (desired.notifier.version, self._notifier.version)) == self._settled_versions:
-            return
-        if self._wakeable_app_ids is None:
-            self._wakeable_app_ids = wakeable_app_ids(self._routes.values())
-        can_sleep = (self._policies.keys() & self._wakeable_app_ids) - linked_app_ids(desired.apps.values())
-        awake_app_ids = (can_sleep - desired.asleep_app_ids) & desired.apps.keys()
-        self._idle_since_s = {id: idle for id, idle in self._idle_since_s.items() if id in awake_app_ids}
-        loads = loads_by_app(self._load.reports)
-        # Decide before the first write, so that all decisions use the same observations.
-        changes = [(id, desired.sleep_states.get(id), self._next_state(id, loads.get(id, {}))) for id in awake_app_ids]
-        changes += [(id, desired.sleep_states[id], None) for id in desired.sleep_states.keys() - can_sleep]
-        self._settled_versions = None if changes else versions
-        for app_id, before, after in changes:
-            if after != before:
-                await self._replace(app_id, before, after)
+    async def _reconcile(self, app_id: str) -> float | None:
+        await self._routers.synced.wait()
+        await self._informers.wait_synced(POLICIES, ROUTES, LOAD_REPORTS)
+        await self._desired.wait_synced()
+        idle = self._idle_since_s.pop(app_id, None)
+        if self._desired.is_held(app_id) or app_id in self._policies.unreadable:
+            return None
+        policy, before = self._policies.get(app_id) or AppPolicy(), self._desired.sleep_states.get(app_id)
+        delay_s = None
+        if policy.sleep_after_s <= 0 or not self._can_wake(app_id) or (before == DRAINING and self._may_miss_clients()):
+            after = None
+        elif before == DRAINING:
+            after = DRAINING if self._load.of_app(app_id) else ASLEEP
+        elif before == ASLEEP:
+            after = ASLEEP
+        else:
+            after, delay_s = self._observe_awake(app_id, policy, idle)
+        if after != before and not await self._replace(app_id, policy, before, after):
+            return RECHECK_INTERVAL_S
+        return delay_s
 
-    def _next_state(self, app_id: str, load: AppLoad) -> SleepState | None:
-        """Return the state that an app should have, unless it is already asleep. Tracks its idle time."""
-        now_s = clock.monotonic_s()
-        if self._desired.sleep_states.get(app_id) == DRAINING:
-            self._idle_since_s.pop(app_id, None)
-            return DRAINING if load else ASLEEP
-        is_deploying = any(deployment.app_id == app_id for deployment in self._desired.active_deployments())
+    def _can_wake(self, app_id: str) -> bool:
+        """Return whether all of an app's known clients would wake it."""
+        app = self._desired.apps.get(app_id)
+        routes = self._routes_by_app.get(app_id).values()
+        return app is not None and app_id in wakeable_app_ids(routes) and not self._apps_by_link.get(app.name)
+
+    def _may_miss_clients(self) -> bool:
+        """Return whether an unreadable record could hide a request, a link, or a TCP or UDP route of any app."""
+        unknown_routes = (name for name in self._routes.unreadable if name not in self._routes.last_known)
+        return (
+            not self._load.is_complete
+            or any(name.startswith(("tcp/", "udp/")) for name in unknown_routes)
+            or any(app_id not in self._apps.last_known for app_id in self._apps.unreadable)
+        )
+
+    def _observe_awake(
+        self, app_id: str, policy: AppPolicy, idle: tuple[object, float] | None
+    ) -> tuple[SleepState | None, float | None]:
+        """Track an awake app's idle time. Return its next state, and the seconds until time alone may change that."""
+        if self._desired.active_deployment(app_id):
+            return None, None
+        now_s, load, counts = clock.monotonic_s(), self._load.of_app(app_id), self._desired.counts(app_id)
         jobs = [job for job in self._hosts.fleet.jobs_of(app_id) if is_web(job.group.type)]
-        is_failing = not is_deploying and all(job.state != "up" for job in jobs) and self._cannot_start(app_id, now_s)
+        is_failing = all(job.state != "up" for job in jobs) and self._cannot_start(app_id, now_s)
         is_starting = any(
             job.state in ("pending", "starting")
             and now_s - job.created_at < START_GRACE_S
             and self._crashes(job.group).count < FAILING_CRASHES_MIN
             for job in jobs
         )
-        activity = load, self._desired.counts(app_id)
-        last_activity, since_s = self._idle_since_s.get(app_id, (None, now_s))
-        if activity != last_activity or is_deploying or is_starting or not is_quiet(load, {*self._router_ips.values()}):
-            since_s = now_s
-        self._idle_since_s[app_id] = activity, since_s
-        if now_s - since_s >= self._policies[app_id][0]:
-            del self._idle_since_s[app_id]
-            return DRAINING
-        return FAILING if is_failing else None
+        is_crashing = is_failing and any(is_web(group.type) for group in counts)
+        delays_s = [RECHECK_INTERVAL_S] if is_starting or is_crashing else []
+        if self._may_miss_clients():
+            delays_s.append(max(policy.sleep_after_s, RECHECK_INTERVAL_S))
+        elif not is_starting and is_quiet(load, {router.host for router in self._routers.instances.values()}):
+            last_activity, since_s = idle or (None, now_s)
+            if last_activity != (load, counts):
+                since_s = now_s
+            if now_s >= since_s + policy.sleep_after_s:
+                return DRAINING, None
+            self._idle_since_s[app_id] = (load, counts), since_s
+            delays_s.append(since_s + policy.sleep_after_s - now_s)
+        return FAILING if is_failing else None, min(delays_s, default=None)
 
     def _cannot_start(self, app_id: str, now_s: float) -> bool:
         """Return whether all of an app's web processes are in a crash loop, or it has none."""
@@ -208,20 +185,29 @@ class SleepManager:
             for group, history in histories.items()
         )
 
-    async def _replace(self, app_id: str, before: SleepState | None, after: SleepState | None) -> None:
-        """Change an app's state, unless it has changed meanwhile. A new state also needs the policy to be current."""
-        key = keyspace.sleep_state(app_id)
-        guards = [compare_value(key, encode(before)) if before else compare_missing(key)]
-        if after:
-            if app_id not in self._policies:
-                return
-            guards += [
-                compare_revision(POLICIES_PREFIX + app_id, self._policies[app_id][1]),
-                compare_exists(keyspace.app(app_id)),
-                compare_missing(keyspace.deployment_lock(app_id)),
-            ]
-        writes = [Put(key, encode(after)) if after else Delete(key)]
-        if after == ASLEEP:
-            writes.append(event_put("sleep", app_id, app_id, after))
-        if (await self._store.txn(guards, writes)).succeeded and after == ASLEEP:
+    async def _replace(
+        self, app_id: str, policy: AppPolicy, before: SleepState | None, after: SleepState | None
+    ) -> bool:
+        """Change an app's state. Return `False` if the store no longer agrees with the basis of the decision."""
+
+        async def replace(transaction: Transaction) -> bool:
+            if await transaction.get(SLEEP_STATES, app_id) != before:
+                return False
+            if after is None:
+                transaction.delete(SLEEP_STATES, app_id)
+                return True
+            if (
+                await transaction.get(POLICIES, app_id) != policy
+                or not await transaction.get(tables.APPS, app_id)
+                or await transaction.exists(tables.DEPLOYMENT_LOCKS, app_id)
+            ):
+                return False
+            await transaction.put(SLEEP_STATES, app_id, after)
+            if after == ASLEEP:
+                transaction.add(event_put("sleep", app_id, app_id, after))
+            return True
+
+        is_replaced = await transact(self._store, replace)
+        if is_replaced and after == ASLEEP:
             log.info("app %s is asleep", app_id)
+        return is_replaced

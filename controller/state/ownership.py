@@ -105,14 +105,18 @@ def is_own_service(app: App, name: str) -> bool:
     return name == service_name(app.name, "web") or name.startswith(f"{app.name}--")
 
 
-def linked_app_ids(apps: Collection[App]) -> set[str]:
-    """Return the IDs of the apps that have a service to which another app links."""
-    names = {
+def linked_app_names(app: App) -> set[str]:
+    """Return the names of the other apps to whose services an app links."""
+    return {
         link.service.partition("--")[0] if "--" in link.service else link.service.removesuffix("-web")
-        for app in apps
         for link in app.links or ()
         if not is_own_service(app, link.service)
     }
+
+
+def linked_app_ids(apps: Collection[App]) -> set[str]:
+    """Return the IDs of the apps that have a service to which another app links."""
+    names = {name for app in apps for name in linked_app_names(app)}
     return {app.id for app in apps if app.name in names}
 
 

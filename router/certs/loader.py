@@ -20,28 +20,29 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
-from discovery.client import Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Internal, Unavailable
+from router import tables
 from router.certs.files import CrtListEntry, write_certificates
 from router.certs.selection import CertificateSelection, is_ecdsa
 from router.client import (
     CERTIFICATE_PEM_MAX_BYTES,
-    CERTIFICATE_PROBLEM_PREFIX,
-    CERTIFICATES_PREFIX,
     covering_names,
-    decode_certificate,
     is_host_name,
+    is_record_for,
 )
 from router.errors import InvalidCertificate
 from router.types import CertificateRecord
 
 log = logging.getLogger(__name__)
 
-RETRY_DELAY_S = 0.5
+BACKOFF = Backoff(max_s=2.0)
 FILTERS_MAX_BYTES = CERTIFICATE_PEM_MAX_BYTES
 """The filters are the payload of a command too, so they must fit into the same buffer."""
 
@@ -54,13 +55,14 @@ class CertificateLoader:
         self._crt_list = crt_list
         self._command = command
         self.selection = CertificateSelection(self._enqueue)
-        self.is_current = asyncio.Event()
-        """Set once all records have been read."""
         self.entries: dict[str, CrtListEntry] = {}
         """The entries that HAProxy has, by name."""
         self._lock = asyncio.Lock()  # HAProxy allows one certificate transaction at a time.
-        self._queue: OrderedDict[str, None] = OrderedDict()
-        self._has_work = asyncio.Event()
+        self._queue: WorkQueue | None = None
+        self._pending_names: dict[str, None] = {}
+        self._unannounced_names: set[str] = set()
+        """The names that have gained or lost a public certificate, which HAProxy does not know yet."""
+        self._announced_problems: dict[str, str] = {}
         self._has_started = asyncio.Event()
         self._is_first_start = True
         self._is_table_stale = False
@@ -73,54 +75,52 @@ class CertificateLoader:
         """By name, the reason for each PEM bundle that HAProxy has rejected."""
 
     def problems(self) -> dict[str, str]:
-        """Return why certificates are not served, by route ID and by `CERTIFICATE_PROBLEM_PREFIX` and name."""
+        """Return why certificates are not served, by host name."""
         by_name = dict.fromkeys(self._malformed_names, "its certificate record is malformed")
         for wildcard in self._rsa_names.keys() & self.entries.keys():
             for name in list(self._rsa_names[wildcard])[self.entries[wildcard].filters.count("!") :]:
                 by_name[name] = f"{wildcard} hides its certificate: too many RSA certificates; use an ECDSA key"
         for name, reasons in self._rejections.items():
             by_name[name] = f"its certificate was rejected: {next(iter(reasons.values()))}"
-        problems = {route.id: problem for name, problem in by_name.items() for route in self.selection.routes(name)}
-        return problems | {CERTIFICATE_PROBLEM_PREFIX + name: problem for name, problem in by_name.items()}
+        return by_name
 
-    async def watch(self, store: Store) -> None:
-        """Follow the certificate records until cancelled."""
-        async for event in store.watch(CERTIFICATES_PREFIX):
-            name = event.key.removeprefix(CERTIFICATES_PREFIX)
-            if event.is_current:
-                self.is_current.set()
-            elif is_host_name(name):
-                record = None if event.value is None else decode_certificate(event.key, event.value)
-                self._malformed_names.discard(name)
-                if record is None and event.value is not None:
-                    log.error("ignoring the malformed certificate record for %s", name)
-                    self._malformed_names.add(name)
-                self._is_table_stale |= _is_public(record) != _is_public(self.selection.records.get(name))
-                self.selection.set_record(name, record)
-
-    async def run(self, on_change: Callable[[], None]) -> None:
-        """Apply changes until cancelled.
+    def start(self, supervisor: Supervisor, informers: Informers, on_change: Callable[[], None]) -> None:
+        """Follow the certificate records and apply their changes. A malformed record keeps its last known value.
 
         `on_change` is called when the problems have changed, or a name has gained or lost a public certificate. The
         certificate is loaded by then, so a redirect to HTTPS never precedes it.
         """
+        self._on_change = on_change
+        self._queue = supervisor.queue("certificates", self._reconcile, concurrency=1, backoff=BACKOFF)
+        self._stored = informers.of(tables.CERTIFICATES)
+        self._stored.subscribe(self._update_record)
+
+    def _update_record(self, name: str) -> None:
+        if not is_host_name(name):
+            return
+        old, new = self.selection.records.get(name), self._stored.readable.get(name)
+        self._malformed_names.discard(name)
+        if name in self._stored.unreadable or (new and not is_record_for(name, new)):
+            self._malformed_names.add(name)
+            new = old
+        if _is_public(new) != _is_public(old):
+            self._unannounced_names.add(name)
+        self.selection.set_record(name, new)
+
+    async def _reconcile(self, name: str) -> None:
         await self._has_started.wait()
-        problems: dict[str, str] = {}
-        while await self._has_work.wait():
-            while self._queue:
-                name, _ = self._queue.popitem(last=False)
-                try:
-                    async with self._lock:
-                        await self._synchronize(name)
-                except Unavailable as error:
-                    log.warning("failed to update the certificate for %s: %s", name, error.message)
-                    self._enqueue(name)
-                    await asyncio.sleep(RETRY_DELAY_S)
-            self._has_work.clear()
-            old_problems, problems = problems, self.problems()
-            if self._is_table_stale or problems != old_problems:
-                self._is_table_stale = False
-                on_change()
+        self._pending_names.pop(name, None)
+        try:
+            async with self._lock:
+                await self._synchronize(name)
+            self._is_table_stale |= name in self._unannounced_names
+            self._unannounced_names.discard(name)
+        finally:
+            if not self._pending_names:  # A batch is announced once, because the routing table is then rebuilt.
+                problems = self.problems()
+                if self._is_table_stale or problems != self._announced_problems:
+                    self._on_change()
+                    self._is_table_stale, self._announced_problems = False, problems
 
     @contextlib.asynccontextmanager
     async def starting(self) -> AsyncIterator[int]:
@@ -138,11 +138,12 @@ class CertificateLoader:
             self._has_started.set()
 
     def _enqueue(self, name: str) -> None:
-        self._queue[name] = None
-        self._has_work.set()
+        self._pending_names[name] = None
+        if self._queue:
+            self._queue.add(name)
 
     def _initial_entries(self) -> dict[str, CrtListEntry]:
-        pems = {name: pem for name in self._queue if (pem := self._select(name))}
+        pems = {name: pem for name in self._pending_names if (pem := self._select(name))}
         for name, pem in pems.items():
             self._note_key_type(name, pem)
         return {name: self._new_entry(name, pem) for name, pem in pems.items()}

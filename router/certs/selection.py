@@ -6,7 +6,7 @@ import binascii
 import re
 from collections.abc import Callable
 
-from router.client import host_names
+from router.client import UNKNOWN_OWNER, host_names
 from router.types import CertificateRecord, EdgeSettings, Route
 
 _PEM_BLOCK_PATTERN = re.compile(
@@ -85,11 +85,11 @@ class CertificateSelection:
         """
         pems = [route.pem for route in self.routes(name) if route.certificate]
         record = self.records.get(name)
-        if record and (not record.owner or record.owner == self._owner(name)):
+        if record and (not record.owner or self.owner(name) in (record.owner, UNKNOWN_OWNER)):
             pems.append(record.pem)
         return [pem_blocks(pem) for pem in pems]
 
-    def _owner(self, name: str) -> str | None:
+    def owner(self, name: str) -> str | None:
         """Return the app that has `name` as the domain of a route, or else as an alias."""
         label, settings = name.partition(".")[0], self._settings
         routes = self.routes(name) or [

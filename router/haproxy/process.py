@@ -283,6 +283,11 @@ class Haproxy:
         self._old_processes.clear()
         self._process = None
 
+    @property
+    def has_draining_servers(self) -> bool:
+        """Whether `delete_drained_servers` has work left."""
+        return bool(self._api.draining_backends)
+
     async def delete_drained_servers(self) -> None:
         """Delete removed servers that have finished their requests."""
         await self._api.delete_drained_servers()

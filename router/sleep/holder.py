@@ -9,26 +9,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import random
 import shutil
 from collections import Counter
 from collections.abc import Callable
 
-import msgspec
-
 from discovery.client import Store, compare_revision
+from discovery.kit.backoff import Backoff
+from discovery.kit.health import TaskHealth
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.types import Delete, Instance
-from discovery.wire.errors import ServiceError
-from router.client import SLEEP_PREFIX
+from discovery.wire import clock
+from router import tables
 from router.haproxy.config import HaproxySettings
 from router.haproxy.hold import HOLD_TIMEOUT_S
 from router.table import Backend, BackendServer, RoutingTable
-from router.types import SleepState
 
-log = logging.getLogger(__name__)
-
-RETRY_DELAY_S = 0.5
+WAKE_BACKOFF = Backoff(max_s=0.5)
 STOP_TIMEOUT_S = 5.0
 """How long the instances of an app that fell asleep stay unused, even if it is woken at once.
 
@@ -43,7 +41,7 @@ UNKNOWN_ROUTE_TIMEOUT_S = 5.0
 class RequestHolder:
     """The requests that this router holds.
 
-    `instances` returns the known instances, and `on_change` is called when `is_usable` changes for one of them.
+    `instances` returns the known instances, and `on_change` gets the service of each one whose `is_usable` changes.
     Held requests may take half of HAProxy's connections in total, and an eighth for one app.
     """
 
@@ -52,16 +50,15 @@ class RequestHolder:
         settings: HaproxySettings,
         store: Store,
         instances: Callable[[], list[Instance]],
-        on_change: Callable[[], None],
+        on_change: Callable[[str], None],
     ) -> None:
         self._settings = settings
         self._store = store
         self._instances = instances
         self._on_change = on_change
-        self._stopping_instances: list[Instance] = []
-        self._tasks = asyncio.TaskGroup()
-        self._states: dict[str, tuple[SleepState, int]] = {}
-        """Each app's state and its revision, by app ID."""
+        self._stopping: dict[str, tuple[list[Instance], float]] = {}
+        """By app ID, the instances at the time when it fell asleep, and when they may be used again."""
+        self._paused_app_ids: set[str] = set()
         self._waking_revisions: dict[str, int] = {}
         self._table = RoutingTable()
         self._backends_by_route: dict[str, Backend] = {}
@@ -71,18 +68,28 @@ class RequestHolder:
         """By service, the number of requests that HAProxy has asked about."""
         self.changed = asyncio.Event()
         """Set and replaced when the routing table or a state changes."""
-        self.is_current = asyncio.Event()
+
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Answer HAProxy and follow the apps' states. An unreadable state keeps its last known value."""
+        self._wakes = supervisor.queue("wake apps", self._delete_state, backoff=WAKE_BACKOFF)
+        self._readmissions = supervisor.queue("spared instances", self._readmit)
+        self._states = informers.of(tables.SLEEP_STATES)
+        self._states.subscribe(self._state_changed)
+        supervisor.start("hold socket", lambda: self._listen(supervisor.health))
 
     def is_paused(self, app_id: str) -> bool:
         """Return whether an app's instances must get no requests."""
-        return self._phase(app_id) in ("draining", "asleep")
+        return app_id in self._paused_app_ids
 
     def is_usable(self, instance: Instance) -> bool:
         """Return whether an instance may get requests."""
-        return not self.is_paused(instance.meta.get("app", "")) and instance not in self._stopping_instances
+        app_id = instance.meta.get("app", "")
+        stopping_instances, _ = self._stopping.get(app_id, ((), 0))
+        return not self.is_paused(app_id) and instance not in stopping_instances
 
     def _phase(self, app_id: str) -> str:
-        return self._states[app_id][0].phase if app_id in self._states else ""
+        state = self._states.last_known.get(app_id)
+        return state.phase if state else ""
 
     def update(self, table: RoutingTable) -> None:
         """Release the requests that `table` has a server for."""
@@ -92,69 +99,57 @@ class RequestHolder:
         self._notify()
 
     def wake(self, app_id: str) -> None:
-        """Delete an app's state in the background if it is paused. A failure sets `changed`."""
-        if self.is_paused(app_id) and self._waking_revisions.get(app_id) != (revision := self._states[app_id][1]):
-            self._waking_revisions[app_id] = revision
-            self._tasks.create_task(self._delete_state(app_id, revision))
+        """Delete an app's state in the background if it is paused."""
+        if self.is_paused(app_id) and self._waking_revisions.get(app_id) != self._states.revisions[app_id]:
+            self._waking_revisions[app_id] = self._states.revisions[app_id]
+            self._wakes.add(app_id)
 
-    async def run(self) -> None:
-        """Answer HAProxy and watch the apps' states until cancelled."""
+    async def _listen(self, health: TaskHealth) -> None:
         settings = self._settings
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            self._tasks.create_task(self._serve(reader, writer))
+            task = requests.create_task(health.attempt("held requests", "", lambda: self._serve(reader, writer)))
+            task.add_done_callback(lambda _: writer.close())
 
-        async with self._tasks:
+        async with asyncio.TaskGroup() as requests:
             server = await asyncio.start_unix_server(accept, settings.hold_socket, backlog=settings.connections_max)
             with contextlib.closing(server):
                 settings.hold_socket.chmod(0o600)
                 if settings.user:  # HAProxy connects after it has switched to this user.
                     shutil.chown(settings.hold_socket, settings.user)
                     settings.directory.chmod(0o711)
-                await self._watch_states()
+                await asyncio.Future()
 
-    async def _watch_states(self) -> None:
-        async for event in self._store.watch(SLEEP_PREFIX):
-            if event.is_current:
-                self.is_current.set()
-                continue
-            app_id = event.key.removeprefix(SLEEP_PREFIX)
-            was_paused = self.is_paused(app_id)
-            self._states.pop(app_id, None)
-            self._waking_revisions.pop(app_id, None)
-            if event.value is not None:
-                try:
-                    self._states[app_id] = msgspec.json.decode(event.value, type=SleepState), event.revision
-                except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                    log.error("ignoring malformed record %r: %s", event.key, error)
-            instances = [instance for instance in self._instances() if instance.meta.get("app") == app_id]
-            if instances and self._phase(app_id) == "asleep":
-                self._stopping_instances += instances
-                self._tasks.create_task(self._readmit(instances))
-            if instances and self.is_paused(app_id) != was_paused:
-                self._on_change()
-            self._notify()
-
-    async def _readmit(self, instances: list[Instance]) -> None:
-        await asyncio.sleep(STOP_TIMEOUT_S)
+    def _state_changed(self, app_id: str) -> None:
+        self._waking_revisions.pop(app_id, None)
+        self._paused_app_ids.discard(app_id)
+        if self._phase(app_id) in ("draining", "asleep"):
+            self._paused_app_ids.add(app_id)
+        instances = [instance for instance in self._instances() if instance.meta.get("app") == app_id]
+        if instances and self._phase(app_id) == "asleep":
+            self._stopping[app_id] = instances, clock.monotonic_s() + STOP_TIMEOUT_S
+            self._readmissions.add(app_id)
         for instance in instances:
-            self._stopping_instances.remove(instance)
-        if any(instance in instances for instance in self._instances()):
-            self._on_change()
+            self._on_change(instance.service)
+        self._notify()
+
+    async def _readmit(self, app_id: str) -> float | None:
+        instances, due_s = self._stopping.get(app_id, ((), 0))
+        if due_s > clock.monotonic_s():
+            return due_s - clock.monotonic_s()
+        self._stopping.pop(app_id, None)
+        for instance in instances:
+            self._on_change(instance.service)
+        return None
 
     def _notify(self) -> None:
         self.changed.set()
         self.changed = asyncio.Event()
 
-    async def _delete_state(self, app_id: str, revision: int) -> None:
-        key = SLEEP_PREFIX + app_id
-        try:
+    async def _delete_state(self, app_id: str) -> None:
+        if revision := self._waking_revisions.get(app_id):
+            key = tables.SLEEP_STATES.key(app_id)
             await self._store.txn([compare_revision(key, revision)], [Delete(key)])
-        except ServiceError as error:
-            log.warning("failed to wake app %s: %s", app_id, error.message)
-            await asyncio.sleep(RETRY_DELAY_S)
-            self._waking_revisions.pop(app_id, None)
-            self._notify()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):

@@ -10,21 +10,20 @@ request turns up first, the router wakes the app instead.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import logging
 import socket
 import sys
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from pathlib import Path
 from uuid import uuid4
 
-import msgspec
-
 from discovery.client import Store
-from discovery.errors import LeaseNotFound
-from discovery.wire.errors import ServiceError, Unavailable
-from router.client import LOAD_INTERVAL_S, LOAD_PREFIX
+from discovery.kit.backoff import Backoff
+from discovery.kit.leased import LeasedRecords
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import Unavailable
+from router import tables
+from router.client import LOAD_INTERVAL_S
 from router.haproxy.process import Haproxy
 from router.haproxy.runtime_api import RuntimeApi
 from router.haproxy.stats import parse_stats
@@ -32,9 +31,9 @@ from router.sleep.holder import RequestHolder
 from router.table import Backend, BackendServer
 from router.types import LoadReport, ServiceLoad
 
-log = logging.getLogger(__name__)
-
 LEASE_TTL_S = 15
+SERVICES_MAX = 4000
+"""Keeps a report below the store's limit for a value. A record per app would cost a write per app and interval."""
 _BACKENDS_PER_COMMAND = 100
 """A command line must fit into one of HAProxy's buffers."""
 _TCP_ESTABLISHED = "01"
@@ -51,6 +50,32 @@ def count_connections() -> Counter[tuple[str, int]]:
     return counts
 
 
+def bounded_loads(loads: Mapping[str, ServiceLoad], reported_app_ids: Container[str]) -> dict[str, ServiceLoad]:
+    """Reduce the loads to `SERVICES_MAX` entries, at the expense of the apps with the most services.
+
+    Such an app gets one entry with its total, which suffices for sleep but not for autoscaling. If there are too many
+    apps, new ones are omitted and stay awake. A reported app is never omitted, because that would end its drain.
+    """
+    by_app: dict[str, dict[str, ServiceLoad]] = {}
+    for service, load in loads.items():
+        by_app.setdefault(load.app_id, {})[service] = load
+    app_ids = sorted(by_app, key=lambda app_id: app_id not in reported_app_ids)[:SERVICES_MAX]
+    spare_count = SERVICES_MAX - len(app_ids)
+    bounded: dict[str, ServiceLoad] = {}
+    for app_id in sorted(app_ids, key=lambda app_id: len(by_app[app_id])):
+        services = by_app[app_id]
+        spare_count -= len(services) - 1
+        if spare_count >= 0:
+            bounded |= services
+        else:
+            bounded[f"{app_id}/total"] = ServiceLoad(
+                app_id=app_id,
+                concurrent_requests=sum(load.concurrent_requests for load in services.values()),
+                request_count=sum(load.request_count for load in services.values()),
+            )
+    return bounded
+
+
 class LoadReporter:
     """Measures and publishes the load of the apps that have `sleep_after_s` or `reports_load`."""
 
@@ -58,29 +83,32 @@ class LoadReporter:
         self._haproxy = haproxy
         self._api = RuntimeApi(haproxy.settings)
         self._holder = holder
-        self._store = store
+        self._reports = LeasedRecords(store, tables.LOAD_REPORTS, LEASE_TTL_S)
         self._host_ip = host_ip
-        self._key = LOAD_PREFIX + uuid4().hex
-        self._lease = 0
+        self._name = uuid4().hex
+        self._is_polling = False
         self._loads: dict[str, ServiceLoad] = {}
-        self._published: dict[str, ServiceLoad] | None = {}
+        self._reported_app_ids: set[str] = set()
         self._last_servers: dict[str, tuple[BackendServer, ...]] = {}
         """By service. A paused app has no servers, but an old process may still be connected to its last ones."""
 
-    async def run(self) -> None:
-        """Report until cancelled. The report then expires with its lease."""
-        while True:
-            changed = self._holder.changed
-            backends = self._reported_backends()
-            if not backends and not self._loads and not self._lease:
-                await changed.wait()
-                continue
-            try:
-                await self._measure(backends)
-                await self._publish()
-            except ServiceError as error:
-                log.warning("failed to report the load: %s", error.message)
-            await asyncio.sleep(LOAD_INTERVAL_S)
+    def start(self, supervisor: Supervisor) -> None:
+        """Report until the supervisor ends. The report then expires with its lease."""
+        self._loop = supervisor.loop("load report", self._report, backoff=Backoff(max_s=LOAD_INTERVAL_S))
+
+    def wake(self, *_: object) -> None:
+        """Check whether there is something to report, after a change of the routing table or of a sleep state."""
+        if not self._is_polling:
+            self._loop.wake()
+
+    async def _report(self) -> float | None:
+        backends = self._reported_backends()
+        self._is_polling = bool(backends)
+        await self._measure(backends)
+        loads = bounded_loads(self._loads, self._reported_app_ids)
+        self._reported_app_ids = {load.app_id for load in loads.values()}
+        await self._reports.publish({self._name: LoadReport(host_ip=self._host_ip, services=loads)} if loads else {})
+        return LOAD_INTERVAL_S if backends else None
 
     def _reported_backends(self) -> dict[str, Backend]:
         """Return the backends to measure, by their names in the current HAProxy process."""
@@ -97,7 +125,7 @@ class LoadReporter:
         """Update `_loads`. Raises `Unavailable` if HAProxy does not respond or was reloaded meanwhile."""
         servers = {backend.service: backend.servers for backend in backends.values()}
         self._last_servers = {service: servers[service] or self._last_servers.get(service, ()) for service in servers}
-        previous, self._loads = self._loads, await self._poll(backends)
+        previous, self._loads = self._loads, await self._poll(backends) if backends else {}
         for service, load in list(self._loads.items()):
             if not self._holder.is_paused(load.app_id):
                 continue
@@ -129,23 +157,3 @@ class LoadReporter:
                 request_count=total[service] + self._holder.request_counts[service],
             )
         return loads
-
-    async def _publish(self) -> None:
-        if not self._loads:
-            with contextlib.suppress(LeaseNotFound):
-                if self._lease:
-                    await self._store.lease_revoke(self._lease)
-            self._lease = 0
-            return
-        if self._lease:
-            try:
-                await self._store.lease_keep_alive(self._lease)
-            except LeaseNotFound:
-                self._lease = 0
-        if not self._lease:
-            self._lease, self._published = await self._store.lease_grant(LEASE_TTL_S), None
-        if self._loads != self._published:
-            self._published = None  # A write whose response is lost may have been applied.
-            report = LoadReport(host_ip=self._host_ip, services=self._loads)
-            await self._store.put(self._key, msgspec.json.encode(report), lease=self._lease)
-            self._published = self._loads

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -10,6 +10,7 @@ import pytest
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from tests.support.ports import free_port
+from tests.support.task_faults import forbid_task_bugs
 
 
 @pytest.fixture
@@ -22,3 +23,9 @@ async def haproxy(settings: HaproxySettings) -> AsyncIterator[Haproxy]:
     proxy = Haproxy(settings)
     yield proxy
     await proxy.stop()
+
+
+@pytest.fixture(autouse=True)
+def task_bugs() -> Iterator[list[BaseException]]:
+    with forbid_task_bugs() as bugs:
+        yield bugs

@@ -351,11 +351,11 @@ def test_stale_and_malformed_reports_of_routers_are_omitted(tmp_path: Path) -> N
                 await store.put(client.PORTS_REPLIES_PREFIX + host, json.dumps([request_id, [2]]).encode())
                 await store.put(client.LOAD_PREFIX + host, msgspec.json.encode(LoadReport(host_ip=host)))
             assert await client.backend_ports(store, "new") == {"a": frozenset({2})}
-            reports = client.watch_load(store)
-            first = await anext(reports)
-            await store.put(client.LOAD_PREFIX + "a", b"{")
-            assert list((await anext(reports)).values()) == await client.read_load(store) == [LoadReport(host_ip="b")]
-            assert len(first) == 2
+            assert len(await client.read_load(store)) == 2
+            for prefix in (client.LOAD_PREFIX, client.PORTS_REPLIES_PREFIX, client.PROBLEMS_PREFIX):
+                await store.put(prefix + "a", b"{")
+            assert await client.read_load(store) == [LoadReport(host_ip="b")]
+            assert (await client.backend_ports(store, "new"), await client.read_problems(store)) == ({}, {})
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))

@@ -21,6 +21,7 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.conditions import Conditions
 from hostd.types import ROUTED_PORTS_PREFIX, Condition, RouteStats
+from router import tables
 from router.client import ROUTES_PREFIX, Routes, backend_ports, read_problems, request_backend_ports
 from router.daemon import RouterDaemon, connections_max
 from router.errors import RouteExists, RouteNotFound
@@ -57,6 +58,7 @@ async def running_router(short_dir: Path, settings: HaproxySettings) -> AsyncIte
         async with asyncio.TaskGroup() as group:
             task = group.create_task(router.run())
             try:
+                await router._instances.synced.wait()
                 yield router
             finally:
                 task.cancel()
@@ -138,7 +140,9 @@ async def test_expired_instance_is_used_only_while_its_service_has_no_other(shor
             lease = await register_with_host(store, services, instance)
             await wait_for_status(settings, "a.test", 200)
             await store.lease_revoke(lease)
-            await async_wait_until("the router has no registered instance", lambda: not router._instances)
+            await async_wait_until(
+                "the router has no registered instance", lambda: not router._instances.registered("web")
+            )
             await wait_for_server_hosts(router, [[instance.host]])
             assert (await get(settings, "a.test"))[0] == 200
 
@@ -219,13 +223,13 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
             port_holder.bind(("127.0.0.1", free_port()))
             port_holder.listen()
             conflicting_route = Route(
-                id="in-use", kind="tcp", service="web", port=port_holder.getsockname()[1], created_at=2
+                id="in-use", owner="other", kind="tcp", service="web", port=port_holder.getsockname()[1], created_at=2
             )
             await routes.add(conflicting_route)
             async with running_router(short_dir, settings):
                 await wait_for_status(settings, "a.test", 200)
                 await wait_for_status(settings, "b.test", 200)
-                assert (await get(settings, "d.test"))[0] == 404
+                assert [(await get(settings, f"{name}.test"))[0] for name in "cde"] == [503] * 3
 
                 async def problems() -> dict[str, str]:
                     return {route.id: route.problem for route in await routes.statuses() if route.problem}
@@ -233,11 +237,13 @@ async def test_invalid_stored_routes_do_not_affect_others(short_dir: Path) -> No
                 async def has_problems(*route_ids: str) -> bool:
                     return set(await problems()) == set(route_ids)
 
-                await async_wait_until("both problems are published", lambda: has_problems("locked", "in-use"))
+                await async_wait_until("the problems are published", lambda: has_problems("d", "t", "locked", "in-use"))
                 assert "passphrase" in (await problems())["locked"]
                 assert "in use" in (await problems())["in-use"]
+                reports = (await tables.ROUTE_PROBLEMS.list(store)).complete()
+                assert [list(report) for name, report in reports.items() if name.endswith("/other")] == [["in-use"]]
                 port_holder.close()
-                await async_wait_until("the port problem is cleared", lambda: has_problems("locked"))
+                await async_wait_until("the port problem is cleared", lambda: has_problems("d", "t", "locked"))
                 async with HttpSession().get(f"http://127.0.0.1:{conflicting_route.port}/") as response:
                     assert response.status == 200
 

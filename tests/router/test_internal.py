@@ -210,7 +210,13 @@ async def test_primary_key_selects_only_among_the_instances_of_its_service(harne
     await harness.start_router()
     await harness.add_database("other", "other-db", OTHER_PORT)
     await harness.add_database("a")
-    for value in (b"other", b"", b"\xff\n", b"127.0.0.1:22; shutdown frontend internal", b"late"):
+    session = await harness.wait_for_session("a")
+    for number, unreadable in enumerate((b"\xff\n", b"{")):
+        await harness.store.put(primary_key("db"), unreadable)
+        await harness.add_database(f"other-{number}", "other-db", OTHER_PORT)
+        await harness.wait_for_session(f"other-{number}", OTHER_PORT)  # The router has now seen the value.
+        assert await query_job_id(session) == "a"
+    for value in (b"other", b"", b"127.0.0.1:22; shutdown frontend internal", b"late"):
         await harness.store.put(primary_key("db"), b"a")
         session = await harness.wait_for_session("a")
         await harness.store.put(primary_key("db"), value)
@@ -225,7 +231,7 @@ async def test_target_is_kept_without_its_instance_or_key(harness: InternalRoute
     await harness.add_database("a")
     session = await harness.wait_for_session("a")
     await harness.services.deregister("db", "a")
-    await async_wait_until("the router has no instances", lambda: not router._instances)
+    await async_wait_until("the router has no instances", lambda: not router._instances.known())
     assert await query_job_id(session) == "a"
     await harness.store.delete(primary_key("db"))
     await harness.add_database("other", "other-db", OTHER_PORT)

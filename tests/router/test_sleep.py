@@ -17,8 +17,11 @@ from typing import cast
 import msgspec
 import pytest
 
-from discovery.client import Services, Store
+from discovery.client import VALUE_MAX_BYTES, Services, Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.types import Instance
+from router import tables
 from router.client import LOAD_INTERVAL_S, LOAD_PREFIX, SLEEP_PREFIX, Routes, read_load, update_policy
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
@@ -165,7 +168,7 @@ async def test_held_request_skips_an_instance_that_stopped_during_a_slow_reload(
     async with backend("web") as replaced:
         await app.register(replaced)
         await add_tcp_route("second")
-        await async_wait_until("the router knows both", lambda: app.servers() and len(app.router._routes) == 3)
+        await async_wait_until("the router knows both", lambda: app.servers() and len(app.router._records.routes) == 3)
         await barrier.wait()
         await barrier.wait()
         await app.services.deregister("web", replaced.id)
@@ -361,12 +364,12 @@ async def running_holder(
     settings: HaproxySettings, changed: asyncio.Event
 ) -> AsyncIterator[tuple[RequestHolder, Store]]:
     async with memory_discovery(settings.directory) as discovery, Store(discovery.address) as store:
-        holder = RequestHolder(settings, store, lambda: INSTANCES, changed.set)
-        async with asyncio.TaskGroup() as group:
-            task = group.create_task(holder.run())
-            await holder.is_current.wait()
+        holder = RequestHolder(settings, store, lambda: INSTANCES, lambda _: changed.set())
+        async with supervise() as supervisor:
+            informers = Informers(store, supervisor)
+            holder.start(supervisor, informers)
+            await informers.wait_synced(tables.SLEEP_STATES)
             yield holder, store
-            task.cancel()
 
 
 async def ask_holder(settings: HaproxySettings, server_count: int) -> bytes:
@@ -449,13 +452,12 @@ async def reported_load(settings: HaproxySettings, proxy: SimpleNamespace) -> As
     async with (
         await asyncio.start_unix_server(show_stat, settings.socket),
         running_holder(settings, asyncio.Event()) as (holder, store),
-        asyncio.TaskGroup() as group,
+        supervise() as supervisor,
     ):
         holder.request_counts["web"] = 100
-        task = group.create_task(LoadReporter(cast(Haproxy, proxy), holder, store, "10.0.0.1").run())
+        LoadReporter(cast(Haproxy, proxy), holder, store, "10.0.0.1").start(supervisor)
         await asyncio.sleep(LOAD_INTERVAL_S / 2)
         yield store
-        task.cancel()
 
 
 def test_load_is_summed_by_service_and_rewritten_only_if_its_lease_is_lost(settings: HaproxySettings) -> None:
@@ -465,7 +467,7 @@ def test_load_is_summed_by_service_and_rewritten_only_if_its_lease_is_lost(setti
             await asyncio.sleep(10 * LOAD_INTERVAL_S)
             assert await store.get(item.key) == item
             await store.lease_revoke(item.lease)
-            await asyncio.sleep(LOAD_INTERVAL_S)
+            await asyncio.sleep(load.LEASE_TTL_S / 3 + LOAD_INTERVAL_S)
             (report,) = await read_load(store)
             assert report.services == {"web": ServiceLoad(app_id="a", concurrent_requests=2, request_count=110)}
 
@@ -497,3 +499,20 @@ def test_draining_app_leaves_the_report_only_without_servers_and_requests(
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
+
+
+def test_report_is_bounded_at_the_expense_of_the_largest_app_and_keeps_reported_apps() -> None:
+    busy, small = (
+        ServiceLoad(app_id="large", concurrent_requests=1),
+        {name: ServiceLoad(app_id="small") for name in "ab"},
+    )
+    loads = {str(number): busy for number in range(load.SERVICES_MAX)} | small
+    total = ServiceLoad(app_id="large", concurrent_requests=load.SERVICES_MAX)
+    assert load.bounded_loads(loads, ()) == small | {"large/total": total}
+    loads = {
+        f"{number:063}": ServiceLoad(app_id=f"{number:032}", concurrent_requests=9999, request_count=2**63)
+        for number in range(10_000)
+    }
+    bounded = load.bounded_loads(loads, {f"{9999:032}"})
+    assert f"{9999:063}" in bounded
+    assert len(msgspec.json.encode(bounded)) < VALUE_MAX_BYTES

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import pwd
 import signal
@@ -15,16 +14,16 @@ from pathlib import Path
 
 import pytest
 
-from discovery.client import Store
+from discovery.kit.supervisor import supervise
+from hostd.tables import ROUTED_UDP_PORTS
 from hostd.types import ROUTED_UDP_PORTS_PREFIX
 from router import udp
-from router.client import Routes
+from router.client import Routes, read_problems, update_settings
 from router.haproxy.config import HaproxySettings
 from router.table import UdpRule
+from router.types import EdgeSettings
 from tests.router.helpers import RouterHarness, port_route, router_harness
-from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port
-from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
 SILENCE_S = 0.5
@@ -162,7 +161,7 @@ async def test_changes_and_crashes_of_one_route_keep_the_sessions_of_others(harn
                 return await ask(busy_client) not in ("", busy_session)
 
             await async_wait_until("nginx is restarted", has_new_session)
-            await async_wait_until("the route has no problem", lambda: not harness.router.problems())
+            await async_wait_until("the route has no problem", lambda: not harness.router._udp.problems())
             assert await wait_for_reply(quiet_client) == session
 
 
@@ -245,50 +244,27 @@ async def test_burst_of_datagrams_up_to_16_kib_arrives_unchanged(harness: Router
             assert [await loop.sock_recv(server, 65536) for _ in datagrams] == datagrams
 
 
-def test_newest_routes_beyond_the_limit_are_reported(settings: HaproxySettings) -> None:
+async def test_newest_routes_beyond_the_limit_are_reported(settings: HaproxySettings) -> None:
     router = udp.UdpRouter(settings, lambda: None)
-    router.update([UdpRule(str(number), 3000 + number, ()) for number in range(udp.ROUTES_MAX + 1)])
-    assert list(router.problems()) == [str(udp.ROUTES_MAX)]
+    async with supervise() as supervisor:
+        router.start(supervisor)
+        router.update([UdpRule(str(number), 3000 + number, ()) for number in range(udp.ROUTES_MAX + 1)])
+        assert list(router.problems()) == [str(udp.ROUTES_MAX)]
 
 
-def test_http3_port_is_published_only_while_it_is_served(settings: HaproxySettings, tmp_path: Path) -> None:
-    async def scenario() -> None:
-        router = udp.UdpRouter(settings, lambda: None)
-        async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
-            async with asyncio.TaskGroup() as tasks:
-                task = tasks.create_task(router.publish_ports(store, "10.0.0.1"))
-                for has_http3 in (False, True, False):
-                    router.set_has_http3(has_http3)
-                    await asyncio.sleep(1)
-                    item = await store.get(ROUTED_UDP_PORTS_PREFIX + "10.0.0.1")
-                    assert (json.loads(item.value) if item else None) == ([settings.https_port] if has_http3 else None)
-                task.cancel()
+async def test_only_served_ports_are_opened_to_jobs_and_an_occupied_one_is_reported(harness: RouterHarness) -> None:
+    async def has_status(problems: list[str], ports: list[int] | None) -> bool:
+        return (list(await read_problems(store)), await ROUTED_UDP_PORTS.get(store, "127.0.0.1")) == (problems, ports)
 
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        runner.run(asyncio.wait_for(scenario(), 600))
-
-
-async def test_occupied_port_is_reported_and_never_opened_to_jobs(settings: HaproxySettings, tmp_path: Path) -> None:
-    reported: list[set[str]] = [set()]
-    router: udp.UdpRouter = udp.UdpRouter(settings, lambda: reported.append(set(router.problems())))
+    store, https_port = harness.store, harness.router._haproxy.settings.https_port
     with socket.socket(type=socket.SOCK_DGRAM) as other:
         other.bind(("127.0.0.1", 0))
-        router.update([UdpRule("dns", other.getsockname()[1], (("10.0.0.2", 53),))])
-        router.set_has_http3(True)
-        async with (
-            memory_discovery(tmp_path) as discovery,
-            Store(discovery.address) as store,
-            asyncio.TaskGroup() as group,
-        ):
-            serving = group.create_task(router.run())
-            await async_wait_until("the problem is reported", lambda: reported[-1] == {"dns"})
-            publishing = group.create_task(router.publish_ports(store, "host"))
-            item = await async_wait_until(
-                "the ports are published", lambda: store.get(ROUTED_UDP_PORTS_PREFIX + "host")
-            )
-            assert (json.loads(item.value), router.backend_ports()) == ([settings.https_port], {53})
-            router.update([])
-            await async_wait_until("the problem is cleared", lambda: not reported[-1])
-            assert router.backend_ports() == set()
-            serving.cancel()
-            publishing.cancel()
+        await harness.add(route := port_route("udp", other.getsockname()[1]), 53)
+        await async_wait_until("the problem is reported", lambda: has_status([route.id], None))
+        await update_settings(store, lambda _: EdgeSettings(has_http3=True))
+        await async_wait_until("the HTTP/3 port is published", lambda: has_status([route.id], [https_port]))
+        assert harness.router._udp.backend_ports() == {53}
+        await Routes(store).remove(route.id)
+        await update_settings(store, lambda _: EdgeSettings())
+        await async_wait_until("both are withdrawn", lambda: has_status([], None))
+        assert harness.router._udp.backend_ports() == set()

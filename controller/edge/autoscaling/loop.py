@@ -1,15 +1,14 @@
-"""The leader's task that applies the autoscaling rules. It has no timer while there are no rules."""
+"""The leader's task that applies the autoscaling rules. It has no timer while no rule applies."""
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import math
 from collections.abc import Sequence
 from functools import partial
 
 import msgspec
 
+from controller import tables
 from controller.edge.autoscaling.records import AutoscaleRules, unscalable_reason
 from controller.edge.autoscaling.rule import SAMPLE_INTERVAL_S, ScalingHistory, decide
 from controller.edge.autoscaling.sampling import AutoscaledType, LoadSampler
@@ -19,15 +18,15 @@ from controller.scheduler.hosts import HostTracker
 from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import AutoscaleRule, is_web
-from discovery.wire import clock
-from discovery.wire.errors import NotFound, ServiceError
-from router.client import POLICIES_PREFIX, update_policy
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import NotFound
+from router.client import update_policy
+from router.tables import POLICIES
 from router.types import AppPolicy
 
 log = logging.getLogger(__name__)
 ASLEEP_REASON = "the app is asleep"
-POLICY_CHECK_INTERVAL_S = 60.0
-"""How often `reports_load` is checked although no rule has changed, because a restore can replace an app's policy."""
 
 
 def pause_reason(target: AutoscaledType, *, is_deploying: bool, is_asleep: bool) -> str:
@@ -54,66 +53,72 @@ class Autoscaler:
         self._desired = desired
         self._load = load
         self._sampler = LoadSampler(hosts)
-        self._histories: dict[AutoscaleRule, ScalingHistory] = {}
-        self._reporting_app_ids: set[str] | None = None
-        self._next_policy_check_s = 0.0
+        self._histories: dict[str, dict[AutoscaleRule, ScalingHistory]] = {}
+        self._targets: dict[str, list[AutoscaledType]] = {}
+        """By app ID, the process types whose rules are not paused. Their apps are evaluated after every sample."""
 
-    async def run(self) -> None:
-        """Apply the rules until cancelled."""
-        while True:
-            await self._desired.notifier.wait_until(self._has_work, math.inf)
-            rules = list(self._desired.autoscale_rules.values())
-            try:
-                await self._request_load_reports({rule.app_id for rule in rules if rule.metric == "requests"})
-                await self._evaluate(rules)
-            except ServiceError as error:
-                log.warning("failed to autoscale, will retry: %s", error.message)
-            except Exception:
-                log.exception("unexpected error while autoscaling")
-            await asyncio.sleep(SAMPLE_INTERVAL_S)
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Apply the rules, and have the routers report the load that they need."""
+        self._stored_rules, self._policies = informers.of(tables.AUTOSCALE_RULES), informers.of(POLICIES)
+        self._queue = supervisor.queue("autoscaler", self._evaluate)
+        self._sampling = supervisor.loop("autoscaling samples", self._sample)
+        self._desired.subscribe(self._app_changed)
+        policy_queue = supervisor.queue("load report policies", self._request_load_reports)
+        self._stored_rules.subscribe_owners(policy_queue.add)
+        self._policies.subscribe(policy_queue.add)
 
-    def _has_work(self) -> bool:
-        is_cleaned_up = self._reporting_app_ids == set() and not self._histories
-        return self._desired.is_current and (bool(self._desired.autoscale_rules) or not is_cleaned_up)
+    def _app_changed(self, app_id: str) -> None:
+        if app_id not in self._targets and (self._stored_rules.names_of(app_id) or app_id in self._histories):
+            self._queue.add(app_id)
 
-    async def _request_load_reports(self, app_ids: set[str]) -> None:
-        """Set `reports_load` in the policies of exactly these apps."""
-        if app_ids == self._reporting_app_ids and clock.monotonic_s() < self._next_policy_check_s:
+    async def _request_load_reports(self, app_id: str) -> None:
+        """Set `reports_load` in an app's policy exactly while one of its rules follows requests."""
+        await self._stored_rules.synced.wait()
+        await self._policies.synced.wait()
+        is_needed = any(rule.metric == "requests" for rule in self._stored_rules.owned_by(app_id).values())
+        if is_needed != (self._policies.get(app_id) or AppPolicy()).reports_load:
+            await update_policy(self._store.raw, app_id, partial(msgspec.structs.replace, reports_load=is_needed))
+
+    async def _sample(self) -> float | None:
+        await self._sampler.read_cpu([target for targets in self._targets.values() for target in targets])
+        for app_id in self._targets:
+            self._queue.add(app_id)
+        return SAMPLE_INTERVAL_S if self._targets else None
+
+    async def _evaluate(self, app_id: str) -> None:
+        await self._desired.wait_synced()
+        stored_rules = (self._stored_rules.readable.get(name) for name in self._stored_rules.names_of(app_id))
+        rules = [] if self._desired.is_held(app_id) else list(filter(None, stored_rules))
+        histories = {rule: history for rule, history in self._histories.pop(app_id, {}).items() if rule in rules}
+        if rules:
+            self._histories[app_id] = histories
+        was_sampled = self._targets.pop(app_id, None)
+        targets = await self._active_targets(app_id, rules)
+        if not targets:
             return
-        self._reporting_app_ids = None
-        reporting_ids = set()
-        for item in (await self._store.raw.range(POLICIES_PREFIX)).items:
-            app_id = item.key.removeprefix(POLICIES_PREFIX)
-            try:
-                if msgspec.json.decode(item.value, type=AppPolicy).reports_load:
-                    reporting_ids.add(app_id)
-            except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-                log.warning("ignoring malformed policy %s: %s", item.key, error)
-                reporting_ids |= {app_id} & app_ids
-        for app_id in app_ids ^ reporting_ids:
-            change = partial(msgspec.structs.replace, reports_load=app_id in app_ids)
-            await update_policy(self._store.raw, app_id, change)
-        self._reporting_app_ids, self._next_policy_check_s = app_ids, clock.monotonic_s() + POLICY_CHECK_INTERVAL_S
+        if not was_sampled and not self._targets:
+            self._sampling.wake()
+        self._targets[app_id] = targets
+        self._sampling.add_after("", SAMPLE_INTERVAL_S)
+        for target in targets if was_sampled else ():
+            rule, sample = target.rule, self._sampler.sample(target, self._load.reports.values())
+            count, reason, history = decide(rule, histories.get(rule, ScalingHistory()), sample)
+            if await self._scale(target, count, reason):
+                histories[rule] = history
 
-    async def _evaluate(self, rules: Sequence[AutoscaleRule]) -> None:
-        self._histories = {rule: self._histories[rule] for rule in rules if rule in self._histories}
-        deploying_ids = {deployment.app_id for deployment in self._desired.active_deployments()}
+    async def _active_targets(self, app_id: str, rules: Sequence[AutoscaleRule]) -> list[AutoscaledType]:
+        """Return the process types whose rules are not paused. Scale those that sleep to their minimum."""
         targets = []
         for rule in rules:
             if (target := await self._resolve(rule)) is None:
                 continue
-            is_asleep = rule.app_id in self._desired.asleep_app_ids
-            reason = pause_reason(target, is_deploying=rule.app_id in deploying_ids, is_asleep=is_asleep)
+            is_deploying = self._desired.active_deployment(app_id) is not None
+            reason = pause_reason(target, is_deploying=is_deploying, is_asleep=app_id in self._desired.asleep_app_ids)
             if not reason:
                 targets.append(target)
             elif reason == ASLEEP_REASON:  # An app that is never awake for a whole window must scale down too.
                 await self._scale(target, rule.min_count, reason)
-        await self._sampler.read_cpu(targets)
-        for target in targets:
-            rule, sample = target.rule, self._sampler.sample(target, self._load.reports.values())
-            count, reason, history = decide(rule, self._histories.get(rule, ScalingHistory()), sample)
-            if await self._scale(target, count, reason):
-                self._histories[rule] = history
+        return targets
 
     async def _scale(self, target: AutoscaledType, count: int, reason: str) -> bool:
         """Ensure a count. Return `False` if a concurrent change has made the decision obsolete."""

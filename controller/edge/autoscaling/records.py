@@ -7,10 +7,11 @@ from collections.abc import Mapping
 import msgspec
 from msgspec.structs import replace
 
-from controller.errors import AutoscaleRuleNotFound
+from controller import tables
+from controller.errors import AppNotFound, AutoscaleRuleNotFound
 from controller.scheduler.translate import ports_of
-from controller.state import keyspace, validation
-from controller.state.store import ControllerStore, encode, event_from, event_put
+from controller.state import validation
+from controller.state.store import ControllerStore, event_put
 from controller.types import (
     PROCESS_COUNT_MAX,
     App,
@@ -20,8 +21,9 @@ from controller.types import (
     Release,
     Scale,
 )
-from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
-from discovery.types import Delete, Put
+from discovery.client import compare_exists
+from discovery.kit.table import Transaction, transact
+from discovery.types import Delete
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
 from router.client import Routes
@@ -77,7 +79,8 @@ class AutoscaleRules:
         self._store = store
 
     async def list_rules(self, app: App) -> list[AutoscaleRule]:
-        return await self._store.list_of(keyspace.autoscale_rules(app.id), AutoscaleRule)
+        """Return an app's readable rules."""
+        return list((await tables.AUTOSCALE_RULES.list(self._store.raw, f"{app.id}/")).readable.values())
 
     async def unmeasurable_reason(self, app: App, release: Release, rule: AutoscaleRule) -> str:
         """Return why the routers report no requests for a rule that follows them, or an empty string."""
@@ -94,17 +97,19 @@ class AutoscaleRules:
                 f"{type} cannot follow requests, because {reason}",
                 hint="follow its CPU use instead, or add a route with `flynn route add`",
             )
-        writes = [
-            Put(keyspace.autoscale_rule(app.id, type), encode(rule)),
-            event_put("autoscaling", app.id, type, rule),
-        ]
-        if not (await self._store.raw.txn([compare_exists(keyspace.app(app.id))], writes)).succeeded:
-            await self._store.app_with_revision(app.id)  # Raises AppNotFound.
+
+        async def put(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.APPS, app.id):
+                raise AppNotFound("the app has been deleted")
+            await transaction.put(tables.AUTOSCALE_RULES, f"{app.id}/{type}", rule)
+            transaction.add(event_put("autoscaling", app.id, type, rule))
+
+        await transact(self._store.raw, put)
         return rule
 
     async def remove(self, app: App, type: str) -> None:
         """Remove a rule. The process type keeps its number of jobs. Raises `AutoscaleRuleNotFound`."""
-        key = keyspace.autoscale_rule(app.id, type)
+        key = tables.AUTOSCALE_RULES.key(f"{app.id}/{type}")
         event = event_put("autoscaling_deleted", app.id, type)
         if not (await self._store.raw.txn([compare_exists(key)], [Delete(key), event])).succeeded:
             raise AutoscaleRuleNotFound(
@@ -127,30 +132,33 @@ class AutoscaleRules:
 
         Returns `False` and changes nothing if a deployment has begun, or if the rule or the count has changed.
         """
-        app_id = rule.app_id
-        before, revision = await self._store.formation_with_revision(app_id, release_id)
-        if before.processes.get(rule.type) != old_count:
-            return False
-        after = replace(before, processes={**before.processes, rule.type: count}, updated_at=clock.now_s())
-        change = AutoscaleChange(old_count=old_count, new_count=count, reason=reason, changed_at=after.updated_at)
-        result = await self._store.raw.txn(
-            [
-                compare_missing(keyspace.deployment_lock(app_id)),
-                compare_revision(keyspace.formation(app_id, release_id), revision),
-                compare_value(keyspace.autoscale_rule(app_id, rule.type), encode(rule)),
-            ],
-            [
-                Put(keyspace.formation(app_id, release_id), encode(after)),
+        app_id, name = rule.app_id, f"{rule.app_id}/{release_id}"
+
+        async def scale(transaction: Transaction) -> bool:
+            before = await transaction.get(tables.FORMATIONS, name)
+            if (
+                before is None
+                or before.processes.get(rule.type) != old_count
+                or await transaction.exists(tables.DEPLOYMENT_LOCKS, app_id)
+                or await transaction.get(tables.AUTOSCALE_RULES, f"{app_id}/{rule.type}") != rule
+            ):
+                return False
+            after = replace(before, processes={**before.processes, rule.type: count}, updated_at=clock.now_s())
+            change = AutoscaleChange(old_count=old_count, new_count=count, reason=reason, changed_at=after.updated_at)
+            await transaction.put(tables.FORMATIONS, name, after)
+            transaction.add(
                 event_put("scale", app_id, release_id, {"processes": after.processes}),
                 event_put(_CHANGE_EVENT, app_id, rule.type, change),
-            ],
-        )
-        return result.succeeded
+            )
+            return True
+
+        return await transact(self._store.raw, scale)
 
     async def changes(self, rule: AutoscaleRule) -> tuple[AutoscaleChange, ...]:
         """Return a rule's latest changes among the retained events, newest first."""
-        items = (await self._store.raw.range(keyspace.EVENTS_PREFIX)).items
-        events = sorted((event_from(item.value, item.mod_revision) for item in items), key=lambda event: -event.id)
+        items = (await self._store.raw.range(tables.EVENTS.prefix)).items
+        newest_first = sorted(items, key=lambda item: -item.mod_revision)
+        events = tables.EVENTS.decode_all(newest_first).readable.values()
         return tuple(
             msgspec.convert(event.data, AutoscaleChange)
             for event in events

@@ -7,7 +7,6 @@ that it signs. It never expires, so a wrong clock cannot invalidate it.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import subprocess
 import sys
@@ -16,10 +15,9 @@ from typing import TypeVar
 
 import msgspec
 
+from controller import tables
 from controller.model.cluster import ClusterCa
-from controller.state.keyspace import CLUSTER_CA_KEY
 from discovery.client import Store
-from discovery.errors import TransactionFailed
 from discovery.wire.errors import Internal
 from router.types import CertificateRecord
 
@@ -35,16 +33,13 @@ SIGNER_TIMEOUT_S = 120.0
 
 async def ensure_ca(store: Store) -> ClusterCa:
     """Return the CA, and create it if there is none. Raises `Unavailable` or `Internal`."""
-    while (item := await store.get(CLUSTER_CA_KEY)) is None:
-        name = f"Flynn cluster CA {secrets.token_hex(6)}"
-        certificate, private_key = await _run_signer({"name": name}, tuple[str, str])
-        ca = ClusterCa(name=name, certificate=certificate, private_key=private_key)
-        with contextlib.suppress(TransactionFailed):  # Another controller was first.
-            await store.create(CLUSTER_CA_KEY, msgspec.json.encode(ca))
-    try:
-        return msgspec.json.decode(item.value, type=ClusterCa)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Internal("the record of the cluster CA is malformed", hint="`hostd rotate` replaces it") from error
+    if ca := await tables.CLUSTER_CA.get(store):
+        return ca
+    name = f"Flynn cluster CA {secrets.token_hex(6)}"
+    certificate, private_key = await _run_signer({"name": name}, tuple[str, str])
+    new = ClusterCa(name=name, certificate=certificate, private_key=private_key)
+    # Another controller may have been first.
+    return await tables.CLUSTER_CA.update(store, "", lambda stored: stored or new) or new
 
 
 async def issue_records(ca: ClusterCa, names: Sequence[str], now_s: float) -> list[CertificateRecord]:

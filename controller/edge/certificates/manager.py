@@ -3,32 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
-import msgspec
-
+from controller import tables
 from controller.edge.certificates import plan
 from controller.edge.certificates.cluster_ca import ensure_ca, issue_records
 from controller.scheduler.desired import DesiredState
-from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
 from controller.state.validation import is_system
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.leased import LeasedRecords
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
+from hostd.problems import publish_problems
+from hostd.tables import PROBLEMS
+from hostd.types import Condition
 from router import client as router
-from router.types import CertificateRecord, Route
+from router.tables import CERTIFICATES, ROUTES, SETTINGS
+from router.types import CertificateRecord, EdgeSettings, Route
 
 log = logging.getLogger(__name__)
 
 PASS_INTERVAL_MIN_S = 1.0
 """Changes within this time are handled together, because every pass may start a process."""
 PASS_INTERVAL_MAX_S = 600.0
-CLOCK_POLL_INTERVAL_S = 30.0
-RETRY_DELAY_S = 5.0
+CLOCK_POLL_INTERVAL_S = 60.0
+PROBLEMS_SOURCE = "certificates"
+"""It has the warnings about shared certificates. Each app has its own record below it."""
+PROBLEMS_TTL_S = 180
+"""The apps' warnings have a lease, because a 0.3.0 leader would never remove them after a rollback."""
 BATCH_SIZE = 200
 
 
@@ -39,70 +45,69 @@ class CertificateManager:
         self._store = store
         self._desired = desired
         self._certificates = router.Certificates(store)
-        self._routes: dict[str, Route] = {}
-        self._records: dict[str, CertificateRecord] = {}
-        self._loading_prefixes = {router.ROUTES_PREFIX, router.CERTIFICATES_PREFIX, router.SETTINGS_KEY, CLUSTER_CA_KEY}
-        self._changed = asyncio.Event()
+        self._has_changes = True
+        self._reconciled_at = 0.0
+        self._next_pass_s = 0.0
+        self._warnings: dict[str, list[Condition]] = {}
+        """By app ID, which is empty for shared certificates."""
+        self._app_problems = LeasedRecords(store, PROBLEMS, PROBLEMS_TTL_S)
         self._removable_since_s: dict[tuple[CertificateRecord, float], float] = {}
         """By record and grace period, when that period began on the monotonic clock."""
 
-    async def run(self) -> None:
-        """Reconcile after every change, and when the calendar has moved on, until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            for prefix in sorted(self._loading_prefixes):
-                group.create_task(self._watch(prefix))
-            while self._loading_prefixes:
-                await self._changed.wait()
-                self._changed.clear()
-            await self._desired.notifier.wait_until(lambda: self._desired.is_current, RETRY_DELAY_S)
-            while True:
-                self._changed.clear()
-                started_at = clock.now_s()
-                try:
-                    await self._reconcile(started_at)
-                except ServiceError as error:
-                    log.warning("failed to update the certificates: %s", error.message)
-                    self._changed.set()
-                    await asyncio.sleep(RETRY_DELAY_S)
-                await asyncio.sleep(PASS_INTERVAL_MIN_S)
-                while not self._changed.is_set() and abs(clock.now_s() - started_at) < PASS_INTERVAL_MAX_S:
-                    with contextlib.suppress(TimeoutError):
-                        async with asyncio.timeout(CLOCK_POLL_INTERVAL_S):
-                            await self._changed.wait()
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Reconcile after every change, and when the calendar has moved on."""
+        self._informers = informers
+        self._routes, self._records = informers.of(ROUTES), informers.of(CERTIFICATES)
+        self._loop = supervisor.every("certificates", CLOCK_POLL_INTERVAL_S, self._reconcile_if_due)
+        self._publisher = supervisor.queue("certificate warnings", self._publish_warnings)
+        for informer in (self._routes, self._records, informers.of(SETTINGS), informers.of(tables.CLUSTER_CA)):
+            informer.subscribe(self._changed)
 
-    async def _watch(self, prefix: str) -> None:
-        async for event in self._store.watch(prefix):
-            if event.is_current:
-                self._loading_prefixes.discard(prefix)
-            elif prefix == router.ROUTES_PREFIX:
-                self._routes.pop(event.key, None)
-                with contextlib.suppress(msgspec.MsgspecError, UnicodeDecodeError):  # The routers log it.
-                    self._routes[event.key] = router.decode_route(event.value or b"")
-            elif prefix == router.CERTIFICATES_PREFIX:
-                self._records.pop(event.key.removeprefix(prefix), None)
-                if record := router.decode_certificate(event.key, event.value or b""):
-                    self._records[record.name] = record
-            self._changed.set()
+    def _changed(self, _: str) -> None:
+        self._has_changes = True
+        self._loop.wake()
+
+    async def _reconcile_if_due(self) -> None:
+        if not self._has_changes and abs(clock.now_s() - self._reconciled_at) < PASS_INTERVAL_MAX_S:
+            return
+        await asyncio.sleep(self._next_pass_s - clock.monotonic_s())
+        await self._informers.wait_synced(ROUTES, CERTIFICATES, tables.APPS)
+        now_s = clock.now_s()
+        self._has_changes, self._reconciled_at = False, -math.inf  # A pass that fails stays due.
+        await self._reconcile(now_s)
+        self._reconciled_at, self._next_pass_s = now_s, clock.monotonic_s() + PASS_INTERVAL_MIN_S
 
     async def _reconcile(self, now_s: float) -> None:
-        records = dict(self._records)
+        records = {
+            name: record for name, record in self._records.readable.items() if router.is_record_for(name, record)
+        }
+        unreadable_names = set(self._records.unreadable)
+        routes = router.with_placeholders(self._routes.last_known, self._routes.unreadable)
         settings = await router.read_settings(self._store)
-        owners = plan.name_owners(self._routes.values(), settings)
-        if any(record.owner and owners.get(name, record.owner) != record.owner for name, record in records.items()):
-            # The watches are independent, so the record may be newer than the routes.
-            owners = plan.name_owners(await router.Routes(self._store).list(), settings)
+        needed, obsolete = self._plan(routes, settings, records, now_s)
+        if obsolete:  # The watches are independent, so a record may be newer than the cached routes.
+            needed, obsolete = self._plan(await router.Routes(self._store).claims(), settings, records, now_s)
+        # Routers may still serve an unreadable wildcard, which a certificate for the exact name would hide.
+        if issuable := {name for name in needed if unreadable_names.isdisjoint(router.covering_names(name))}:
+            await self._issue(issuable, records, now_s)
+        # Removal comes last, so that a name always has a certificate.
+        for name in sorted(obsolete - needed):
+            if unreadable_names.isdisjoint(router.covering_names(name)) and await self._certificates.remove(
+                records[name]
+            ):
+                log.info("removed the %s certificate for %s", records[name].source, name)
+
+    def _plan(
+        self, routes: Sequence[Route], settings: EdgeSettings, records: Mapping[str, CertificateRecord], now_s: float
+    ) -> tuple[set[str], set[str]]:
+        """Return the names that need the cluster CA, and those whose record must go. Also update the warnings."""
+        owners = plan.with_presumed_owners(plan.name_owners(routes, settings), records)
         served = plan.served_records(records, owners)
         removals = self._removable_records(owners, records.values(), served, now_s)
-        await self._publish_problems(served, now_s)
+        self._update_warnings(routes, served, now_s)
         remaining = {name: record for name, record in served.items() if name not in removals}
-        needed = plan.needed_names(plan.without_inline_wildcards(owners, self._routes.values()), settings, remaining)
-        if needed:
-            await self._issue(needed, records, now_s)
-        # Removal comes last, so that a name always has a certificate.
-        for name, record in records.items():
-            is_removable = name in removals or not record.is_public
-            if is_removable and name not in needed and await self._certificates.remove(record):
-                log.info("removed the %s certificate for %s", record.source, name)
+        needed = plan.needed_names(plan.without_inline_wildcards(owners, routes), settings, remaining)
+        return needed, removals | {name for name in records.keys() - needed if not records[name].is_public}
 
     def _removable_records(
         self,
@@ -133,21 +138,19 @@ class CertificateManager:
                 await (self._certificates.replace(old, new) if old else self._certificates.put(new))
             log.info("the cluster CA issued %d certificates, starting with %s", len(batch), batch[0])
 
-    async def _publish_problems(self, served: Mapping[str, CertificateRecord], now_s: float) -> None:
-        """Publish the warnings for `hostd doctor`."""
+    def _update_warnings(self, routes: Iterable[Route], served: Mapping[str, CertificateRecord], now_s: float) -> None:
         app_names = {"": ""} | {app.id: app.name for app in self._desired.apps.values() if not is_system(app)}
         records = {name: record for name, record in served.items() if record.source == "custom"}
-        for route in self._routes.values():
+        for route in routes:
             if route.certificate and route.owner in app_names and (record := router.inline_record(route)):
                 records[route.domain] = record
-        warnings = (
-            plan.expiry_warning(record, app_names[record.owner], now_s)
-            for _, record in sorted(records.items())
-            if record.owner in app_names
-        )
-        problems = list(filter(None, warnings))
-        published = await self._store.get(CERTIFICATE_PROBLEMS_KEY)
-        if problems and (not published or published.value != msgspec.json.encode(problems)):
-            await self._store.put(CERTIFICATE_PROBLEMS_KEY, msgspec.json.encode(problems))
-        elif published and not problems:
-            await self._store.delete(CERTIFICATE_PROBLEMS_KEY)
+        self._warnings = {}
+        for _, record in sorted(records.items()):
+            if record.owner in app_names and (warning := plan.expiry_warning(record, app_names[record.owner], now_s)):
+                self._warnings.setdefault(record.owner, []).append(warning)
+        self._publisher.wake()
+
+    async def _publish_warnings(self, _: str) -> float | None:
+        await publish_problems(self._store, PROBLEMS_SOURCE, self._warnings.get("", ()))
+        by_source = {f"{PROBLEMS_SOURCE}/{app_id}": items for app_id, items in self._warnings.items() if app_id}
+        return await self._app_problems.publish(by_source)

@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterable, Mapping
 
 from hostd.types import Condition
-from router.client import covering_names, host_names, is_host_name
+from router.client import UNKNOWN_OWNER, covering_names, covering_record, host_names, is_host_name
 from router.types import CertificateRecord, EdgeSettings, Route
 
 DAY_S = 86400
@@ -34,6 +34,12 @@ def name_owners(routes: Iterable[Route], settings: EdgeSettings) -> dict[str, st
                 owners.setdefault(alias, route.owner)
     # Clients send no SNI for an IP address, so they would never get its certificate.
     return {name: owner for name, owner in owners.items() if is_host_name(name) and not _is_address(name)}
+
+
+def with_presumed_owners(owners: Mapping[str, str], records: Mapping[str, CertificateRecord]) -> dict[str, str]:
+    """Attribute each name of an unreadable route to the owner of its certificate, so that the certificate stays."""
+    unknown = {name: covering_record(name, records) for name, owner in owners.items() if owner == UNKNOWN_OWNER}
+    return {**owners, **{name: record.owner for name, record in unknown.items() if record}}
 
 
 def _is_address(name: str) -> bool:

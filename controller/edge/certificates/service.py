@@ -17,6 +17,7 @@ from discovery.client import Store
 from discovery.wire import clock
 from router import client as router
 from router.errors import CertificateNotFound, InvalidCertificate
+from router.tables import CERTIFICATES
 from router.types import CertificateRecord, Route
 
 _LISTED_NAMES_MAX = 5
@@ -42,7 +43,7 @@ class CertificateService:
             owners = dict.fromkeys((*sorted(plan.shared_wildcards(settings)), *shared_names), "") | owners
         else:
             names = {candidate for name in owners for candidate in router.covering_names(name)}
-            records = {name: record for name in names if (record := await self._certificates.get(name))}
+            records = await self._certificates.select(names)
         records = plan.served_records(records, all_owners)
         for route in reversed(routes):
             if route.certificate and route.owner in app_names and (record := router.inline_record(route)):
@@ -64,7 +65,7 @@ class CertificateService:
         Raises:
             InvalidCertificate: See `router.client.certificate_record`. Also if a name is not the app's.
         """
-        routes, settings = await self._routes.list(), await router.read_settings(self._store)
+        routes, settings = await self._routes.claims(), await router.read_settings(self._store)
         owner = app.id if app else ""
         allowed_names = sorted(plan.shared_wildcards(settings))
         if app:
@@ -109,14 +110,18 @@ class CertificateService:
                 f"{'the app has added no' if owner else 'there is no shared'} certificate for {name[:253]!r}",
                 hint="`flynn cert` lists the certificates; only those with the source `custom` can be removed",
             )
-        while record and not await self._certificates.remove(record):
-            record = await self._custom_record(owner, name)
+        if record:
+            await CERTIFICATES.update(self._store, name, lambda stored: None if _is_added_by(owner, stored) else stored)
         for route in routes:
             await self._routes.update(route.id, certificate="", private_key="")
 
     async def _custom_record(self, owner: str, name: str) -> CertificateRecord | None:
         record = await self._certificates.get(name) if router.is_host_name(name) else None
-        return record if record and (record.source, record.owner) == ("custom", owner) else None
+        return record if _is_added_by(owner, record) else None
+
+
+def _is_added_by(owner: str, record: CertificateRecord | None) -> bool:
+    return record is not None and (record.source, record.owner) == ("custom", owner)
 
 
 def _inline_routes(routes: Iterable[Route], owner: str, name: str) -> list[Route]:

@@ -16,18 +16,21 @@ from pathlib import Path
 import msgspec
 
 from discovery.client import Store
-from discovery.wire import clock
+from discovery.kit.informer import Informers
+from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
 from discovery.wire.logging import configure
 from discovery.wire.tls.contexts import client_context
+from router import tables
 from router.certs.acme.attempt import CertificateAttempt
 from router.certs.acme.dns01 import ChallengeRecords
 from router.certs.acme.work import NameWork, WorkLost
-from router.client import ACME_JOB_KEY, ACME_REQUEST_PATH, ACME_TASKS_PREFIX, is_host_name
-from router.types import AcmeJobRequest, AcmeResult, AcmeTask
+from router.client import ACME_REQUEST_PATH, is_host_name
+from router.types import AcmeJobRequest, AcmeResult
 
 log = logging.getLogger(__name__)
-POLL_INTERVAL_S = 0.25
+SYNC_TIMEOUT_S = 30.0
 LINGER_S = 3.0
 """How long the job waits for further tasks."""
 _THREADS_MAX = 16
@@ -37,29 +40,41 @@ async def process_tasks(store: Store, request: AcmeJobRequest) -> None:
     """Process all tasks concurrently until none are left or the job is replaced.
 
     Raises:
-        ExceptionGroup: With `WorkLost` or `ServiceError`, if the store is unavailable or rejected a write.
+        WorkLost: The store is unavailable or rejected a write.
     """
-    dns, started_revisions = ChallengeRecords(request), set[tuple[str, int]]()
-    busy_at_s, workers = clock.monotonic_s(), list[asyncio.Task[None]]()
-    async with asyncio.TaskGroup() as group:
-        while clock.monotonic_s() - busy_at_s < LINGER_S:
-            current_job = await store.get(ACME_JOB_KEY)
-            if current_job is None or current_job.value.decode() != request.job_id:
-                break
-            for item in (await store.range(ACME_TASKS_PREFIX)).items:
-                busy_at_s = clock.monotonic_s()
-                if (item.key, item.mod_revision) not in started_revisions:
-                    started_revisions.add((item.key, item.mod_revision))
-                    work = NameWork(store, request.job_id, item.key.removeprefix(ACME_TASKS_PREFIX))
-                    workers.append(group.create_task(_process(request, item.value, work, dns)))
-            await asyncio.sleep(POLL_INTERVAL_S)
-        for worker in workers:
-            worker.cancel()
+    dns, changes, errors = ChallengeRecords(request), ChangeNotifier(), list[WorkLost]()
+
+    async def reconcile(name: str) -> None:
+        try:
+            await _process(store, request, name, dns)
+        except WorkLost as error:
+            errors.append(error)
+            changes.notify()
+
+    async with supervise() as supervisor:
+        informers = Informers(store, supervisor)
+        informers.watch_together(tables.ACME_JOB, tables.ACME_TASKS)
+        job, tasks = informers.of(tables.ACME_JOB), informers.of(tables.ACME_TASKS)
+        try:
+            await asyncio.wait_for(job.synced.wait(), SYNC_TIMEOUT_S)
+        except TimeoutError:
+            raise WorkLost("the store did not answer") from None
+        tasks.subscribe(supervisor.queue("orders", reconcile, concurrency=_THREADS_MAX).add)
+        for informer in (job, tasks):
+            informer.subscribe(lambda _: changes.notify())
+        while job.readable.get("") == request.job_id:
+            if not await changes.wait(changes.version, None if tasks.revisions else LINGER_S):
+                return
+            for error in errors:
+                raise error
 
 
-async def _process(request: AcmeJobRequest, encoded_task: bytes, work: NameWork, dns: ChallengeRecords) -> None:
+async def _process(store: Store, request: AcmeJobRequest, name: str, dns: ChallengeRecords) -> None:
+    work = NameWork(store, request.job_id, name)
     try:
-        task = msgspec.json.decode(encoded_task, type=AcmeTask)
+        task = await work.load_task()  # The cache may still have a task that was just finished.
+        if task is None:
+            return
         if not is_host_name(task.name):
             raise ValueError("invalid host name")
         await CertificateAttempt(request, task, work, dns).run()

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import msgspec
+from typing import TypeVar
 
-from discovery.client import Store, compare_exists, compare_value
-from discovery.types import Delete, Put, WriteOperation
+from discovery.client import Store
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Table, Transaction, transact
 from discovery.wire.errors import ServiceError
-from router.client import ACME_JOB_KEY, ACME_ORDERS_PREFIX, ACME_RESULTS_PREFIX, ACME_TASKS_PREFIX
-from router.types import AcmeResult, PendingOrder
+from router import tables
+from router.types import AcmeResult, AcmeTask, PendingOrder
+
+T = TypeVar("T")
 
 
 class WorkLost(Exception):
@@ -16,7 +19,7 @@ class WorkLost(Exception):
 
 
 class NameWork:
-    """The stored state of one name's task. All methods raise `WorkLost`."""
+    """The stored state of one name's task. All methods raise `WorkLost`, and reads also `RecordUnreadable`."""
 
     def __init__(self, store: Store, job_id: str, name: str) -> None:
         self._store = store
@@ -25,30 +28,42 @@ class NameWork:
 
     async def load_order(self) -> PendingOrder | None:
         """Return the unfinished order, if there is one."""
+        return await self._read(tables.ACME_ORDERS)
+
+    async def load_task(self) -> AcmeTask | None:
+        """Return the task, unless it was finished or withdrawn."""
+        return await self._read(tables.ACME_TASKS)
+
+    async def _read(self, table: Table[T]) -> T | None:
         try:
-            item = await self._store.get(ACME_ORDERS_PREFIX + self._name)
+            return await table.get(self._store, self._name)
+        except RecordUnreadable:
+            raise
         except ServiceError as error:
             raise WorkLost(error.message) from error
-        return msgspec.json.decode(item.value, type=PendingOrder) if item else None
 
     async def save_order(self, order: PendingOrder) -> None:
         """Store the unfinished order."""
-        await self._write(self._order_write(order))
+        await self._write(None, order)
 
     async def finish(self, result: AcmeResult, order: PendingOrder | None) -> None:
         """Replace the task with its result, and keep `order` for the next attempt, in one transaction."""
-        put_result = Put(ACME_RESULTS_PREFIX + self._name, msgspec.json.encode(result))
-        await self._write(Delete(ACME_TASKS_PREFIX + self._name), put_result, self._order_write(order))
+        await self._write(result, order)
 
-    def _order_write(self, order: PendingOrder | None) -> WriteOperation:
-        key = ACME_ORDERS_PREFIX + self._name
-        return Put(key, msgspec.json.encode(order)) if order else Delete(key)
+    async def _write(self, result: AcmeResult | None, order: PendingOrder | None) -> None:
+        async def write(transaction: Transaction) -> None:
+            is_current = await transaction.get(tables.ACME_JOB) == self._job_id
+            if not is_current or not await transaction.exists(tables.ACME_TASKS, self._name):
+                raise WorkLost("this job was replaced")
+            if result:
+                transaction.delete(tables.ACME_TASKS, self._name)
+                await transaction.put(tables.ACME_RESULTS, self._name, result)
+            if order:
+                await transaction.put(tables.ACME_ORDERS, self._name, order)
+            else:
+                transaction.delete(tables.ACME_ORDERS, self._name)
 
-    async def _write(self, *writes: WriteOperation) -> None:
-        fence = [compare_value(ACME_JOB_KEY, self._job_id.encode()), compare_exists(ACME_TASKS_PREFIX + self._name)]
         try:
-            result = await self._store.txn(fence, writes)
+            await transact(self._store, write)
         except ServiceError as error:
             raise WorkLost(error.message) from error
-        if not result.succeeded:
-            raise WorkLost("this job was replaced")

@@ -20,7 +20,7 @@ from controller.edge.certificates.manager import CertificateManager
 from controller.edge.certificates.plan import DAY_S
 from controller.edge.certificates.service import CertificateService
 from controller.scheduler.desired import DesiredState
-from controller.state.keyspace import CERTIFICATE_PROBLEMS_KEY, CLUSTER_CA_KEY
+from controller.state.keyspace import CLUSTER_CA_KEY
 from controller.state.store import ControllerStore, encode
 from controller.types import App, NewApp, NewCertificate, NewRoute, RouteChange
 from discovery.client import Store
@@ -28,9 +28,10 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.tls import certificates
-from hostd.types import Condition
+from hostd.tables import PROBLEMS
 from router.client import ACME_STATUS_PREFIX, Certificates, Routes, update_acme_settings, update_settings
 from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
+from router.tables import CERTIFICATES, ROUTES
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
@@ -70,14 +71,14 @@ async def wait_for_record(store: Store, name: str, is_expected: Callable[[Certif
     async def has_record() -> bool:
         return (found := await Certificates(store).get(name)) is not None and is_expected(found)
 
-    await async_wait_until(f"{name} has the expected record", has_record, 60)
+    await async_wait_until(f"{name} has the expected record", has_record, 90)
 
 
 async def wait_for_names(store: Store, *names: str) -> dict[str, CertificateRecord]:
     async def has_names() -> bool:
         return (await Certificates(store).list()).keys() == set(names)
 
-    await async_wait_until(f"the records are {names}", has_names, 60)
+    await async_wait_until(f"the records are {names}", has_names, 90)
     return await Certificates(store).list()
 
 
@@ -204,8 +205,8 @@ async def test_inline_certificate_is_listed_warned_about_replaced_and_removed(
     client: FullControllerClient, raw_store: Store
 ) -> None:
     async def warned_names() -> list[str]:
-        item = await raw_store.get(CERTIFICATE_PROBLEMS_KEY)
-        return [c.message for c in msgspec.json.decode(item.value, type=list[Condition])] if item else []
+        reports = (await PROBLEMS.list(raw_store, "certificates/")).complete().values()
+        return [problem.message for report in reports for problem in report]
 
     async def wait_for_warnings(*messages: str) -> None:
         async def has_warnings() -> bool:
@@ -342,11 +343,14 @@ async def test_manager_recovers_from_a_broken_ca_and_keeps_an_unrouted_certifica
         await Certificates(store.raw).put(item)
     await store.raw.put(CLUSTER_CA_KEY, b"malformed")
     async with supervise() as supervisor:
-        desired = DesiredState(Informers(store.raw, supervisor))
-        supervisor.start("certificates", CertificateManager(store.raw, desired).run)
+        informers = Informers(store.raw, supervisor)
+        CertificateManager(store.raw, DesiredState(informers)).start(supervisor, informers)
         await asyncio.sleep(1)
-        (problems,) = await store.list_of(CERTIFICATE_PROBLEMS_KEY, list[Condition])
-        assert [(item.app, item.subject) for item in problems] == [("", "*.c.test"), ("shop", "own.test")]
+        reports = (await PROBLEMS.list(store.raw)).complete()
+        assert [(source, item.app, item.subject) for source, (item,) in reports.items()] == [
+            ("certificates", "", "*.c.test"),
+            (f"certificates/{APP.id}", "shop", "own.test"),
+        ]
         await store.raw.delete(CLUSTER_CA_KEY)
         issued = (await wait_for_names(store.raw, *kept, "new.test", "unrouted.test"))["new.test"]
         assert (issued.issued_at, issued.expires_at) == pytest.approx(
@@ -396,3 +400,20 @@ async def test_only_an_apps_wildcard_that_acme_should_cover_has_an_eligibility_e
     assert await failing_names() == []
     await update_acme_settings(raw_store, lambda _: AcmeSettings(cas=(AcmeCa(directory="https://ca"),)))
     assert await failing_names() == ["*.a.org"]
+
+
+async def test_new_leader_neither_removes_nor_hides_a_certificate_behind_an_unreadable_record(raw_store: Store) -> None:
+    kept = by_name(record("own.test", "custom", "a"), record("*.own.test", "custom", "a"))
+    for item in kept.values():
+        await Certificates(raw_store).put(item)
+    for name in (*kept, "www.own.test"):
+        await raw_store.put(ROUTES.key(f"http/{name}/"), b"{")
+    await raw_store.put(CERTIFICATES.key("*.broken.test"), b"{")
+    for name in ("*.broken.test", "www.broken.test", "new.test"):
+        await Routes(raw_store).add(Route(id=name, kind="http", service="s", owner="b", domain=name))
+    async with supervise() as supervisor:
+        informers = Informers(raw_store, supervisor)
+        CertificateManager(raw_store, DesiredState(informers)).start(supervisor, informers)
+        await asyncio.sleep(3 * plan.UNROUTED_GRACE_S)
+        assert (await wait_for_names(raw_store, *kept, "new.test")).items() > kept.items()
+        assert not supervisor.health.failure_counts

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import msgspec
 
 from controller.edge.load import LoadTracker
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from router.client import LOAD_PREFIX
 from router.types import LoadReport, ServiceLoad
 from tests.support.memory_store import MemoryDiscovery
@@ -20,15 +20,14 @@ def encode_report(host_ip: str, concurrent_requests: int) -> bytes:
 
 
 async def test_malformed_and_expired_reports_are_dropped(discovery: MemoryDiscovery) -> None:
-    async with Store(discovery.address) as store, asyncio.TaskGroup() as group:
+    async with Store(discovery.address) as store, supervise() as supervisor:
         lease = await store.lease_grant(600)
         await store.put(LOAD_PREFIX + "a", encode_report("10.0.0.1", 2))
         await store.put(LOAD_PREFIX + "b", encode_report("10.0.0.2", 3), lease=lease)
         await store.put(LOAD_PREFIX + "c", b"not json")
-        tracker = LoadTracker(store)
-        task = group.create_task(tracker.run())
-        await async_wait_until("the reports are loaded", lambda: tracker.is_current)
+        tracker = LoadTracker(Informers(store, supervisor))
+        await async_wait_until("the reports are loaded", lambda: tracker.reports)
         assert [report.services["shop-web"].concurrent_requests for report in tracker.reports.values()] == [2, 3]
         await store.lease_revoke(lease)
-        await async_wait_until("the expired report is dropped", lambda: tracker.reports.keys() == {LOAD_PREFIX + "a"})
-        task.cancel()
+        await async_wait_until("the expired report is dropped", lambda: tracker.reports.keys() == {"a"})
+        assert (list(tracker.of_app("id")), tracker.is_complete) == ([("a", "10.0.0.1", "shop-web")], False)

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.edge import sleep
 from controller.edge.load import LoadTracker
 from controller.errors import AppProtected
 from controller.scheduler.backoff import CrashHistory
+from controller.scheduler.diff import JobGroup
 from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, encode
@@ -32,15 +36,17 @@ from controller.types import (
     SleepStatus,
 )
 from discovery.client import Services, Store
+from discovery.kit.health import TaskHealth
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
+from hostd.tables import SUSPENSIONS
 from router.client import LOAD_PREFIX, POLICIES_PREFIX, ROUTES_PREFIX, Routes, read_policy, update_policy
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking, web_job
+from tests.controller.scheduler.test_hosts import leader_term, report_jobs, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -80,6 +86,17 @@ async def put_to_sleep(
     await async_wait_until("the web jobs have stopped", lambda: len(host.running_jobs()) == remaining_count)
 
 
+@asynccontextmanager
+async def managing_sleep(
+    store: ControllerStore, host: FakeHost, crashes: Callable[[JobGroup], CrashHistory]
+) -> AsyncIterator[TaskHealth]:
+    async with Services(host.discoverd) as services, leader_term(store, host) as term:
+        manager = sleep.SleepManager(store, services, term.desired, term.hosts, LoadTracker(term.informers), crashes)
+        manager.start(term.supervisor, term.informers)
+        await asyncio.sleep(1)
+        yield term.supervisor.health
+
+
 async def deploy(client: FullControllerClient, app: App, release: Release) -> str:
     deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     return [event.status async for event in client.deployment_events(deployment.id)][-1]
@@ -116,7 +133,7 @@ async def test_app_sleeps_only_when_every_live_router_is_quiet_and_has_let_go(
     assert await phase(raw_store, app) == "awake", "a request is in progress"
     await report(raw_store, app)
     await wait_for_phase(raw_store, app, "draining")
-    await asyncio.sleep(4 * sleep.POLL_INTERVAL_S)
+    await asyncio.sleep(2 * sleep.RECHECK_INTERVAL_S)
     assert (await phase(raw_store, app), host.stops) == ("draining", []), "the router may still forward requests"
 
 
@@ -206,11 +223,11 @@ async def test_policy_that_is_removed_during_another_apps_write_does_not_stop_th
     await set_sleep(client, second, 60)
     replace_state = sleep.SleepManager._replace
 
-    async def slow_replace(manager: sleep.SleepManager, *args: Any) -> None:
+    async def slow_replace(manager: sleep.SleepManager, *args: Any) -> bool:
         await update_policy(raw_store, second.id, lambda _: AppPolicy())
-        await async_wait_until("the leader sees the removal", lambda: second.id not in manager._policies)
-        await replace_state(manager, *args)
+        await async_wait_until("the leader sees the removal", lambda: second.id not in manager._policies.readable)
         monkeypatch.setattr(sleep.SleepManager, "_replace", replace_state)
+        return await replace_state(manager, *args)
 
     await asyncio.sleep(0.5)  # Let the leader load the policy.
     monkeypatch.setattr(sleep.SleepManager, "_replace", slow_replace)
@@ -263,13 +280,8 @@ async def test_app_fails_only_in_a_recent_crash_loop_and_short_requests_keep_it_
     await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
     await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=3))
     await report_jobs(host, web_job("worker", {"type": "worker"}, is_up=True), web_job("unhealthy"))
-    load, crashes = LoadTracker(store.raw), CrashHistory()
-    async with (
-        tracking(store, host) as state,
-        Services(host.discoverd) as services,
-        running_loop(load.run()),
-        running_loop(sleep.SleepManager(store, services, *state, load, lambda _: crashes).run()),
-    ):
+    crashes = CrashHistory()
+    async with managing_sleep(store, host, lambda _: crashes):
         for count, age_s, is_up, expected in (
             (5, 0, False, "awake"),
             (6, 0, False, "failing"),
@@ -277,7 +289,7 @@ async def test_app_fails_only_in_a_recent_crash_loop_and_short_requests_keep_it_
             (6, 0, True, "awake"),
         ):
             crashes = CrashHistory(count, clock.monotonic_s() - age_s)
-            await report_jobs(host, web_job("web", is_up=is_up))
+            await report_jobs(host, web_job(f"web-{count}-{age_s}", is_up=is_up))
             await asyncio.sleep(1)
             assert await phase(store.raw, APP) == expected
         for count in range(3):
@@ -301,7 +313,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
         await asyncio.sleep(delay_s)
         return await phase(store.raw, APP)
 
-    app, deployments, load = await store.create_app(APP), DeploymentStore(store), LoadTracker(store.raw)
+    app, deployments = await store.create_app(APP), DeploymentStore(store)
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "admin-web": 1})
     await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
     await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=6))
@@ -311,12 +323,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
     await deployments.begin(app, DEPLOYMENT, [])
     await deployments.begin(await store.create_app(OTHER_APP), replace(DEPLOYMENT, id="other", app_id=OTHER_APP.id), [])
     crashes = {"web": CrashHistory(), "admin-web": CrashHistory(9, clock.monotonic_s())}
-    async with (
-        tracking(store, host) as state,
-        Services(host.discoverd) as services,
-        running_loop(load.run()),
-        running_loop(sleep.SleepManager(store, services, *state, load, lambda group: crashes[group.type]).run()),
-    ):
+    async with managing_sleep(store, host, lambda group: crashes[group.type]):
         await asyncio.sleep(3)
         await deployments.finish(DEPLOYMENT, error="crashed")
         assert await phase_after(4) == "awake"
@@ -328,3 +335,34 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
     assert [event.data for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.kind == "sleep"] == [
         {"phase": "asleep"}
     ]
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        tables.FORMATIONS.key(f"{APP.id}/r2"),
+        SUSPENSIONS.key(APP.id),
+        tables.APPS.key("may-link-to-it"),
+        ROUTES_PREFIX + "tcp/3000",
+        LOAD_PREFIX + "other-router",
+    ],
+)
+async def test_app_stays_awake_while_it_is_held_or_may_have_unknown_clients(
+    store: ControllerStore, host: FakeHost, key: str
+) -> None:
+    await store.create_app(APP)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
+    await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
+    await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=3))
+    await report(store.raw, APP)
+    await store.raw.put(key, b"{")
+    async with managing_sleep(store, host, lambda _: CrashHistory()) as health:
+        await asyncio.sleep(30)
+        assert await phase(store.raw, APP) == "awake"
+        await store.raw.delete(key)
+        await wait_for_phase(store.raw, APP, "draining")
+        await asyncio.sleep(1)
+        pass_count = health.pass_counts["sleep"]
+        await store.create_app(OTHER_APP)
+        await asyncio.sleep(60)
+        assert health.pass_counts["sleep"] == pass_count, "neither time nor another app causes work"

@@ -17,7 +17,10 @@ import msgspec
 import pytest
 
 from discovery.client import Services, Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.wire.tls.certificates import create_self_signed
+from router import tables
 from router.certs import loader
 from router.client import (
     CERTIFICATE_PEM_MAX_BYTES,
@@ -244,7 +247,7 @@ async def test_record_for_an_alias_follows_the_settings(rig: CertificateRig) -> 
 
 
 async def test_change_is_completed_after_haproxy_was_unresponsive(
-    rig: CertificateRig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    rig: CertificateRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await rig.put(new_record("a.test"))
     async with rig.running():
@@ -252,7 +255,7 @@ async def test_change_is_completed_after_haproxy_was_unresponsive(
             patch.setattr(runtime_api, "COMMAND_TIMEOUT_S", 0.2)
             os.kill(rig.pid, signal.SIGSTOP)
             await rig.put(renewed := new_record("a.test"))
-            await async_wait_until("a command has timed out", lambda: "failed to update the cert" in caplog.text)
+            await async_wait_until("a command has timed out", lambda: rig.router.health.failure_counts["certificates"])
         os.kill(rig.pid, signal.SIGCONT)
         await rig.wait_served("a.test", renewed)
         await rig.wait_file_count(2)
@@ -266,12 +269,12 @@ async def test_public_certificate_is_announced_once_loaded_and_its_key_file_is_r
         memory_discovery(tmp_path_factory.mktemp("d")) as discovery,
         Store(discovery.address) as store,
         asyncio.timeout(60),
-        asyncio.TaskGroup() as group,
+        supervise() as supervisor,
     ):
         await Certificates(store).put(first := new_record("a.test"))
-        watching = group.create_task(certificates.watch(store))
-        loading = group.create_task(certificates.run(lambda: announced.put_nowait(set(certificates.entries))))
-        await certificates.is_current.wait()
+        informers = Informers(store, supervisor)
+        certificates.start(supervisor, informers, lambda: announced.put_nowait(set(certificates.entries)))
+        await informers.wait_synced(tables.CERTIFICATES)
         await haproxy.apply(RoutingTable())
         assert await announced.get() == {"a.test"}
         key_file = Path(certificates.entries["a.test"].path)
@@ -280,5 +283,3 @@ async def test_public_certificate_is_announced_once_loaded_and_its_key_file_is_r
         await async_wait_until("the private certificate is loaded", lambda: "private.test" in certificates.entries)
         await Certificates(store).remove(first)
         assert (await announced.get(), key_file.exists(), certificates.problems()) == ({"private.test"}, False, {})
-        watching.cancel()
-        loading.cancel()

@@ -19,14 +19,16 @@ import msgspec
 import pytest
 from cryptography import x509
 
-from controller.edge.acme.manager import ACME_PROBLEMS_KEY, manage_certificates
+from controller.edge.acme.manager import PROBLEMS_SOURCE
 from discovery.client import Services, Store
 from discovery.wire import clock
+from hostd.tables import PROBLEMS
 from router import client
 from router.certs.acme.renewal import certificate_id
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
+from tests.controller.edge.acme.test_manager import manage_certificates
 from tests.router.helpers import route, running_discovery
 from tests.support.acme import CaExchange, CannedResponse, KnotServer, PebbleCa, problem, running_knot, running_pebble
 from tests.support.ports import free_port
@@ -404,9 +406,8 @@ async def test_wrong_clock_causes_no_order_and_is_forgotten(cluster: AcmeCluster
         await cluster.add_route(f"wake{offset_s}.localhost", address="")
 
         async def is_checked(is_ahead: bool = offset_s > 0) -> bool:
-            problems = await cluster.store.get(ACME_PROBLEMS_KEY)
-            assert problems
-            assert (b"shop.test is overdue" in problems.value) == is_ahead
+            problems = await cluster.store.get(PROBLEMS.key(PROBLEMS_SOURCE))
+            assert (problems is not None and b"shop.test is overdue" in problems.value) == is_ahead
             return abs((await cluster.status("shop.test")).attempted_at - clock.now_s()) < 86400
 
         await async_wait_until("the name is checked", is_checked, TIMEOUT_S)

@@ -7,9 +7,10 @@ import asyncio
 from msgspec.structs import replace
 
 from controller.edge.acme import launcher
-from controller.edge.acme.manager import ACME_PROBLEMS_KEY
+from controller.edge.acme.manager import PROBLEMS_SOURCE
 from controller.state.store import ControllerStore
 from controller.types import NewApp
+from hostd.tables import PROBLEMS
 from hostd.types import JobSpec
 from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
 from router.types import AcmeCa, AcmeSettings
@@ -61,7 +62,7 @@ async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_o
             host.end((await next_job()).id, status="crashed", exit_status=1)
 
         async def is_reported() -> bool:
-            problems = await store.raw.get(ACME_PROBLEMS_KEY)
+            problems = await store.raw.get(PROBLEMS.key(PROBLEMS_SOURCE))
             return problems is not None and b"The ACME job keeps failing" in problems.value
 
         await async_wait_until("doctor reports the failures", is_reported, 60)

@@ -10,19 +10,22 @@ import pytest
 from msgspec.structs import replace
 
 from controller.edge.acme.manager import (
-    ACME_PROBLEMS_KEY,
     LOOKUPS_PER_APP_MAX,
     LOOKUPS_PER_ROUND_MAX,
-    manage_certificates,
+    PROBLEMS_SOURCE,
+    AcmeJobRunner,
+    AcmeManager,
 )
 from controller.edge.acme.planning import ORDERS_PER_APP_MAX
 from controller.state.store import ControllerStore, encode
 from discovery.client import Store
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import supervise
 from discovery.types import Delete, Put
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
-from hostd.types import Condition
-from router import client
+from hostd.tables import PROBLEMS
+from router import client, tables
 from router.types import AcmeResult, AcmeSettings, AcmeStatus, AcmeTask, EdgeSettings
 from tests.controller.edge.acme.test_planning import PUBLIC, WITH_DNS, failed, record
 from tests.controller.resources.test_primary import in_background
@@ -44,6 +47,12 @@ class IdleRunner:
         self.is_requested = True
 
 
+async def manage_certificates(store: Store, runner: AcmeJobRunner) -> None:
+    async with supervise() as supervisor:
+        AcmeManager(store, runner).start(supervisor, Informers(store, supervisor))
+        await asyncio.Future()
+
+
 async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewed(
     raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,7 +71,7 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         await raw_store.txn([], [Delete(client.ACME_TASKS_PREFIX + name), put])
 
     async def problems() -> bytes:
-        return b"".join(item.value for item in (await raw_store.range(ACME_PROBLEMS_KEY)).items)
+        return b"".join(item.value for item in (await raw_store.range(PROBLEMS.key(PROBLEMS_SOURCE))).items)
 
     monkeypatch.setattr(client, "lookup_name", lookup_name)
     await client.Routes(raw_store).add(route("web", name, owner="app"))
@@ -73,7 +82,7 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         assert (await client.read_settings(raw_store)).acme_thumbprint == "print"
         assert b"most recently: no host" in await problems()
         await answer(failed("precheck", dns_answers=tuple(answers)))
-        assert (await tasks(15), await problems()) == ([], b"[]")
+        assert (await tasks(15), await problems()) == ([], b"")
         answers.append("192.0.2.2")
         assert await tasks(10) == [AcmeTask(name=name)]
 
@@ -84,7 +93,7 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         assert (await tasks(2), await client.Certificates(raw_store).list()) == ([], {name: issued})
         step_wall_clock(3600)
         renewal = AcmeTask(name=name, certificate="PEM", directory="https://ca", renew_at=renew_at)
-        assert await tasks(31) == [renewal]
+        assert await tasks(61) == [renewal]
         await answer(failed("unavailable"))
         assert await tasks(12) == [replace(renewal, failure_count=1)]
 
@@ -116,7 +125,7 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
         await raw_store.put(client.ACME_SETTINGS_KEY, encode(WITH_DNS))
         await asyncio.sleep(5)
         revision = (await raw_store.range("/")).revision
-        await asyncio.sleep(35)
+        await asyncio.sleep(65)
         assert (await raw_store.range("/")).revision == revision, "an idle manager writes nothing"
     statuses = await client.read_acme_statuses(raw_store)
     assert {name: status.error.partition(",")[0] for name, status in statuses.items()} == {
@@ -127,7 +136,7 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
     assert list(await client.Certificates(raw_store).list()) == ["*.a.org"]
     assert not await raw_store.get(client.ACME_ORDERS_PREFIX + "gone.org")
     assert not runner.is_requested
-    assert await ControllerStore(raw_store).list_of(ACME_PROBLEMS_KEY, list[Condition]) == [[]]
+    assert await PROBLEMS.get(raw_store, PROBLEMS_SOURCE) is None
 
 
 async def test_first_order_names_blocked_cas_and_ignores_the_cluster_cas_certificate(store: ControllerStore) -> None:
@@ -171,3 +180,22 @@ async def test_dns_lookups_are_limited_and_names_take_turns(
         assert len(names) == expected
         await asyncio.sleep(10)
     assert names == {status.name for status in statuses}
+
+
+async def test_unreadable_record_freezes_only_its_own_name(raw_store: Store) -> None:
+    for name in ("certificate.org", "status.org", "result.org", "route.org", "new-route.org", "good.org"):
+        await client.Routes(raw_store).add(route("web", name, owner=name))
+    await client.Certificates(raw_store).put(record("route.org"))
+    keys = [
+        tables.CERTIFICATES.key("certificate.org"),
+        tables.ACME_STATUSES.key("status.org"),
+        tables.ACME_RESULTS.key("result.org"),
+        tables.ROUTES.key("http/route.org/"),
+        tables.ROUTES.key("http/new-route.org/"),
+    ]
+    await raw_store.txn([], [Put(key, b"{") for key in keys])
+    stored = [await raw_store.get(key) for key in keys]
+    await tables.ACME_SETTINGS.put(raw_store, "", PUBLIC)
+    async with running_loop(manage_certificates(raw_store, IdleRunner())):
+        assert list((await tables.ACME_TASKS.list(raw_store)).complete()) == ["good.org", "route.org"]
+    assert [await raw_store.get(key) for key in keys] == stored

@@ -10,9 +10,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.edge.autoscaling import records
-from controller.edge.autoscaling.loop import POLICY_CHECK_INTERVAL_S, Autoscaler, pause_reason
+from controller.edge.autoscaling.loop import Autoscaler, pause_reason
 from controller.edge.autoscaling.records import AutoscaleRules
 from controller.edge.autoscaling.sampling import AutoscaledType
 from controller.edge.load import LoadTracker
@@ -34,13 +35,14 @@ from discovery.client import Store
 from discovery.types import Put
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
+from hostd.tables import SUSPENSIONS
 from hostd.types import VolumeMount
 from router.client import LOAD_PREFIX, POLICIES_PREFIX, Routes, read_policy
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import running_loop, tracking
+from tests.controller.scheduler.test_hosts import leader_term
 from tests.controller.state.test_store import APP, RELEASE
 from tests.support.waiting import async_wait_until
 
@@ -268,10 +270,12 @@ async def test_unusable_records_do_not_stop_autoscaling_and_policies_are_repaire
     for id in ("no-app", "other"):
         await store.raw.put(POLICIES_PREFIX + id, b"malformed")
     await store.raw.put(POLICIES_PREFIX + "unruled", encode(AppPolicy(reports_load=True)))
-    async with tracking(store, host) as state, running_loop(Autoscaler(store, *state, LoadTracker(store.raw)).run()):
+    async with leader_term(store, host) as term:
+        Autoscaler(store, term.desired, term.hosts, LoadTracker(term.informers)).start(term.supervisor, term.informers)
+        await asyncio.sleep(1)
         assert await reporting_ids() == ["working"]
         await store.raw.delete(POLICIES_PREFIX + "working")
-        await asyncio.sleep(POLICY_CHECK_INTERVAL_S + 15)
+        await asyncio.sleep(15)
         assert await reporting_ids() == ["working"]
     assert [(await store.formations(id))[0].processes for id in ids[-2:]] == [
         {"web": 1, "clock": 1},
@@ -348,3 +352,23 @@ async def test_app_that_fails_to_wake_is_not_reported_as_asleep(http: HttpClient
     await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
     await raw_store.put(keyspace.sleep_state(app.id), msgspec.json.encode(SleepState(phase="failing")))
     assert not (await web_status(http)).pause_reason
+
+
+@pytest.mark.parametrize("key", [tables.FORMATIONS.key(f"{APP.id}/other"), SUSPENSIONS.key(APP.id)])
+async def test_frozen_or_suspended_app_is_not_scaled(store: ControllerStore, host: FakeHost, key: str) -> None:
+    async def count_after(delay_s: float) -> int:
+        await asyncio.sleep(delay_s)
+        return term.desired.formations[f"{APP.id}/r1"].processes["web"]
+
+    release = replace(RELEASE, id="r1", app_id=APP.id, processes={"web": ProcessType()})
+    await store.create_app(replace(APP, release_id="r1"))
+    await tables.RELEASES.put(store.raw, f"{APP.id}/r1", release)
+    await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
+    rule = AutoscaleRule(app_id=APP.id, type="web", min_count=2, max_count=3)
+    await tables.AUTOSCALE_RULES.put(store.raw, f"{APP.id}/web", rule)
+    await store.raw.put(key, b"{")
+    async with leader_term(store, host) as term:
+        Autoscaler(store, term.desired, term.hosts, LoadTracker(term.informers)).start(term.supervisor, term.informers)
+        assert await count_after(30) == 1
+        await store.raw.delete(key)
+        assert await count_after(10) == 2
