@@ -319,7 +319,7 @@ class AppRestore:
         return [compare_revision(tables.APPS.key(app.id), revision), *map(compare_missing, locks.values())]
 
     async def _check_routes(self, names: dict[str, str]) -> None:
-        existing_routes = await self._router.list()
+        existing_routes = await self._router.claims()
         own_keys = {router.route_key(route) for route in existing_routes if route.owner == self._app.id}
         other_routes = [route for route in existing_routes if route.owner != self._app.id]
         for route in (route for route in self._routes if router.route_key(route) not in own_keys):

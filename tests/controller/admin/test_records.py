@@ -56,12 +56,13 @@ async def test_commands_of_the_guide_repair_a_record(
     [(KEY, b""), (KEY, VALUE[:-1]), (KEY, b'{"id":"a1","name":7}'), (tables.APPS.key("a2"), VALUE), ("/typo", VALUE)],
 )
 async def test_invalid_value_is_stored_only_by_force(
-    discovery: MemoryDiscovery, raw_store: Store, key: str, value: bytes
+    discovery: MemoryDiscovery, raw_store: Store, undeclared_keys: list[str], key: str, value: bytes
 ) -> None:
     assert await run(discovery, "put", key, value=value) == 64
     assert not await values(raw_store)
     assert await run(discovery, "put", key, "--force", value=value) == 0
     assert await values(raw_store) == {key: value}
+    undeclared_keys.clear()
 
 
 async def test_concurrent_change_is_not_overwritten_and_the_lease_stays(
