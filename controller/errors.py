@@ -202,10 +202,10 @@ class BudgetExceeded(Conflict):
     code = "budget_exceeded"
 
 
-class QuotaExceeded(Conflict):
+class LimitExceeded(Conflict):
     """A change would exceed a team's quota or the maximum per job, which a cluster admin sets."""
 
-    code = "quota_exceeded"
+    code = "limit_exceeded"
 
 
 class RecentSigninRequired(Forbidden):

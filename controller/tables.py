@@ -13,6 +13,7 @@ from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
+from controller.model.quotas import JobMaximum, Quota
 from controller.model.resources import (
     Appliance,
     ApplianceConfig,
@@ -277,3 +278,9 @@ PREVIOUS_SECRETS = CATALOG.add(
     Table("/discoverd/rotation/previous-keys", dict[str, list[str]], owner=Owner.CLUSTER, backup=OMIT)
 )
 """For each `gen-random` step, the replaced keys that some job may still be sending."""
+
+# Quotas. They need cluster version 2, because an older controller would ignore them.
+QUOTAS = CATALOG.add(Table("/controller/quotas/", Quota, owner=Owner.TEAM, backup=INCLUDE))
+QUOTA_LOCKS = CATALOG.add(Table("/controller/quota_locks/", bytes, owner=Owner.TEAM, backup=OMIT, is_json=False))
+"""A record exists, under a lease, while a change of the team's usage is checked and made."""
+JOB_MAXIMUM = CATALOG.add(Table("/controller/job_maximum", JobMaximum, owner=Owner.CLUSTER, backup=INCLUDE))

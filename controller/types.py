@@ -14,7 +14,7 @@ from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, TextStr,
 from hostd.types import (
     JOB_PORTS_MAX,
     LINKS_MAX,
-    Arguments,
+    ArgumentList,
     ImageDefaults,
     LayerRef,
     Port,
@@ -355,7 +355,7 @@ class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
     those nodes, including nodes that join later, and has separate volumes on each.
     """
 
-    args: Arguments = ()
+    args: ArgumentList = ()
     env: Variables = {}
     ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
     volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
@@ -375,9 +375,9 @@ class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
     tags: Metadata = {}
     is_global: bool = False
     is_singleton: bool = False
-    command: Arguments | msgspec.UnsetType = msgspec.UNSET
+    command: ArgumentList | msgspec.UnsetType = msgspec.UNSET
     """The operator's replacement for the Procfile's command or the image's CMD. If it is empty, those apply."""
-    entrypoint: Arguments | msgspec.UnsetType = msgspec.UNSET
+    entrypoint: ArgumentList | msgspec.UnsetType = msgspec.UNSET
     """The operator's replacement for the image's ENTRYPOINT. As in Docker, it also discards the image's CMD."""
     initial_count: int | msgspec.UnsetType = msgspec.UNSET
     """The number of jobs that start when this type is first deployed."""
@@ -545,7 +545,7 @@ class NewJob(msgspec.Struct, frozen=True, kw_only=True):
     attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.JobSpec`.
     """
 
-    args: Arguments
+    args: ArgumentList
     process_type: NameStr | msgspec.UnsetType = msgspec.UNSET
     """Run this process type once instead of `args`, with all its settings except its ports."""
     release_id: NameStr = ""
@@ -575,7 +575,7 @@ class NewSchedule(msgspec.Struct, frozen=True, kw_only=True):
 
     name: NameStr
     cron_expression: LineStr
-    args: Arguments
+    args: ArgumentList
     time_zone: NameStr = "UTC"
     timeout_s: float = SCHEDULE_RUN_TIMEOUT_S
 

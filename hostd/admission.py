@@ -1,5 +1,6 @@
 """Pure functions that validate a `JobSpec` before it is recorded, and parse its fields.
 
+The controller applies `check` too, before it stores a release or reserves anything for a job.
 Problems that depend on the state of the host, such as a port in use or a missing layer, are detected at launch.
 """
 
@@ -14,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import PurePosixPath
 
 from discovery.wire.errors import Invalid
+from discovery.wire.limits import check_maxima
 from hostd.errors import InvalidSpec
 from hostd.types import (
     APP_PORTS,
@@ -28,7 +30,7 @@ from hostd.types import (
     parse_job_id,
     parse_volume_name,
 )
-from netns.syscalls import CAPABILITIES
+from netns.capabilities import CAPABILITIES
 from rootfs.errors import NameInvalid
 from rootfs.mounts import check_target
 from rootfs.types import digest_hex
@@ -64,6 +66,8 @@ def check(spec: JobSpec) -> None:
     """Validate a job spec. Raises `InvalidSpec`, with the name of the field in `detail["field"]`."""
     if spec.id in RESERVED_IDS:
         raise _invalid_field("id", spec.id, "a name that is not reserved for a hostd component")
+    with _as_invalid_spec():
+        check_maxima(spec)
     check_files(spec)
     _check_args(spec.args)
     _check_env(spec.env)
@@ -308,8 +312,6 @@ def _check_ports(ports: tuple[Port, ...], *, has_host_network: bool) -> None:
     fixed_ports = [(port.protocol, port.number) for port in ports if port.number]
     if len(fixed_ports) != len(set(fixed_ports)):
         raise _invalid_field("ports", fixed_ports, "no duplicate port numbers")
-    if len(ports) > 64:
-        raise _invalid_field("ports", len(ports), "at most 64 ports")
 
 
 def _check_port(port: Port, *, has_host_network: bool) -> None:

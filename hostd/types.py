@@ -72,7 +72,7 @@ INTERNAL_ROUTER_PORTS = range(15700, 15956)
 MIB = 1024 * 1024
 VOLUME_MIN_BYTES, VOLUME_MAX_BYTES = 16 * MIB, 2**24 * MIB
 JOB_PORTS_MAX = 64
-Arguments = Annotated[tuple[TextStr, ...], max_items(4096)]
+ArgumentList = Annotated[tuple[TextStr, ...], max_items(4096)]
 Variables = Annotated[dict[str, TextStr], max_entries(4096)]
 _RESOURCE_RANGES = {
     "memory_bytes": (4 * MIB, 2**50, "4 MiB to 1 PiB"),
@@ -127,7 +127,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
     kind: Literal["tcp", "udp", "http", "https", "http-any", "command", "none"] = "tcp"
     path: LineStr = "/"
-    command: Arguments = ()
+    command: ArgumentList = ()
     interval_s: float = 2.0
     timeout_s: float = 2.0
     start_timeout_s: float | msgspec.UnsetType = msgspec.UNSET
@@ -156,7 +156,7 @@ class ExecSpec(msgspec.Struct, frozen=True, kw_only=True):
     terminal of `rows` x `columns`. `has_stdin` keeps stdin open.
     """
 
-    args: Arguments
+    args: ArgumentList
     env: Variables = {}
     working_dir: LineStr = ""
     user: LineStr = ""
@@ -326,8 +326,8 @@ class LayerRef(msgspec.Struct, frozen=True, kw_only=True):
 class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
     """The defaults that an image sets for its jobs, from its OCI configuration."""
 
-    entrypoint: Arguments = ()
-    cmd: Arguments = ()
+    entrypoint: ArgumentList = ()
+    cmd: ArgumentList = ()
     env: Variables = {}
     working_dir: LineStr = "/"
     user: LineStr = ""
@@ -547,7 +547,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     id: NameStr
     layers: Annotated[tuple[LayerRef, ...], max_items(512)]
-    args: Arguments
+    args: ArgumentList
     env: Variables = {}
     working_dir: LineStr = "/"
     user: LineStr = "0"

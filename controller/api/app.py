@@ -39,7 +39,7 @@ from controller.api.endpoints.edge import (
     routes,
     sleep,
 )
-from controller.api.endpoints.operations import alerts, deletion, metrics, nodes
+from controller.api.endpoints.operations import alerts, deletion, metrics, nodes, quotas
 from controller.api.endpoints.operations import audit as audit_log
 from controller.api.fairness import RequestFlow
 from controller.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
@@ -109,6 +109,7 @@ _RESOURCE_ENDPOINTS = (
     *credentials.endpoints,
     *ssh_keys.endpoints,
     *users.endpoints,
+    *quotas.endpoints,
     *tokens.endpoints,
     *events.endpoints,
     *audit_log.endpoints,
@@ -163,6 +164,7 @@ async def _serve_in_flow(
             await _check_target(endpoint, request)
         raw_body = await _read_body(request)
         flow.charge_body(len(raw_body) - prepaid_bytes)
+        flow.charge_structure(raw_body)
     async with flow.seat():
         request = await _authorize(authenticator, endpoint, request, raw_body)
         if endpoint.kind == "json":

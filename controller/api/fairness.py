@@ -33,6 +33,7 @@ LOW_BALANCE_UNITS = BURST_UNITS / 10
 BODY_BYTES_PER_UNIT = 256
 """A body is validated and usually replicated, so it costs more than bytes that are only passed on."""
 TRANSFER_BYTES_PER_UNIT = 8192
+_ELEMENTS_PER_UNIT = 8
 
 
 class RequestFlow:
@@ -56,6 +57,10 @@ class RequestFlow:
     def charge_body(self, size_bytes: int) -> None:
         """Charge for bytes of a request body."""
         self._balance_units = self.balance_units() - size_bytes / BODY_BYTES_PER_UNIT
+
+    def charge_structure(self, body: bytes) -> None:
+        """Charge for an estimate of a body's objects and elements. Even `{}` becomes a struct that is validated."""
+        self._balance_units -= min(BURST_UNITS / 4, body.count(b"{") + body.count(b",") / _ELEMENTS_PER_UNIT)
 
     def charge_message(self, size_bytes: int) -> None:
         """Charge for a response, or for a call to another daemon."""

@@ -20,6 +20,7 @@ from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
 import msgspec
 from starlette.responses import Response
 
+from controller.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
 from controller.alerts.channels import AlertChannels
 from controller.api.changes import ChangeFeed
 from controller.api.fairness import RequestFlows
@@ -39,6 +40,7 @@ from controller.auth.signin.service import SigninService
 from controller.ci.builds import BuildClient
 from controller.ci.webhooks import WebhookService
 from controller.edge.certificates.service import CertificateService
+from controller.errors import BudgetExceeded
 from controller.metrics.service import MetricsService
 from controller.model.auth import Principal, Team
 from controller.resources.service import ResourceService
@@ -53,6 +55,7 @@ from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext
 from hostd.problems import job_task_conditions
+from hostd.types import MIB
 from router.client import Routes
 
 BodyT = TypeVar("BodyT")
@@ -79,6 +82,7 @@ class ApiBackend:
         self.store = store
         self.hosts = hosts
         self.jobs = jobs
+        self.admission = jobs.admission
         self.routes = routes
         self.builds = builds
         self.health = health
@@ -139,6 +143,15 @@ class ApiRequest(Generic[BodyT]):
     def can(self, permission: Permission, target: AccessTarget = None) -> bool:
         """Return whether the caller holds a permission on an app, a team or the whole cluster."""
         return is_allowed(self.principal, permission, target)
+
+    def check_stored_bytes(self, *, is_recovery: bool = False) -> None:
+        """Raise `BudgetExceeded` if the app may add no further records. Rollbacks and renewals have a reserve."""
+        stored_bytes = self.backend.records.stored_bytes(self.app.id)
+        if stored_bytes >= APP_STORE_MAX_BYTES + (APP_STORE_RESERVE_BYTES if is_recovery else 0):
+            raise BudgetExceeded(
+                f"the records of {self.app.name} have reached its budget of {APP_STORE_MAX_BYTES // MIB} MiB",
+                hint="wait 20 minutes for old releases to be removed, or remove routes and certificates",
+            )
 
     def confirm_caller(self, snapshot: DirectorySnapshot) -> None:
         """Raise `Unauthorized` or `Conflict` if the caller's access has changed since the request was authorized.

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from controller import tables
 from controller.api.routing import ApiRequest
 from controller.api.targets import resource_owners
 from controller.auth.permissions import Permission, check_permission
@@ -102,17 +101,26 @@ def _check_can_share(request: ApiRequest[Any], app: App | None) -> None:
 
 async def _check_release(request: ApiRequest[Any], new: NewRelease) -> None:
     store = request.backend.store
-    releases = await store.releases(request.app.id)
+    app = request.app
+    releases = [await store.release(app.id, app.release_id)] if app.release_id else []
+    if _host_ports([new]) or _public_ports([new]) or _new_artifacts(new, releases):
+        releases = await store.releases(app.id)
     if _host_ports([new]) - _host_ports(releases):  # It could take the traffic of another app's TCP route.
         raise _reserved("give a process a fixed port on the nodes")
     if _public_ports([new]) - _public_ports(releases):
         check_permission(request.principal, Permission.ROUTE_WRITE, request.app)  # It bypasses the rules of routes.
     # An artifact has no owner. It is available to the deployers of the apps whose releases contain it.
-    for artifact_id in set(new.artifact_ids).difference(*(release.artifact_ids for release in releases)):
-        app_ids = {app.id for app in await store.apps() if request.can(Permission.RELEASE_CREATE, app)}
-        all_releases = (await tables.RELEASES.list(store.raw)).readable.values()
-        if not any(release.app_id in app_ids and artifact_id in release.artifact_ids for release in all_releases):
-            raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
+    if not _new_artifacts(new, releases):
+        return
+    for other in await store.apps():
+        if other.id != app.id and request.can(Permission.RELEASE_CREATE, other):
+            releases += [item for item in await store.releases(other.id) if {*item.artifact_ids} & {*new.artifact_ids}]
+    if missing_ids := _new_artifacts(new, releases):
+        raise ArtifactNotFound(f"artifact {min(missing_ids)[:64]!r} not found")
+
+
+def _new_artifacts(new: NewRelease, releases: Sequence[NewRelease]) -> set[str]:
+    return set(new.artifact_ids).difference(*(release.artifact_ids for release in releases))
 
 
 def _public_ports(releases: Sequence[NewRelease]) -> set[tuple[str, str, int, int]]:

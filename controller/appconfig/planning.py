@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from controller.admission import specs
 from controller.appconfig.diff import diff, resolve, route_label
 from controller.appconfig.snapshot import AppSnapshot, current_config, route_config, route_request, target_release
 from controller.appconfig.types import PRUNABLE_SECTIONS, AppConfig, ConfigChange, ResourceConfig, ReviewConfig
@@ -186,7 +187,7 @@ def _check_processes(snapshot: AppSnapshot, current: AppConfig, target: AppConfi
 
 def _deployable_release(snapshot: AppSnapshot, target: AppConfig) -> Release:
     """Validate the release of a configuration, and return it as if it already had code."""
-    return validation.validate_release(replace(target_release(snapshot, target), artifact_ids=("",)), snapshot.app, 0)
+    return specs.validate_settings(replace(target_release(snapshot, target), artifact_ids=("",)), snapshot.app, 0)
 
 
 def _check_settings(snapshot: AppSnapshot, target: AppConfig) -> None:

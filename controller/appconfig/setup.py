@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.admission import specs
 from controller.appconfig.types import NO_RELEASE
 from controller.model.resources import NewResource
 from controller.resources import records
@@ -58,7 +59,7 @@ async def set_up_app(store: ControllerStore, service: ResourceService, app: App,
     provided = {*base.env, *resource_env, *new_resources}
     _check_limits(setup, len(await service.list_resources(app)) + len(new_resources) if new_resources else 0)
     _check_required(app, setup, provided)
-    release = validation.validate_release(_release_with_setup(base, current, setup, provided), app, clock.now_s())
+    release = specs.validate_settings(_release_with_setup(base, current, setup, provided), app, clock.now_s())
     validation.check_env_size(release.env, current.env)
     if (release.env, release.processes) != (current.env, current.processes):
         await store.create_release(replace(release, reason=_REASON, meta={_BASE_META_KEY: current.id}))

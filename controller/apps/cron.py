@@ -21,6 +21,7 @@ import msgspec
 from cronsim import CronSim, CronSimError
 from msgspec.structs import replace
 
+from controller.admission import specs
 from controller.apps.jobs import HOSTS_TIMEOUT_S, AppJobs
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.scheduler.desired import DesiredState
@@ -96,7 +97,8 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     """Validate a new schedule and compute its first due time. Raises `Invalid`."""
     if not _SCHEDULE_NAME_PATTERN.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
-    validation.check_job(NewJob(args=new.args))
+    validation.check_job(NewJob(args=new.args), app)
+    specs.check_one_off(app, None, NewJob(args=new.args))
     if len(encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
         raise Invalid(f"the command has more than {COMMAND_MAX_BYTES} bytes", hint="move it into a script in the app")
     if not new.timeout_s >= 1:

@@ -10,11 +10,14 @@ import dataclasses
 import secrets
 import signal
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import msgspec
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
+from controller import tables
+from controller.admission import specs
+from controller.admission.service import AppAdmission
 from controller.apps import builds
 from controller.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
 from controller.scheduler import translate
@@ -47,6 +50,7 @@ class AppJobs:
         self._store = store
         self._hosts = hosts
         self._volumes = AppVolumes(store, hosts)
+        self.admission = AppAdmission(store, hosts)
 
     async def wait_for_hosts(self) -> None:
         """Wait until the hosts have reported their jobs, which takes a moment after the controller starts.
@@ -127,7 +131,7 @@ class AppJobs:
 
     async def place(self, app: App, new: NewJob, *, name: str = "run") -> tuple[str, JobSpec]:
         """Return the host ID and spec for a one-off job whose ID includes `name`. Raises `NoRelease` or `NoHosts`."""
-        validation.check_job(new)
+        validation.check_job(new, app)
         release_id = new.release_id or app.release_id
         release = await self._store.release(app.id, release_id) if release_id else None
         if release and new.inherits_env:
@@ -143,6 +147,9 @@ class AppJobs:
         if not artifact_ids:
             raise NoRelease(f"{app.name} has no release to run", hint="run `git push flynn main` to create one")
         artifacts = await self._store.artifacts(artifact_ids)
+        specs.check_one_off(app, release, new, artifacts)
+        if not new.artifact_ids:  # Only the platform and cluster admins name artifacts.
+            await self.admission.check_limits(app, {"the job": new.resources})
         await self._wait_for_connected_host()
         names = [volume.name for volume in new.volumes if volume.name not in ownership.per_node_volumes(release)]
         records = [record for name, record in (await self._store.volumes(app.id)).items() if name in names]
@@ -166,7 +173,8 @@ class AppJobs:
             host=self._hosts.by_id[host_id].target,
             id=translate.job_id(app.name, name, secrets.token_hex(5)),
         )
-        return host_id, await self._volumes.attach(app, host_id, spec, names)
+        async with self.admission.starting(app, spec):
+            return host_id, await self._volumes.attach(app, host_id, spec, names)
 
     def check_build_memory(self, memory_bytes: int) -> None:
         """Raise `Invalid` if no node has this much memory."""
@@ -191,6 +199,8 @@ class AppJobs:
             ]
             host_id = place(_without_build_cache(constraints), large_hosts) or host_id
         memory_bytes = builds.memory_limit_bytes(configured_bytes, hosts[host_id].info.memory_bytes)
+        if configured_bytes:
+            memory_bytes = min(memory_bytes, (await self.admission.job_maximum()).memory_bytes or memory_bytes)
         return host_id, builds.complete_build_job(new, memory_bytes, resource_env)
 
     def _choose_host(self, constraints: PlacementConstraints) -> str:
@@ -212,6 +222,12 @@ class AppJobs:
         return host_id
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
+        """Start a job that `place` returned. It is admitted again, because others may have started since then."""
+        app = await tables.APPS.get(self._store.raw, spec.labels.get("app", ""))
+        async with self.admission.starting(app, spec) if app else nullcontext():
+            return await self._start(host_id, spec)
+
+    async def _start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job, retrying while the host restarts. The job ID makes the request idempotent."""
         deadline_s = clock.monotonic_s() + HOSTS_TIMEOUT_S
         while True:

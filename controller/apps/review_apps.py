@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.admission import specs
 from controller.errors import AppNotFound
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
@@ -108,12 +109,14 @@ class ReviewApps:
             hint = "list them with `flynn review`, and delete one with `flynn -a NAME delete`"
             raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
         template = await self._template_release(parent)
+        if template:  # A template that an older version stored must not leave an app without settings behind.
+            specs.validate_settings(initial_release(parent, template, copy_env=False), parent, 0)
         app = app or await self._create_review(parent, branch)
         await update_policy(self._store.raw, app.id, _with_default_sleep)
         if template is None:
             return app
         new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
-        release = await self._store.create_release(validation.validate_release(new, app, clock.now_s()))
+        release = await self._store.create_release(specs.validate_settings(new, app, clock.now_s()))
 
         def set_release(app: App) -> App:
             return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)

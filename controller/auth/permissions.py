@@ -61,6 +61,8 @@ class Permission(StrEnum):
     """List, add or remove the drains that receive the logs of all apps."""
     PROVIDER_READ = auto()
     PROVIDER_UPDATE = auto()
+    QUOTA_WRITE = auto()
+    """Set the quota of any team, or the maximum per job."""
     REGISTRY_READ = auto()
     REGISTRY_WRITE = auto()
     RESOURCE_READ_ALL = auto()

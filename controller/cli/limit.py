@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import TypeVar
 
 import click
 import msgspec
@@ -10,8 +11,9 @@ import msgspec
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
-from controller.cli.options import json_option, with_app
+from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import WITHOUT_SECRETS, Session
+from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
 from controller.types import (
     BUILD_MEMORY_META_KEY,
     App,
@@ -24,6 +26,8 @@ from controller.types import (
 )
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
+
+LimitsT = TypeVar("LimitsT", bound=JobMaximum)
 
 _SIZE_PATTERN = re.compile(r"([1-9][0-9]{0,8})([KMGT]?)(?:i?B)?", re.IGNORECASE)
 _SIZE_FIELDS = {"memory": "memory_bytes", "disk": "temp_disk_bytes", "shm": "shm_bytes"}
@@ -118,6 +122,50 @@ def set_limits(session: Session, process_type: str, limits: tuple[str, ...]) -> 
         name, _, value = limit.partition("=")
         process = with_limit(process, name, value)
     update_process_type(session, current, process_type, process)
+
+
+@group.command("max", example="flynn limit max memory=8G processes=4096")
+@click.argument("limits", metavar="NAME=VALUE", nargs=-1, help="memory, cpu, disk or processes. `none` removes one.")
+@json_option
+@with_cluster
+def job_maximum(session: Session, limits: tuple[str, ...], is_json: bool) -> None:
+    """Show or set the highest limits that any job can be given.
+
+    Only a cluster admin can set them. Apps keep the limits that they already have.
+    """
+    maximum = with_amounts(session.request("GET", "/cluster/job-maximum", JobMaximum), limits)
+    if limits:
+        session.request("PUT", "/cluster/job-maximum", None, maximum)
+    if is_json:
+        output.print_json(maximum)
+        return
+    output.print_table(("LIMIT", "MAXIMUM"), [(AMOUNT_LABELS[name], text) for name, text in amount_texts(maximum)])
+
+
+def amount_texts(limits: JobMaximum) -> list[tuple[str, str]]:
+    """Return each field's name and formatted value."""
+    amounts = msgspec.structs.asdict(limits)
+    return [(name, "none" if amount is None else format_amount(name, amount)) for name, amount in amounts.items()]
+
+
+def with_amounts(limits: LimitsT, assignments: tuple[str, ...]) -> LimitsT:
+    """Apply assignments such as `memory=8G` or `cpu=none`. Raises `Invalid`."""
+    fields = {AMOUNT_LABELS[name]: name for name in limits.__struct_fields__}
+    changes: dict[str, int | None] = {}
+    for label, _, value in (assignment.partition("=") for assignment in assignments):
+        if label not in fields:
+            raise Invalid(f"unknown limit {label!r}", hint=f"available limits: {', '.join(fields)}")
+        if value == "none":
+            changes[fields[label]] = None
+        elif label in _SIZE_FIELDS and not value.isdecimal():
+            changes[fields[label]] = parse_size_bytes(value)
+        elif label == "cpu" and re.fullmatch(r"[0-9]{1,6}(\.[0-9]{1,3})?", value):
+            changes[fields[label]] = round(float(value) * 1000)
+        elif re.fullmatch("0" if label in _SIZE_FIELDS else r"[0-9]{1,12}", value):
+            changes[fields[label]] = int(value)
+        else:
+            raise Invalid(f"invalid value {value!r} for {label}", hint="use, for example, memory=8G, cpu=1.5 or none")
+    return msgspec.structs.replace(limits, **changes)
 
 
 def _set_build_memory(session: Session, limits: tuple[str, ...]) -> None:

@@ -41,14 +41,16 @@ def _row(deleted: DeletedApp) -> tuple[str, ...]:
 @_app_argument
 @click.option("--name", default="", metavar="NAME", help="Restore it under another name.")
 @click.option("--skip-conflicts", is_flag=True, help="Omit the routes that other apps now use.")
+@click.option("--stopped", "is_stopped", is_flag=True, help="Scale all its process types to 0.")
 @with_cluster
-def restore(session: Session, reference: str, name: str, skip_conflicts: bool) -> None:
+def restore(session: Session, reference: str, name: str, skip_conflicts: bool, is_stopped: bool) -> None:
     """Restore a deleted app and start it.
 
     It gets back its releases, repository, volumes, resources, routes, certificates, schedules and members.
     """
     new = NewAppRestore(name=name, skips_conflicts=skip_conflicts)
-    restored = session.request("POST", f"/deleted-apps/{_find(session, reference).id}/restore", AppRestored, new)
+    query = {"stopped": "true"} if is_stopped else {}
+    restored = session.request("POST", f"/deleted-apps/{_find(session, reference).id}/restore", AppRestored, new, query)
     print(f"Restored {restored.app.name}. To see whether it has started: flynn -a {restored.app.name} ps")
     for route in restored.skipped_routes:
         output.print_notice(f"The route {route} was not restored, because another app uses it.")

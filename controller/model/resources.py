@@ -16,7 +16,7 @@ import msgspec
 from controller.types import BucketAccess
 from discovery.errors import RecordUnreadable
 from discovery.wire.limits import LineStr, NameStr
-from hostd.types import Arguments
+from hostd.types import ArgumentList
 
 BACKUP_PROVIDER = "backups"
 RETENTION_S = 7 * 86400.0
@@ -402,7 +402,7 @@ class NewResourceJob(msgspec.Struct, frozen=True, kw_only=True):
     """A request for a client job. `dump` writes to standard output. `load` reads standard input or `source_url`."""
 
     operation: Literal["console", "diagnose", "dump", "load"]
-    args: Arguments = ()
+    args: ArgumentList = ()
     source_url: LineStr = ""
     replaces_data: bool = False
     has_tty: bool = False

@@ -7,12 +7,14 @@ import contextlib
 import math
 import secrets
 from collections.abc import Callable, Collection
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from controller import tables
+from controller.admission.usage import APP_DATABASES_MAX, check_job_maximum
 from controller.apps.jobs import AppJobs
-from controller.errors import ResourceNotFound, ResourceNotReady
+from controller.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
 from controller.model.resources import (
     Appliance,
     ApplianceResize,
@@ -47,7 +49,9 @@ from discovery.errors import RecordUnreadable
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import VOLUMES
+from hostd.types import Resources
 
+T = TypeVar("T")
 ADD_TIMEOUT_S = 2.0
 LOGIN_CHANGE_TIMEOUT_S = 20.0
 _PENDING_STATES = ("provisioning", "unavailable")
@@ -150,11 +154,27 @@ class ResourceService:
         lost_names = [
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
-        name = await self.inventory.update(
-            lambda current: _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
+        await self._check_memory(new.memory_bytes)
+        name = await self._update_within_quota(
+            [app.id], lambda current: _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
         )
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+
+    async def _check_memory(self, memory_bytes: int) -> None:
+        if memory_bytes:
+            maximum = await self._jobs.admission.job_maximum()
+            check_job_maximum("the server", maximum, Resources(memory_bytes=memory_bytes))
+
+    async def _update_within_quota(self, app_ids: Collection[str], change: Callable[[Inventory], T]) -> T:
+        async with self._jobs.admission.changing_databases(app_ids) as check:
+
+            def checked_change(inventory: Inventory) -> T:
+                result = change(inventory)
+                check(inventory)
+                return result
+
+            return await self.inventory.update(checked_change)
 
     async def _is_lost(self, appliance: Appliance) -> bool:
         try:
@@ -224,7 +244,7 @@ class ResourceService:
             attachments = resource.attachments | {app.id: variable}
             inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
 
-        await self.inventory.update(attach)
+        await self._update_within_quota([app.id], attach)
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
 
@@ -289,7 +309,16 @@ class ResourceService:
                 appliance, memory_bytes=memory_bytes, volume_bytes=limits.volume_bytes or appliance.volume_bytes
             )
 
-        await self._change_appliance(name, resize)
+        def apply(current: Inventory) -> None:
+            appliance = current.appliances[find_resource(current, name).appliance]
+            current.appliances[appliance.name] = resize(appliance)
+
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        server = inventory.appliances[resource.appliance]
+        if limits.memory_bytes > server.memory_bytes and not server.is_shared:
+            await self._check_memory(limits.memory_bytes)
+        await self._update_within_quota(resource.attachments or [resource.last_app_id], apply)
         return await self.get(name)
 
     async def promote(self, name: str) -> ResourceInfo:
@@ -433,6 +462,7 @@ def _add(
         raise Conflict(f"resource {new.name} exists or is being deleted", hint="attach it, or choose another name")
     if sum(app.id in item.attachments for item in inventory.resources.values()) >= attachments_max:
         raise Conflict(f"{app.name} already has {attachments_max} resources", hint="use `flynn resource add`")
+    _check_database_budget(inventory, app)
     shared_appliances = (
         item
         for item in inventory.appliances.values()
@@ -454,6 +484,13 @@ def _add(
         created_at=clock.now_s(),
     )
     return name
+
+
+def _check_database_budget(inventory: Inventory, app: App) -> None:
+    resources = filter(records.is_visible, inventory.resources.values())
+    if sum(app.id in (item.attachments or [item.last_app_id]) for item in resources) >= APP_DATABASES_MAX:
+        message = f"{app.name} already has {APP_DATABASES_MAX} resources, including removed ones"
+        raise BudgetExceeded(message, hint="delete one with `flynn resource remove NAME --purge`")
 
 
 def _not_attached(app: App, name: str) -> ResourceNotFound:

@@ -14,6 +14,9 @@ import logging
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import accumulate
+
+import msgspec
 
 from controller import tables
 from controller.scheduler.desired import DesiredState
@@ -29,7 +32,7 @@ from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.tables import NODES
-from hostd.types import TERMINAL_JOB_STATUSES, parse_volume_name
+from hostd.types import MIB, TERMINAL_JOB_STATUSES, parse_volume_name
 from router.tables import ROUTES
 
 log = logging.getLogger(__name__)
@@ -40,6 +43,8 @@ SWEEP_INTERVAL_S = 60.0
 RELEASE_SWEEP_INTERVAL_S = 300.0
 RELEASES_KEPT = 100
 """The number of an app's newest releases that are kept even if they only changed its configuration."""
+RELEASES_KEPT_BYTES = 8 * MIB
+"""Half of an app's budget in the store, so that its history cannot keep it at that budget."""
 SLUG_MIN_AGE_S = 600.0
 """The minimum age of a slug or release before it is collected. During a push, both are briefly unused."""
 INACTIVE_SLUGS_MAX = 10
@@ -67,6 +72,16 @@ def surplus_releases(releases: Sequence[Release], slugs: Collection[str], active
     newest_by_slug = {id: release.id for release in reversed(releases) for id in release.artifact_ids if id in slugs}
     kept_ids = {*active_ids, *newest_by_slug.values()}
     return [release for release in releases[RELEASES_KEPT:] if release.id not in kept_ids]
+
+
+def overflowing_releases(releases: Sequence[Release], active_ids: Collection[str]) -> list[Release]:
+    """Return the inactive releases beyond `RELEASES_KEPT_BYTES`. See `stale_releases`."""
+    totals_bytes = accumulate(len(msgspec.json.encode(release)) for release in releases)
+    return [
+        release
+        for release, total_bytes in zip(releases, totals_bytes, strict=True)
+        if total_bytes > RELEASES_KEPT_BYTES and release.id not in active_ids
+    ]
 
 
 class AgeTracker:
@@ -124,7 +139,11 @@ class ReleaseCollector:
         """Remove the releases that have been stale for long enough. Return whether no stale release remains."""
         releases = (await tables.RELEASES.list(self._store.raw, f"{app_id}/")).complete()
         app, stale_ids = self._desired.apps.get(app_id), set()
-        if app and not self._desired.is_held(app_id) and len(releases) > min(_max_inactive_slugs(app), RELEASES_KEPT):
+        if (
+            app
+            and not self._desired.is_held(app_id)
+            and len(releases) > min(_max_inactive_slugs(app), INACTIVE_SLUGS_MAX)
+        ):
             stale_ids = await self._stale_release_ids(app, slugs)
             for release_id in sorted(ages.older_than(SLUG_MIN_AGE_S, stale_ids)):
                 if await self._store.remove_release(app, release_id):
@@ -147,6 +166,7 @@ class ReleaseCollector:
         if current and (rollback_target := release_history.rollback_target(releases, current)):
             active_ids.add(rollback_target.id)
         stale = stale_releases(releases, slugs, active_ids, _max_inactive_slugs(app))
+        stale += overflowing_releases(releases, active_ids)
         return {release.id for release in stale + surplus_releases(releases, slugs, active_ids)}
 
 
@@ -212,7 +232,19 @@ class GarbageCollector:
     async def _collect_ports(self) -> None:
         await self._desired.wait_synced()
         addresses = [node.address for node in (await NODES.list(self._store.raw)).complete().values()]
-        await self._ports.release_unused(self._desired.app_ids(), addresses)
+        await self._ports.release_unused(self._desired.app_ids(), addresses, self._is_idle)
+
+    def _is_idle(self, app_id: str, type: str) -> bool:
+        """Return whether a process type has no job on any node, and is not about to get one."""
+        desired, hosts = self._desired, self._hosts
+        if not desired.is_current or desired.is_frozen(app_id) or desired.active_deployment(app_id):
+            return False
+        may_run = app_id in desired.apps and not desired.is_suspended(app_id)
+        if may_run and any(formation.processes.get(type) for formation in desired.formations_of(app_id)):
+            return False
+        if not hosts.by_id or hosts.down_nodes() or not all(host.is_current for host in hosts.by_id.values()):
+            return False
+        return all(job.group.type != type for job in hosts.fleet.jobs_of(app_id))
 
     # Purged apps
 

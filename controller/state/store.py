@@ -51,6 +51,7 @@ from router.tables import SLEEP_STATES
 
 T = TypeVar("T")
 EVENTS_MAX = 1000
+EVENT_FIELD_MAX_BYTES = 2048
 CACHE_ENTRIES_MAX = 512
 DEFAULT_VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
@@ -86,9 +87,15 @@ def event_put(kind: str, app_id: str = "", object_id: str = "", data: Any = None
         kind=kind,
         app_id=app_id,
         object_id=object_id,
-        data=msgspec.to_builtins(data) if data else {},
+        data=_event_data(data) if data else {},
     )
     return Put(tables.EVENTS.key(f"{int(now_s * 1e6):017d}-{secrets.token_hex(4)}"), tables.EVENTS.encode(event))
+
+
+def _event_data(data: Any) -> dict[str, Any]:
+    """Omit the large fields of an event's data, because all apps share the retained events."""
+    fields = msgspec.to_builtins(data)
+    return {name: value for name, value in fields.items() if len(msgspec.json.encode(value)) <= EVENT_FIELD_MAX_BYTES}
 
 
 def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
@@ -166,7 +173,7 @@ class ControllerStore:
 
     def __init__(self, store: Store, *, volume_bytes: int = DEFAULT_VOLUME_BYTES) -> None:
         self.raw = store
-        self._volume_bytes = volume_bytes
+        self.volume_bytes = volume_bytes
         self._cache: dict[str, Any] = {}
 
     # Generic access
@@ -392,7 +399,7 @@ class ControllerStore:
 
     def qualify_volumes(self, app_id: str, mounts: Sequence[VolumeMount]) -> tuple[VolumeMount, ...]:
         """Return the mounts with app-qualified volume names and default sizes. Raises `Invalid`."""
-        return ownership.qualify_volumes(app_id, mounts, size_bytes=self._volume_bytes)
+        return ownership.qualify_volumes(app_id, mounts, size_bytes=self.volume_bytes)
 
     async def check_services(self, app: App, names: Collection[str]) -> None:
         """Raise `Invalid` for another app's service name, because registering a service diverts its traffic."""

@@ -1,7 +1,8 @@
 """Validate requests to the controller and build the records to store. Performs no I/O.
 
 Types are checked when a request is decoded. This module checks names, counts, environment variables, SSH keys, and
-fields that are reserved for system apps. Failures raise `Invalid` or a subclass unless stated otherwise.
+fields that are reserved for system apps. What a node requires of a job is checked by `hostd.admission`.
+Failures raise `Invalid` or a subclass unless stated otherwise.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
-from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS
+from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
 from controller.types import (
     APP_ENV_MAX_BYTES,
     BASIC_AUTH_PASSWORD_LENGTH_MIN,
+    BUILD_COMMAND,
     BUILD_MEMORY_META_KEY,
     DEPLOY_TIMEOUT_MAX_S,
     PROCESS_COUNT_MAX,
-    PROCESS_FILES_MAX,
     RELEASE_FILES_MAX_BYTES,
     RELEASE_PROCESS,
     App,
@@ -45,14 +46,14 @@ from controller.types import (
     service_name,
 )
 from discovery.wire.errors import Invalid
+from discovery.wire.limits import check_maxima
 from hostd.types import (
     BUILD_CACHE_VOLUME,
-    INTERNAL_ROUTER_PORTS,
     MIB,
     BindMount,
+    VolumeMount,
     check_link_names,
     check_mounts,
-    check_resources,
 )
 from router.client import basic_auth_digest
 from router.errors import InvalidRoute
@@ -62,8 +63,10 @@ _APP_SERVICE_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9-]*(-web|--[a-z0-9-]
 ENV_MAX_BYTES = 128 * 1024  # the kernel's limit for one argument or variable is 128 KiB
 BUILD_MEMORY_MIN_BYTES = 128 * MIB
 IMAGE_VOLUME_CHARS_MAX = 4096  # for all paths; a node starts no other job while its spawner plans their directories
-PROCESS_TYPES_MAX = 64
-META_ENTRIES_MAX = 64
+RELEASE_MAX_BYTES = 768 * 1024
+RELEASE_PORTS_MAX = 256
+APP_RECORD_MAX_BYTES = 32 * 1024
+"""Every list of apps reads all of their records."""
 SSH_KEY_CHARS_MAX = 4096  # enough for RSA with 16384 bits, the most that OpenSSH accepts
 SYSTEM_META_KEY = "system"
 _ID_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
@@ -124,12 +127,11 @@ def random_app_name() -> str:
     return f"{secrets.choice(_ADJECTIVES)}-{secrets.choice(_NOUNS)}-{secrets.randbelow(9000) + 1000}"
 
 
-def _check_meta(meta: Mapping[str, str]) -> None:
-    if len(meta) > META_ENTRIES_MAX or any(len(key) > 256 or len(value) > 4096 for key, value in meta.items()):
-        raise Invalid(
-            "meta is too large",
-            hint=f"use at most {META_ENTRIES_MAX} entries, with keys up to 256 and values up to 4096 characters",
-        )
+def check_app_size(app: App, previous: App | None = None) -> None:
+    """Reject an oversized record. An app that already exceeds the limit may keep or reduce its size."""
+    if len(msgspec.json.encode(app)) > max(APP_RECORD_MAX_BYTES, len(msgspec.json.encode(previous))):
+        message = f"the metadata and links of {app.name} exceed {APP_RECORD_MAX_BYTES // 1024} KiB"
+        raise Invalid(message, hint="remove some")
 
 
 def check_links(links: Sequence[Link]) -> None:
@@ -157,8 +159,7 @@ def build_memory_bytes(meta: Mapping[str, str]) -> int:
 
 
 def check_app_meta(meta: Mapping[str, str]) -> None:
-    """Reject oversized metadata and the `system` key, which would allow the app to access the host."""
-    _check_meta(meta)
+    """Reject an invalid build memory limit, and the `system` key, which would allow the app to access the host."""
     build_memory_bytes(meta)
     if SYSTEM_META_KEY in meta:
         raise Invalid(
@@ -169,10 +170,13 @@ def check_app_meta(meta: Mapping[str, str]) -> None:
 
 def validate_app(new: NewApp, now_s: float, *, is_system: bool = False) -> App:
     """Validate a new app and return its record. `is_system` marks it as a system app. Raises `InvalidName`."""
+    check_maxima(new)
     check_app_meta(new.meta)
     name = parse_app_name(new.name) if new.name else random_app_name()
     meta = {**new.meta, SYSTEM_META_KEY: "true"} if is_system else new.meta
-    return App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
+    app = App(id=checked_id(new.id), name=name, meta=meta, created_at=now_s, updated_at=now_s)
+    check_app_size(app)
+    return app
 
 
 def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
@@ -180,7 +184,7 @@ def validate_artifact(new: NewArtifact, now_s: float) -> Artifact:
 
     Layer URLs must point to cluster services, because hosts fetch them and have wider network access than jobs.
     """
-    _check_meta(new.meta)
+    check_maxima(new)
     new.config.stop_signal_number()
     if (check := new.config.health_check) and check.effective_start_timeout_s > DEPLOY_TIMEOUT_MAX_S:
         raise Invalid(f"the start period of the image's health check exceeds {DEPLOY_TIMEOUT_MAX_S:g} s")
@@ -234,28 +238,26 @@ def _check_overrides(name: str, process: ProcessType) -> None:
         raise Invalid("the release process cannot have a command or a count", hint="define it in the Procfile")
     if process.entrypoint == () and not process.command:
         raise Invalid(f"process type {name}: an empty entrypoint needs a command")
-    if any("\0" in arg for arg in (*(process.entrypoint or ()), *(process.command or ()))):
-        raise Invalid(f"process type {name}: an argument contains a NUL byte")
     if not 0 <= (process.initial_count or 0) <= PROCESS_COUNT_MAX:
         raise Invalid(f"invalid count {name}={process.initial_count}", hint=f"use 0 to {PROCESS_COUNT_MAX}")
+
+
+def _check_volume_names(owner: App, mounts: Sequence[VolumeMount]) -> None:
+    # The build cache is not backed up, may be discarded, and counts against no quota.
+    if any(mount.name == f"{owner.id}.{BUILD_CACHE_VOLUME}" for mount in qualify_volumes(owner.id, mounts)):
+        raise Invalid(
+            f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds",
+            hint="choose another name. If the app already mounts it, copy its files first: they are in no backup",
+        )
 
 
 def _check_process(owner: App, name: str, process: ProcessType) -> None:
     parse_process_type(name)
     _check_overrides(name, process)
     check_env(process.env)
-    check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files or ()])
-    if process.hostname and not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", process.hostname):
-        raise Invalid(f"process type {name}: invalid hostname", hint="use 1 to 63 letters, digits, dots and dashes")
-    if len(process.files or ()) > PROCESS_FILES_MAX:
-        raise Invalid(f"process type {name} has more than {PROCESS_FILES_MAX} files", hint="put them into the image")
-    check_resources(process.resources)
-    # The build cache is not backed up, and may be discarded.
-    if any(volume.name.removeprefix(f"{owner.id}.") == BUILD_CACHE_VOLUME for volume in process.volumes):
-        raise Invalid(
-            f"the volume name {BUILD_CACHE_VOLUME} is reserved for builds",
-            hint="choose another name. If the app already mounts it, copy its files first: they are in no backup",
-        )
+    if process.files:  # Unlike the secrets of other jobs, they need absolute paths that no volume uses.
+        check_mounts(process.volumes, [BindMount(source="", path=file.path) for file in process.files])
+    _check_volume_names(owner, process.volumes)
     uses_host_namespace = process.has_host_network or process.user_namespace == "host"
     is_privileged = process.grants or process.store_prefixes or process.capabilities_add or uses_host_namespace
     if is_privileged and not is_system(owner):
@@ -265,36 +267,41 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
         )
     if unknown := sorted(set(process.grants) - {"discovery", "hostd", "tls"}):
         raise Invalid(f"process type {name}: unknown grant {unknown[0]!r}", hint="use discovery, hostd or tls")
-    if process.is_singleton and (process.is_global or process.restart != "never"):
-        raise Invalid(f"process type {name}: a singleton cannot be global or have a restart policy")
+    if process.is_singleton and process.is_global:
+        raise Invalid(f"process type {name}: a singleton cannot be global")
     for port in process.ports:
-        if not 0 <= port.number < JOB_PORT_MIN or (port.number in SYSTEM_PORTS and not is_system(owner)):
+        if port.number >= JOB_PORT_MIN or (port.number in SYSTEM_PORTS and not is_system(owner)):
             hint = f"use 0 (automatic) or a port below {JOB_PORT_MIN} that the host does not use"
             raise Invalid(f"process type {name}: port {port.number} is not allowed", hint=hint)
-        if port.number in INTERNAL_ROUTER_PORTS:
-            hint = f"use 0 (automatic) or a port outside {INTERNAL_ROUTER_PORTS[0]} to {INTERNAL_ROUTER_PORTS[-1]}"
-            raise Invalid(f"process type {name}: port {port.number} is reserved for databases", hint=hint)
-        if not 0 <= port.target <= 65535:
-            raise Invalid(f"process type {name}: invalid target port {port.target}", hint="use 1 to 65535")
         if port.ranges:
             raise Invalid(f"process type {name}: the scheduler assigns port ranges", hint="omit `ranges`")
 
 
 def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
-    """Validate a new release and return its record. The caller must check that its artifacts exist."""
-    _check_meta(new.meta)
-    check_env(new.env)
+    """Validate a new release and return its record. The caller must also apply `controller.admission`."""
     if re.fullmatch(r"v[0-9]+", new.id):  # A lookup of this ID would find the release with that number.
         raise Invalid(f"release ID {new.id[:80]!r} looks like a release number", hint="choose another ID, or omit it")
-    if len(new.processes) > PROCESS_TYPES_MAX:
-        raise Invalid(f"too many process types ({len(new.processes)})", hint=f"use at most {PROCESS_TYPES_MAX}")
+    check_release(new, owner)
+    fields = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
+    return Release(**fields, app_id=owner.id, number=0, created_at=now_s)
+
+
+def check_release(new: NewRelease, owner: App) -> None:
+    """Validate the content of a new or stored release."""
+    if sum(len(process.ports) for process in new.processes.values()) > RELEASE_PORTS_MAX:
+        raise Invalid(f"the process types have more than {RELEASE_PORTS_MAX} ports", hint="remove some")
+    check_maxima(new)
+    check_env(new.env)
+    if len(set(new.artifact_ids)) < len(new.artifact_ids):
+        raise Invalid("the release lists an artifact more than once", hint="remove the duplicates")
     for name, process in new.processes.items():
         _check_process(owner, name, process)
     if len(msgspec.json.encode([process.files or () for process in new.processes.values()])) > RELEASE_FILES_MAX_BYTES:
         message = f"the files of the process types exceed {RELEASE_FILES_MAX_BYTES // 1024} KiB"
         raise Invalid(message, hint="put them into the image")
-    fields = msgspec.structs.asdict(new) | {"id": checked_id(new.id)}
-    return Release(**fields, app_id=owner.id, number=0, created_at=now_s)
+    if len(msgspec.json.encode([new.env, new.processes, new.meta])) > RELEASE_MAX_BYTES:
+        message = f"the release exceeds {RELEASE_MAX_BYTES // 1024} KiB"
+        raise Invalid(message, hint="use fewer or smaller variables, commands and files")
 
 
 def check_base_release(ref: ReleaseRef, app: App) -> None:
@@ -376,19 +383,15 @@ def validate_scale(scale: Scale, release: Release, owner: App, before: Mapping[s
     return {**before, **scale.processes}
 
 
-def check_job(new: NewJob) -> None:
+def check_job(new: NewJob, owner: App) -> None:
     """Validate a one-off job."""
     check_env(new.env)
-    check_mounts(new.volumes)
-    check_resources(new.resources)
+    if new.args != BUILD_COMMAND:
+        _check_volume_names(owner, new.volumes)
     if new.process_type and (new.args or new.artifact_ids or not new.inherits_env):
         raise Invalid("a job that runs a process type has that type's command, artifacts and variables")
     if not new.args and not new.artifact_ids and not new.process_type:
         raise Invalid("a one-off job needs a command")
-    if any("\0" in arg for arg in new.args):
-        raise Invalid("an argument contains a NUL byte")
-    if not (1 <= new.rows <= 65535 and 1 <= new.columns <= 65535):
-        raise Invalid(f"invalid terminal size {new.rows} x {new.columns}")
 
 
 def parse_ssh_key(text: str, now_s: float) -> SshKey:

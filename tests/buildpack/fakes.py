@@ -14,8 +14,8 @@ from typing import Any
 
 from starlette.responses import Response
 
+from controller.admission import specs
 from controller.errors import AppNotFound, NoRelease, SshKeyNotFound
-from controller.state import validation
 from controller.types import (
     REVIEW_BRANCH_META_KEY,
     REVIEW_PARENT_META_KEY,
@@ -176,7 +176,7 @@ class FakeController:
 
     async def _new_release(self, call: RequestContext) -> Release:
         new: NewRelease = call.body
-        validation.validate_release(new, self.apps[call.path["app"]], 0.0)
+        specs.validate_settings(new, self.apps[call.path["app"]], 0.0)
         number = len(self.releases) + 1
         release = Release(
             id=f"release-{number}",

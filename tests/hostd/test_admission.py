@@ -184,7 +184,7 @@ LIMITS: list[tuple[Any, str, list[Any], list[Any]]] = [
     (dict, "columns", [1, 65535], [0, 65536]),
     (dict, "attach_timeout_s", [0, 86400], [-1, 86401]),
     (dict, "labels", [{"k": "v" * 4095}], [{"k": "v" * 4096}]),
-    (dict, "args", [["x" * (MIB - 1)]], [["x" * (MIB - 1), ""]]),
+    (dict, "args", [["x" * (MIB // 8 - 1)] * 8], [["x" * (MIB // 8 - 1)] * 8 + [""], ["x" * (MIB // 8 + 1)]]),
     (dict, "working_dir", ["/" + "x" * 1023, "/a..b"], ["/" + "x" * 1024, "/\0"]),
     (dict, "directories", [["/a"]], [["/a/../b"]]),
     (dict, "read_only_paths", [["/", "/a"]], [["a"]]),

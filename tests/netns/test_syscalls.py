@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from netns import syscalls
+from netns.capabilities import CAPABILITIES
 from netns.errors import KernelError
 from tests.support.waiting import TIMEOUT_MULTIPLIER
 
@@ -146,7 +147,7 @@ def test_capability_names_match_kernel_numbers() -> None:
     assert syscalls.capability_mask(["SYS_ADMIN"]) == 1 << 21
     assert syscalls.capability_mask(["CHECKPOINT_RESTORE"]) == 1 << 40
     last_capability = int(Path("/proc/sys/kernel/cap_last_cap").read_text())
-    assert len(syscalls.CAPABILITIES) == last_capability + 1
+    assert len(CAPABILITIES) == last_capability + 1
     with pytest.raises(KernelError):
         syscalls.capability_mask(["CAP_CHOWN"])
 

@@ -123,7 +123,9 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
         meta = app.meta if change.meta is None else change.meta
         timeout_s = app.deploy_timeout_s if change.deploy_timeout_s is None else change.deploy_timeout_s
         links = app.links if change.links is None else change.links or UNSET
-        return replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
+        changed = replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
+        validation.check_app_size(changed, app)
+        return changed
 
     return await request.backend.store.change_app(request.app.id, apply_change)
 
@@ -131,12 +133,14 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
 @endpoints.add("PUT", "/apps/{app}/setup", Permission.APP_SET_UP)
 async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
     """Add the variables, resources and counts of an app.json to an app that has not been deployed."""
+    request.check_stored_bytes()
     return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
 
 
 @endpoints.add("POST", "/apps/{app}/rename", Permission.APP_RENAME)
 async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
     """Start the deployment that renames an app."""
+    request.check_stored_bytes()
     return await begin_rename(request.backend.store, request.app, request.body.name)
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from controller.admission.usage import AppFootprint
 from controller.api.endpoints.releases import prepare_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps import rollout
@@ -15,6 +18,7 @@ from controller.types import (
     DEPLOY_TIMEOUT_MAX_S,
     Deployment,
     DeploymentEvent,
+    Formation,
     NewDeployment,
     NewRestart,
     Scale,
@@ -40,7 +44,7 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
             f"timeout_s={new.timeout_s:g} is out of range",
             hint=f"use up to {DEPLOY_TIMEOUT_MAX_S:g} seconds, or 0 for the app's deploy timeout",
         )
-    release = await prepare_release(backend, app, new)
+    release = await prepare_release(request)
     request.audit.details |= {"release": f"v{release.number}", "reason": release.reason}
     if release.id != new.release_id:
         # A rollback copies settings from the current release, so it is valid only while that release is current.
@@ -49,7 +53,16 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
         raise Invalid(f"release v{release.number} has nothing to run", hint="run `git push flynn main` to deploy code")
     validation.validate_scale(Scale(processes=new.processes), release, app, {})
     await backend.volumes.check_deployable(app, release, new.processes)
-    return await rollout.begin(backend.store, app, release, new)
+
+    def deploy(footprint: AppFootprint) -> AppFootprint:
+        formations = [
+            Formation(app_id=app.id, release_id=id, processes=dict(counts)) for id, counts in footprint.counts.items()
+        ]
+        deployment = rollout.plan(footprint.app, release, formations, new, id="", now_s=0)
+        return dataclasses.replace(footprint.settled(), deployment=deployment)
+
+    async with backend.admission.changing(app, deploy, release):
+        return await rollout.begin(backend.store, app, release, new)
 
 
 @endpoints.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)

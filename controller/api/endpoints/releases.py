@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any
 
 from msgspec.structs import replace
 
+from controller.admission.usage import AppFootprint
 from controller.api.routing import REDACT_QUERY, ApiBackend, ApiRequest, EndpointGroup
 from controller.auth import redaction
 from controller.auth.permissions import Permission
@@ -15,6 +17,7 @@ from controller.state.store import ControllerStore, new_id
 from controller.types import (
     STAGED_ON_META_KEY,
     App,
+    NewDeployment,
     NewRelease,
     Release,
     ReleaseRef,
@@ -38,6 +41,7 @@ async def list_releases(request: ApiRequest[None]) -> list[Release]:
 async def create_release(request: ApiRequest[NewRelease]) -> Release:
     """Create a release without deploying it."""
     store, app = request.backend.store, request.app
+    request.check_stored_bytes()
     current = await current_release(store, app) if app.release_id else None
     release = validation.validate_release(redaction.with_hidden_values(request.body, current), app, clock.now_s())
     await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
@@ -49,6 +53,7 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     release = replace(release, processes=processes)
     await request.backend.volumes.check_release(app, release)
     validation.check_env_size(release.env, current.env if current else {})
+    await request.backend.admission.check_processes(app, release, list(release.processes))
     reason = release_history.creation_reason(release, current)
     variables = release_history.changed_variables(current or replace(release, env={}), release)
     request.audit.details["changes"] = ", ".join(variables) or reason
@@ -76,13 +81,17 @@ async def get_current_release(request: ApiRequest[None]) -> Release:
 @endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT, query=REDACT_QUERY)
 async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
     """Set an app's current release without deploying it."""
-    release = await prepare_release(request.backend, request.app, request.body)
+    release = await prepare_release(request)
 
     def set_release_id(app: App) -> App:
         validation.check_base_release(request.body, app)
         return replace(app, release_id=release.id)
 
-    await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
+    def make_current(footprint: AppFootprint) -> AppFootprint:  # Autoscaling follows the current release.
+        return dataclasses.replace(footprint, app=set_release_id(footprint.app))
+
+    async with request.backend.admission.changing(request.app, make_current, release):
+        await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
     return _for_caller(request, release)
 
 
@@ -99,22 +108,23 @@ async def current_release(store: ControllerStore, app: App) -> Release:
     return await store.release(app.id, app.release_id)
 
 
-async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Release:
+async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeployment]) -> Release:
     """Return the release to make current. For a rollback, this is a copy with the app's current volumes and limits.
 
     Raises:
         Conflict: The target of the rollback failed to deploy.
         DeploymentInProgress: A rollback was requested during a deployment.
-        ReleaseOutdated: `ref.base_id` is no longer the current release.
-        Invalid: The release would replace a volume that holds data with an empty one.
+        ReleaseOutdated: `base_id` is no longer the current release.
+        Invalid: The release is not admitted, or would replace a volume that holds data with an empty one.
     """
-    store = backend.store
+    backend, store, app, ref = request.backend, request.backend.store, request.app, request.body
     release = await store.release(app.id, ref.release_id)
     current = await current_release(store, app) if app.release_id else None
     if current and release.number == current.number:
         return release
     if current is None or release.number > current.number or not release.artifact_ids:
         await store.check_services(app, ownership.services_of([release]))  # The app may have had another name.
+        await _admit_again(backend, app, release)
         if current and release.artifact_ids:
             # Check again, because a volume may have received data since the release was created.
             await backend.volumes.check_release(app, release)
@@ -134,6 +144,14 @@ async def prepare_release(backend: ApiBackend, app: App, ref: ReleaseRef) -> Rel
         rollback_to=release.rollback_to or release.number,
         created_at=clock.now_s(),
     )
+    request.check_stored_bytes(is_recovery=True)
+    await _admit_again(backend, app, rollback_release)
     await backend.volumes.check_release(app, rollback_release)
     await store.raise_guard_failure(app.id, "")  # During a deployment, the copy would be left undeployed.
     return await store.create_release(rollback_release)
+
+
+async def _admit_again(backend: ApiBackend, app: App, release: Release) -> None:
+    """Check a release that an older version may have stored, or that predates the current maximum per job."""
+    validation.check_release(release, app)
+    await backend.admission.check_processes(app, release, list(release.processes))

@@ -7,9 +7,11 @@ from urllib.parse import quote
 import click
 
 from controller.cli import output
+from controller.cli.limit import amount_texts, with_amounts
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
 from controller.model.auth import AppMove, NewTeam, Team
+from controller.model.quotas import AMOUNT_LABELS, QuotaStatus, format_amount
 from controller.types import App
 from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -63,3 +65,30 @@ def move(session: Session, name: str, has_no_team: bool) -> None:
         raise Invalid("the app needs exactly one destination", hint="pass a team's name, or --none")
     app = session.request("PUT", session.app_path("team"), App, AppMove(team=name))
     print(f"Moved {app.name} to team {name}" if name else f"{app.name} now has no team")
+
+
+@group.command("quota", example="flynn team quota shop memory=16G cpu=8 disk=200G")
+@click.argument("name", help="The team's name.")
+@click.argument(
+    "limits", metavar="LIMIT=VALUE", nargs=-1, help="memory, cpu, disk, processes or jobs. `none` removes one."
+)
+@json_option
+@with_cluster
+def quota(session: Session, name: str, limits: tuple[str, ...], is_json: bool) -> None:
+    """Show a team's usage and quota, or set the quota.
+
+    Usage is the sum of the limits of the team's jobs, volumes and dedicated databases. Only a cluster admin can set a
+    quota. Lowering it stops nothing.
+    """
+    status = session.request("GET", f"/teams/{quote(name, safe='')}/quota", QuotaStatus)
+    if limits:
+        status = QuotaStatus(quota=with_amounts(status.quota, limits), usage=status.usage)
+        session.request("PUT", f"/quotas/{quote(name, safe='')}", None, status.quota)
+    if is_json:
+        output.print_json(status)
+        return
+    rows = [
+        (AMOUNT_LABELS[field], format_amount(field, status.usage[field]), text)
+        for field, text in amount_texts(status.quota)
+    ]
+    output.print_table(("LIMIT", "USED", "QUOTA"), rows)

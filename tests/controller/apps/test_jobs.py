@@ -19,7 +19,7 @@ from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import BUILD_COMMAND, BUILD_MEMORY_META_KEY, App, Artifact, NewJob, ProcessType
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
-from hostd.types import VolumeMount
+from hostd.types import ImageDefaults, VolumeMount
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.scheduler.test_hosts import report_jobs, tracking, web_job
 from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
@@ -28,7 +28,7 @@ from tests.support.waiting import async_wait_until
 
 async def app_with_code(store: ControllerStore, name: str = "shop", **fields: Any) -> App:
     app = await store.create_app(replace(APP, name=name, release_id="r1"))
-    await store.create_artifact(Artifact(id="a", kind="image", layers=LAYERS))
+    await store.create_artifact(Artifact(id="a", kind="image", layers=LAYERS, config=ImageDefaults(cmd=("a",))))
     await store.create_release(replace(RELEASE, artifact_ids=("a",), **fields))
     return app
 

@@ -14,6 +14,7 @@ import msgspec
 from starlette.requests import HTTPConnection
 
 from controller import types
+from controller.admission import specs
 from controller.errors import (
     AppExists,
     AppNotFound,
@@ -24,7 +25,6 @@ from controller.errors import (
     UnknownProcessType,
 )
 from controller.model.resources import NewResourceJob, ResourceInfo
-from controller.state import validation
 from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
@@ -201,7 +201,7 @@ class FakeControllerApi:
 
     async def create_release(self, request: server.RequestContext) -> types.Release:
         app = self.find_app(request.path["app"])
-        validation.validate_release(request.body, app, clock.now_s())
+        specs.validate_settings(request.body, app, clock.now_s())
         release = types.Release(
             id=self.new_id("release"),
             app_id=app.id,

@@ -8,10 +8,14 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from controller.errors import BudgetExceeded
 from controller.scheduler import ports
 from controller.scheduler.ports import PortReservations
-from controller.types import NewApp, ProcessType, Scale
+from controller.state.store import ControllerStore
+from controller.tables import PORT_RESERVATIONS
+from controller.types import App, NewApp, ProcessType, Scale
 from discovery.client import Services, Store
+from discovery.errors import RecordUnreadable
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import JobSpec, Port
@@ -83,7 +87,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         await reservations.release_unused({"new"}, node_addresses)
 
         async def is_replied_or_released() -> bool:
-            return not await raw_store.get(ports.RESERVATIONS_PREFIX + "57000") or bool(
+            return not await raw_store.get(PORT_RESERVATIONS.prefix + "57000") or bool(
                 await raw_store.get(PORTS_REPLIES_PREFIX + "127.0.0.1")
             )
 
@@ -127,4 +131,46 @@ async def test_reservation_ends_only_if_its_app_is_absent_twice(raw_store: Store
         await reservations.assign(web_job_spec(app_id, number), 1)
     await reservations.release_unused({"a"}, [])
     await reservations.release_unused({"b"}, [])
-    assert [item.key for item in (await raw_store.range(ports.RESERVATIONS_PREFIX)).items] == ["/ports/81", "/ports/82"]
+    assert [item.key for item in (await raw_store.range(PORT_RESERVATIONS.prefix)).items] == ["/ports/81", "/ports/82"]
+
+
+async def test_blocks_are_released_once_their_process_type_is_stopped(
+    client: FullControllerClient, host: FakeHost, raw_store: Store
+) -> None:
+    running, stopped, trashed = [await running_app(client, host, 1, name) for name in "abc"]
+    await client.scale(stopped.id, Scale(processes={"web": 0}))
+    await client.delete_app(trashed.id)
+    await asyncio.sleep(200)
+    assert [item.app_id for item in (await PORT_RESERVATIONS.list(raw_store)).complete().values()] == [running.id]
+
+
+async def test_block_is_kept_if_it_was_used_again_or_the_store_has_its_app(store: ControllerStore) -> None:
+    reservations = PortReservations(store.raw)
+    await store.create_app(App(id="uncached", name="example"))
+    await reservations.assign(web_job_spec("uncached"), 1)
+    for _ in range(2):
+        await reservations.assign(web_job_spec("idle"), 1)
+        await reservations.release_unused({"idle"}, [], lambda *_: True)
+    assert len((await PORT_RESERVATIONS.list(store.raw)).complete()) == 2
+
+
+async def test_large_app_leaves_ports_for_small_ones_and_is_named(
+    store: ControllerStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57320))
+    reservations = PortReservations(store.raw)
+    await store.create_app(App(id="1", name="greedy"))
+    with pytest.raises(BudgetExceeded, match="holds 240 ports"):
+        await reservations.assign(web_job_spec("1"), 500)
+    await reservations.assign(web_job_spec("2"), 79)
+    with pytest.raises(Conflict, match="app greedy holds the most, 240"):
+        await reservations.assign(web_job_spec("3"), 1)
+
+
+async def test_unreadable_reservation_keeps_only_its_own_ports(raw_store: Store) -> None:
+    for name in ("81", "57000"):
+        await raw_store.put(PORT_RESERVATIONS.key(name), b"{")
+    reservations = PortReservations(raw_store)
+    assert min(reserved_ports_of(await reservations.assign(web_job_spec("a"), 1))) == 57008
+    with pytest.raises(RecordUnreadable):
+        await reservations.assign(web_job_spec("a", 81), 1)

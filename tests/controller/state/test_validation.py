@@ -12,9 +12,10 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from controller import types
+from controller.admission import specs
 from controller.errors import AppProtected, ReleaseOutdated
 from controller.state import validation
 from controller.types import (
@@ -121,15 +122,15 @@ def test_volume_that_no_host_would_mount_is_rejected(path: str, size_bytes: int,
     mounts = (VolumeMount(name="data", path="/data"), VolumeMount(name="x", path=path, size_bytes=size_bytes))
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
     with pytest.raises(Invalid, match=reason) as controller_error:
-        validation.validate_release(new, App(id="1", name="example"), 0)
+        specs.validate_settings(new, App(id="1", name="example"), 0)
     with pytest.raises(InvalidSpec) as host_error:
         admission.check(replace(VALID_SPEC, volumes=mounts))
     assert (controller_error.value.message, controller_error.value.hint) == (
-        host_error.value.message,
+        f"process type web: {host_error.value.message}",
         host_error.value.hint,
     )
     with pytest.raises(Invalid, match=reason):
-        validation.check_job(NewJob(args=("true",), volumes=mounts))
+        job_with(volumes=mounts)
 
 
 @pytest.mark.parametrize("field", ["memory_bytes", "cpu_quota_millicores", "io_read_ops_per_s"])
@@ -137,9 +138,9 @@ def test_limit_that_no_host_accepts_is_rejected(field: str) -> None:
     resources = replace(Resources(), **{field: 1})
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(resources=resources)})
     with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
-        validation.validate_release(new, App(id="1", name="example"), 0)
+        specs.validate_settings(new, App(id="1", name="example"), 0)
     with pytest.raises(Invalid, match=f"{field}: .* outside the allowed range"):
-        validation.check_job(NewJob(args=("true",), resources=resources))
+        job_with(resources=resources)
 
 
 @pytest.mark.parametrize("name", ["build-cache", "1.build-cache"])
@@ -147,8 +148,10 @@ def test_release_cannot_store_data_in_the_build_cache(name: str) -> None:
     mounts = (VolumeMount(name=name, path="/data"),)
     new = NewRelease(artifact_ids=(), processes={"web": ProcessType(volumes=mounts)})
     with pytest.raises(Invalid, match="reserved for builds"):
-        validation.validate_release(new, App(id="1", name="example"), 0)
-    validation.check_job(NewJob(args=("true",), volumes=mounts))  # A build is a one-off job.
+        specs.validate_settings(new, App(id="1", name="example"), 0)
+    with pytest.raises(Invalid, match="reserved for builds"):
+        job_with(volumes=mounts)
+    job_with(args=types.BUILD_COMMAND, volumes=mounts)
 
 
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
@@ -175,26 +178,27 @@ def test_build_cannot_choose_arbitrary_image_settings(config: ImageDefaults) -> 
     [
         (ProcessType(entrypoint=()), "needs a command"),
         (ProcessType(command=("a\0",)), "NUL byte"),
-        (ProcessType(hostname="-a"), "invalid hostname"),
+        (ProcessType(hostname="-a"), "hostname: invalid"),
         (ProcessType(is_singleton=True, is_global=True), "a singleton cannot"),
-        (ProcessType(is_singleton=True, restart="always"), "a singleton cannot"),
+        (ProcessType(is_singleton=True, restart="always"), "never for a singleton"),
         (ProcessType(ports=(Port(number=INTERNAL_ROUTER_PORTS[0]),)), "reserved for databases"),
-        (ProcessType(ports=(Port(target=65536),)), "invalid target port"),
+        (ProcessType(ports=(Port(target=65536),)), "ports.target: invalid"),
         (ProcessType(user_namespace="host"), "reserved for system apps"),
         (ProcessType(store_prefixes=("/a/",)), "reserved for system apps"),
         (ProcessType(capabilities_add=("NET_ADMIN",)), "reserved for system apps"),
     ],
 )
 def test_invalid_or_privileged_process_type_is_rejected(process: ProcessType, reason: str) -> None:
-    with pytest.raises(Invalid, match=reason):
-        validation.validate_release(NewRelease(artifact_ids=(), processes={"web": process}), App(id="1", name="a"), 0)
+    with pytest.raises(Invalid) as raised:
+        process_with(**asdict(process))
+    assert reason in f"{raised.value.message} {raised.value.hint}"
 
 
 APP = App(id="1", name="example", release_id="r")
 
 
 def release_with(**fields: Any) -> Release:
-    return validation.validate_release(NewRelease(artifact_ids=("a",), **fields), APP, 0)
+    return specs.validate_settings(NewRelease(artifact_ids=("a",), **fields), APP, 0)
 
 
 def process_with(**fields: Any) -> Release:
@@ -210,7 +214,9 @@ def image_check_with(**fields: Any) -> Artifact:
 
 
 def job_with(**fields: Any) -> None:
-    validation.check_job(replace(NewJob(args=("a",)), **fields))
+    new = replace(NewJob(args=("a",)), **fields)
+    validation.check_job(new, APP)
+    specs.check_one_off(APP, None, new, [artifact_with(config=ImageDefaults(cmd=("a",)))])
 
 
 def scale_web(count: int) -> None:
@@ -225,7 +231,7 @@ def scale_web(count: int) -> None:
         (lambda id: release_with(id=id), ["v1a"], ["v1", "a/b"]),
         (lambda id: artifact_with(id=id), ["a"], ["a/b"]),
         (lambda id: validation.validate_app(NewApp(id=id), 0), ["a"], ["a/b"]),
-        (lambda n: validation.check_app_meta({str(i): "" for i in range(n)}), [64], [65]),
+        (lambda n: validation.validate_app(NewApp(meta={str(i): "" for i in range(n)}), 0), [64], [65]),
         (lambda n: release_with(meta={"a": "", "k" * n: ""}), [256], [257]),
         (lambda n: artifact_with(meta={"a": "v" * n}), [4096], [4097]),
         (lambda size: validation.check_app_meta({"build.memory_bytes": str(size)}), [2**27], [2**27 - 1, "1G", ""]),

@@ -128,6 +128,7 @@ async def delete_team(request: ApiRequest[None]) -> None:
     """Delete a team that has no apps."""
     assert isinstance(request.target, Team)
     await request.backend.directory.remove_team(request.target)
+    await tables.QUOTAS.delete(request.backend.store.raw, request.target.id)
 
 
 @endpoints.add("PUT", "/apps/{app}/team", Permission.APP_MOVE)
@@ -139,7 +140,9 @@ async def move_app(request: ApiRequest[AppMove]) -> App:
     team = await request.find_team(request.body.team) if request.body.team else None
     for scope in ((await directory.read()).teams.get(app.team_id or ""), team):
         check_permission(request.principal, Permission.MEMBER_WRITE, scope)
-    await directory.move_app(app, team)
+    apps = [app, *await request.backend.review_apps.list_review_apps(app)]
+    async with request.backend.admission.moving(apps, team.id if team else ""):
+        await directory.move_app(app, team)
     return (await request.backend.store.app_with_revision(app.id))[0]
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 
 from controller import tables
+from controller.admission.usage import AppFootprint
 from controller.api.endpoints.releases import current_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
 from controller.edge.autoscaling.loop import pause_reason
-from controller.edge.autoscaling.records import AutoscaleRules
+from controller.edge.autoscaling.records import AutoscaleRules, validate_rule
 from controller.edge.autoscaling.sampling import AutoscaledType, LoadSampler
 from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
 from router.client import read_load
@@ -63,10 +65,17 @@ async def set_autoscale_rule(request: ApiRequest[NewAutoscaleRule]) -> Autoscale
     """Autoscale a process type. One that is scaled to 0 is started."""
     store, app, type = request.backend.store, request.app, request.http.path["type"]
     release = await current_release(store, app)
-    rule = await AutoscaleRules(store).put(app, release, type, request.body)
-    is_deploying = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id) is not None
-    if not is_deploying:  # A deployment also takes the old release's counts to 0.
-        await store.set_formation(app.id, release.id, lambda counts: {type: rule.min_count} | counts)
+    rule = validate_rule(request.body, app, release, type)
+
+    def autoscale(footprint: AppFootprint) -> AppFootprint:
+        maxima = {**footprint.autoscale_counts, type: rule.max_count}
+        return dataclasses.replace(footprint.scaled(release.id, {type: rule.max_count}), autoscale_counts=maxima)
+
+    async with request.backend.admission.changing(app, autoscale, release):
+        await AutoscaleRules(store).put(app, release, type, request.body)
+        is_deploying = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id) is not None
+        if not is_deploying:  # A deployment also takes the old release's counts to 0.
+            await store.set_formation(app.id, release.id, lambda counts: {type: rule.min_count} | counts)
     return rule
 
 

@@ -22,6 +22,7 @@ async def list_certificates(request: ApiRequest[None]) -> list[CertificateInfo]:
 @endpoints.add("POST", "/apps/{app}/certificates", Permission.ROUTE_WRITE)
 async def add_certificate(request: ApiRequest[NewCertificate]) -> list[CertificateInfo]:
     """Add or replace the certificate of an app's host names."""
+    request.check_stored_bytes(is_recovery=True)
     names = await request.backend.certificates.add(request.app, request.body)
     await _record_event(request, "certificate", request.app.id, names)
     return [info for info in await request.backend.certificates.describe([request.app]) if info.name in names]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import dataclasses
+
 from controller import tables
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission, check_permission
-from controller.errors import AppHasVolumes
+from controller.errors import AppHasVolumes, BudgetExceeded, LimitExceeded
 from controller.types import (
     PLACEHOLDER_PROCESS,
     REVIEW_PARENT_META_KEY,
@@ -15,7 +17,10 @@ from controller.types import (
     DeletedApp,
     NewAppRestore,
 )
+from discovery.client import compare_exists
+from discovery.types import Delete
 from discovery.wire import clock
+from hostd.errors import InvalidSpec
 
 TEMPORARY_AGE_MAX_S = 3600.0
 _DELETE_QUERY = {
@@ -23,6 +28,7 @@ _DELETE_QUERY = {
     "purge": "delete the app and its data permanently, which needs an admin",
     "temporary": "purge the app if it is under an hour old, has no data and has only fetched an image",
 }
+_RESTORE_QUERY = {"stopped": "scale all process types to 0 first"}
 
 endpoints = EndpointGroup()
 
@@ -74,13 +80,24 @@ async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
     return [deleted for deleted in deleted_apps if request.can(Permission.APP_READ, deleted.app)]
 
 
-@endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE)
+@endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE, query=_RESTORE_QUERY)
 async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
     """Restore a deleted app by its ID."""
     new, old_name = request.body, request.app.name
     if new.name not in ("", old_name) and not await tables.APP_NAMES.get(request.backend.store.raw, old_name):
         check_permission(request.principal, Permission.APP_RENAME, request.app)
-    return await request.backend.trash.restore(request.app.id, new.name, skips_conflicts=new.skips_conflicts)
+    backend, app = request.backend, request.app
+    if new.name not in ("", old_name):  # This adds a release.
+        request.check_stored_bytes(is_recovery=True)
+    if request.http.query_flag("stopped"):
+        formations = Delete(tables.FORMATIONS.key(f"{app.id}/"), is_prefix=True)
+        await backend.store.raw.txn([compare_exists(tables.TRASH.key(app.id))], [formations])
+    try:
+        async with backend.admission.changing(app, lambda footprint: dataclasses.replace(footprint, is_deleted=False)):
+            return await backend.trash.restore(app.id, new.name, skips_conflicts=new.skips_conflicts)
+    except (BudgetExceeded, LimitExceeded, InvalidSpec) as error:
+        error.hint = "restore it without its jobs: --stopped"
+        raise
 
 
 @endpoints.add("DELETE", "/deleted-apps/{deleted_app}", Permission.APP_PURGE)
