@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgspec
@@ -42,6 +43,7 @@ SHUTDOWN_DRAIN_S = 1.0
 _CONCURRENT_STOPS_MAX = 8
 _RESUME_TIMEOUT_S = 2.0
 """The time that a resumed job waits for the launch of the previous one."""
+ENDED_SPECS_MAX_BYTES = 32 * 1024 * 1024
 _ID_PREFIX_LENGTH_MAX = 54
 _LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
 """The job's pipes were destroyed with it, before they could be reopened."""
@@ -77,12 +79,21 @@ def successor_id(record: JobRecord, token: str) -> str:
 
 
 def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: int, keep_s: float) -> list[str]:
-    """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`."""
+    """Return the IDs of ended jobs that are neither among the newest `keep_count` nor younger than `keep_s`.
+
+    The jobs of one app also expire beyond `ENDED_SPECS_MAX_BYTES`, because every controller holds them in memory.
+    """
     ended_records = [
         record for record in records if record.job.status in TERMINAL_JOB_STATUSES and not needs_restart(record)
     ]
     ended_records.sort(key=lambda record: record.job.ended_at, reverse=True)
-    return [record.job.spec.id for record in ended_records[keep_count:] if now_s - record.job.ended_at > keep_s]
+    expired_ids, bytes_by_app = [], Counter[str]()
+    for index, job in enumerate(record.job for record in ended_records):
+        if app_id := job.spec.labels.get("app", ""):
+            bytes_by_app[app_id] += len(msgspec.json.encode(job.spec))
+        if (index >= keep_count and now_s - job.ended_at > keep_s) or bytes_by_app[app_id] > ENDED_SPECS_MAX_BYTES:
+            expired_ids.append(job.spec.id)
+    return expired_ids
 
 
 class JobManager:

@@ -98,6 +98,16 @@ def test_only_old_ended_jobs_beyond_the_keep_count_expire() -> None:
     assert expired_job_ids(records, now_s=now_s, keep_count=100, keep_s=0) == []
 
 
+def test_recent_jobs_expire_only_for_an_app_with_too_many_large_ones() -> None:
+    def large_record(number: int, app: str) -> JobRecord:
+        record, replace = ended_record(f"{app}-{number}", 100.0 - number), msgspec.structs.replace
+        spec = replace(record.job.spec, env={"A": "a" * 2**20}, labels={"app": app})
+        return replace(record, job=replace(record.job, spec=spec))
+
+    records = [*(large_record(number, "red") for number in range(33)), large_record(50, "blue")]
+    assert expired_job_ids(records, now_s=100, keep_count=100, keep_s=3600) == ["red-31", "red-32"]
+
+
 @pytest.mark.parametrize(("stdout_fd", "is_lost"), [(-1, True), (10_000, False)])
 async def test_lost_output_is_logged_if_a_job_ends_during_adoption(stdout_fd: int, is_lost: bool) -> None:
     record = msgspec.structs.replace(
