@@ -5,7 +5,7 @@ VENV := .venv
 PYTEST := $(VENV)/bin/python -m pytest
 TIER := $(VENV)/bin/python -m tests.tiers
 
-.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test wake-test partition-test fuzz properties simulation scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
+.PHONY: help images up down purge deps check test test-cluster test-all test-fast test-vm lab fault-injection-test database-failover-test hostile-deployer-test wake-test partition-test fuzz properties simulation scale crash-recovery-test crash-test corruption-test hostile-clients bench failover apps
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-22s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -59,6 +59,9 @@ fault-injection-test: images ## Run the fault-injection test, which checks recov
 
 database-failover-test: images ## Fail PostgreSQL over under constant writes, and check every commit (root, hours; ROUNDS=200 SEED=1 FAULTS="kill power")
 	@$(VENV)/bin/python -m tests.lab.database_failover --rounds $(or $(ROUNDS),200) --seed $(or $(SEED),1) $(if $(FAULTS),--faults $(FAULTS))
+
+hostile-deployer-test: images ## Send extreme requests as one team, and check another's pushes and alerts (root; DURATION_S=1800 SEED=1)
+	@DURATION_S=$(or $(DURATION_S),1800) SEED=$(or $(SEED),1) $(PYTEST) -m slow -s tests/lab/test_hostile_deployer.py
 
 wake-test: images ## Wake sleeping apps during reloads and deployments, and check every request (root, 10 minutes; WAKES=1000 SEED=1)
 	@WAKES=$(or $(WAKES),1000) SEED=$(or $(SEED),1) $(PYTEST) -m slow -rP tests/lab/test_sleep.py

@@ -59,6 +59,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "idle_500_cpu": RowSpec("CPU usage of hostd and the spawner with 500 idle jobs", 1.0),
         "idle_apps_cpu": RowSpec("CPU usage of hostd with 100 running apps that get no requests", 0.3),
         "stats_500": RowSpec("one `GET /stats` request for 500 jobs", 1.0),
+        "hostile_deployer_p99": RowSpec("99th percentile latency of the API while another team attacks it", 3.0),
         "noisy_neighbours_p99": RowSpec(
             "p99 latency of a service during the first five minutes of five hostile jobs", 2.0
         ),

@@ -117,11 +117,11 @@ async def test_volumes_and_databases_count_until_they_are_purged(
 ) -> None:
     await set_quota(http, disk_bytes=24 * GIB)
     await http.request(
-        "POST", "/apps/example/resources", body={"provider": "redis", "name": "cache", "volume_bytes": GIB}
+        "POST", "/apps/example/resources", body={"provider": "redis", "name": "red-cache", "volume_bytes": GIB}
     )
     await http.request("POST", "/apps/example/jobs", body=JOB | {"volumes": [{"name": "data", "path": "/data"}]})
     with pytest.raises(LimitExceeded, match="disk=25G"):
-        await http.request("POST", "/resources/cache/limits", body={"volume_bytes": 3 * GIB})
+        await http.request("POST", "/resources/red-cache/limits", body={"volume_bytes": 3 * GIB})
     app = await client.app("example")
     await http.request("DELETE", "/apps/example?volumes")
     await asyncio.sleep(30)

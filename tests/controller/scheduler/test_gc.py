@@ -16,6 +16,7 @@ from controller.scheduler.ports import PortReservations
 from controller.state import keyspace
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.types import (
+    BUILD_COMMAND,
     App,
     Artifact,
     NewApp,
@@ -52,7 +53,8 @@ async def app_with_volume(client: FullControllerClient, host: FakeHost, name: st
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
     await client.scale(app.id, Scale(processes={"web": 1}))
     cache = VolumeMount(name="build-cache", path="/cache", size_bytes=64 * MIB)
-    await client.run_job(app.id, NewJob(args=("exit",), is_detached=True, volumes=(cache,)))
+    build = await client.run_job(app.id, NewJob(args=BUILD_COMMAND, is_detached=True, volumes=(cache,)))
+    await client.stop_job(app.id, build.id)
     await async_wait_until(
         "the web job is up", lambda: [job for job in host.up_jobs() if job.spec.labels["app"] == app.id]
     )

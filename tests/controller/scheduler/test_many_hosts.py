@@ -13,7 +13,7 @@ from controller.daemon import ControllerDaemon
 from controller.errors import VolumeUnavailable
 from controller.scheduler import balance
 from controller.scheduler.hosts import SINGLETON_GRACE_S
-from controller.types import App, NewApp, NewDeployment, NewJob, ProcessType, Scale
+from controller.types import BUILD_COMMAND, App, NewApp, NewDeployment, NewJob, ProcessType, Scale
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Invalid
@@ -120,7 +120,9 @@ async def test_build_cache_is_recreated_on_another_node_but_a_data_volume_is_not
     app = await deploy_app(client, "example", 0)
 
     async def run_job_with_volume(volume: str) -> str:
-        job = NewJob(args=("x",), volumes=(VolumeMount(name=volume, path="/v"),))
+        job = NewJob(
+            args=BUILD_COMMAND if volume == "build-cache" else ("x",), volumes=(VolumeMount(name=volume, path="/v"),)
+        )
         return (await client.run_job(app.id, job)).host_id
 
     await nodes.change("one", lambda node: msgspec.structs.replace(node, is_draining=True))
