@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
+from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version
@@ -27,13 +28,16 @@ from hostd.client import NodeRecords
 from hostd.config import HostdConfig
 from hostd.node import self_update, state_format, updates
 from hostd.node.identity import node_uuid
+from hostd.problems import report_conditions
 from hostd.tables import CLUSTER_VERSION, NODE_VERSIONS, UPDATE_VERSION
-from hostd.types import JobSpec, NodeVersion
+from hostd.types import Condition, JobSpec, NodeVersion
 from rootfs.layers import lookup
 from rootfs.layers.cache import LayerCache
 
 VERSION_FILE = "discovery/wire/version.py"
 IMAGE_VERSION_FILE = f"/opt/hostd/code/{VERSION_FILE}"
+HELD_BACK_GRACE_S = 1800.0
+"""How long an update may take, with the restarts of its databases, before it is reported as unfinished."""
 _POLL_INTERVAL_S = 2.0
 """It applies only while the cluster version is lower than this node supports."""
 
@@ -78,6 +82,16 @@ async def member_versions(store: Store) -> dict[str, NodeVersion]:
     return {name: reports.get(node.uuid, missing) for name, node in members.items()}
 
 
+def _held_back_condition(number: int, members: dict[str, NodeVersion]) -> Condition:
+    """Describe what the cluster version waits for. All nodes use the same words, so that it is listed once."""
+    reasons = [f"Node {name}: {report.waiting_for}." for name, report in sorted(members.items()) if report.waiting_for]
+    return Condition(
+        "cluster-version",
+        " ".join([f"The cluster version is still {number}, so new features are refused.", *reasons]),
+        "Run `hostd update` on an updated node. Start or remove any node that is down.",
+    )
+
+
 class VersionReporter:
     """Reports what this node can read, and raises the cluster version once all members have reported."""
 
@@ -88,9 +102,15 @@ class VersionReporter:
         self._store = store
         self._layers = layers
         self._active_specs = active_specs
+        self._started_s = clock.monotonic_s()
+        self._conditions: list[Condition] = []
 
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
         """Follow the cluster version."""
+        source = f"cluster-version/{self._config.host_id}"
+        self._report = report_conditions(
+            supervisor, "cluster version report", self._store, source, lambda: self._conditions
+        )
         informers.of(CLUSTER_VERSION).subscribe(supervisor.loop("cluster version", self.reconcile).wake)
 
     async def reconcile(self) -> float | None:
@@ -102,15 +122,24 @@ class VersionReporter:
         if number == MAX_CLUSTER_VERSION:
             state_format.advance(state_dir, number)
             await NODE_VERSIONS.delete(self._store, uuid)
+            self._set_conditions([])
             return None
         obstacle = await self._obstacle()
         report = NodeVersion(number=number if obstacle else MAX_CLUSTER_VERSION, waiting_for=obstacle)
         state_format.advance(state_dir, report.number)
         await NODE_VERSIONS.put(self._store, uuid, report)
-        lowest = min((member.number for member in (await member_versions(self._store)).values()), default=number)
+        members = await member_versions(self._store)
+        lowest = min((member.number for member in members.values()), default=number)
         if lowest > number:
             await cluster_version.advance(self._store, lowest)
+        elif clock.monotonic_s() - self._started_s >= HELD_BACK_GRACE_S:
+            self._set_conditions([_held_back_condition(number, members)])
         return _POLL_INTERVAL_S
+
+    def _set_conditions(self, conditions: list[Condition]) -> None:
+        if conditions != self._conditions:
+            self._conditions = conditions
+            self._report.wake()
 
     async def _obstacle(self) -> str:
         """Return why older code may still run on this node, or an empty string."""

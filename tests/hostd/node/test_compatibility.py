@@ -19,7 +19,7 @@ from hostd import cluster_version
 from hostd.cli.update import ClusterUpdate
 from hostd.node import compatibility, state_format
 from hostd.node.identity import node_uuid
-from hostd.tables import NODE_VERSIONS, NODES, UPDATE_VERSION
+from hostd.tables import NODE_VERSIONS, NODES, PROBLEMS, UPDATE_VERSION
 from hostd.types import JobSpec, LayerRef, Node, NodeVersion
 from rootfs.layers.cache import LayerCache
 from tests.hostd.stand_in import NEW, OLD, StandInNode
@@ -85,6 +85,25 @@ async def test_version_waits_for_a_node_until_it_reports_or_is_removed(
     else:
         await NODE_VERSIONS.put(rig.store, "uuid-b", NodeVersion(number=MAX_CLUSTER_VERSION + 1))
     assert await rig.settle() == RAISED
+
+
+async def test_version_that_is_held_back_for_long_is_a_problem_until_it_rises(
+    rig: ReporterRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def problems_after(delay_s: float) -> list[str]:
+        await asyncio.sleep(delay_s)
+        return [item.message for items in (await PROBLEMS.list(rig.store)).complete().values() for item in items]
+
+    monkeypatch.setattr(compatibility, "HELD_BACK_GRACE_S", 20)
+    await rig.node.records.add(Node(id="b", uuid="uuid-b", address="192.0.2.2"))
+    async with supervise() as supervisor:
+        rig.reporter.start(supervisor, Informers(rig.store, supervisor))
+        assert not await problems_after(15)
+        assert await problems_after(10) == [
+            "The cluster version is still 1, so new features are refused. Node b: it is down or has not been updated."
+        ]
+        await NODES.delete(rig.store, "b")
+        assert not await problems_after(5)
 
 
 async def test_version_waits_for_old_system_jobs_but_not_for_a_tenants_copy_of_their_image(rig: ReporterRig) -> None:
