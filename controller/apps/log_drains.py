@@ -14,13 +14,13 @@ import msgspec
 
 from controller import tables
 from controller.scheduler.hosts import HostTracker, TrackedHost
+from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore, event_put
 from controller.types import LogDrainInfo, NewLogDrain
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError
-from hostd.problems import publish_problems
 from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS, PROBLEMS
 from hostd.types import Condition, LogDrain, LogDrainProgress
 
@@ -111,7 +111,7 @@ def report_failures(supervisor: Supervisor, informers: Informers, store: Control
                 elif hosts.by_id.keys() & infos[drain.id].missing_nodes:  # The silent node may be the failing one.
                     problems += [problem for problem in before if problem.subject == drain.id]
             if problems != before or source in published.unreadable:
-                await publish_problems(store.raw, source, problems)
+                await publish_tenant_problems(store.raw, source, problems)
         return _REPORT_INTERVAL_S if drains else None
 
     loop = supervisor.loop("log drains", report)

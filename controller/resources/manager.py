@@ -35,13 +35,13 @@ from controller.resources.reports import appliance_problems
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.gc import AgeTracker
 from controller.scheduler.hosts import HostTracker
+from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd import cluster_version
-from hostd.problems import publish_problems
 from hostd.tables import ALL_REDUNDANT_VOLUMES, CLUSTER_VERSION, REDUNDANT_VOLUMES, UPDATE_LOCK
 from hostd.types import TERMINAL_JOB_STATUSES, Condition
 from router.tables import INTERNAL_ROUTES
@@ -184,7 +184,7 @@ class ResourceManager:
         self._grace_ages.pop(name, None)
         self._no_primary_ages.pop(name, None)
         self._names_by_id = {id: other for id, other in self._names_by_id.items() if other != name}
-        await publish_problems(self._store, f"resources/{name}", [])
+        await publish_tenant_problems(self._store, f"resources/{name}", [])
         await REDUNDANT_VOLUMES.delete(self._store, name)
 
     async def _delete_stale_heartbeats(self, appliance: Appliance, status: ApplianceStatus) -> None:
@@ -270,7 +270,7 @@ class ResourceManager:
             problems += appliance_problems(appliance, members, status, names)
         persistent = self._grace_ages[appliance.name].older_than(PROBLEM_GRACE_S, [item.kind for item in problems])
         reported = [item for item in problems if item.kind in persistent or item.kind not in _TRANSIENT_KINDS]
-        await publish_problems(self._store, f"resources/{appliance.name}", reported)
+        await publish_tenant_problems(self._store, f"resources/{appliance.name}", reported)
         return bool(problems)
 
 

@@ -34,6 +34,7 @@ from controller.resources.volume_backups.planning import VolumePlanningInput
 from controller.resources.volume_backups.runs import HOST_TIMEOUT_S, VolumeRuns
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
+from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore, event_put
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
@@ -294,7 +295,7 @@ class VolumeBackupManager:
             self._waiting_since_s[app_id] = since_s
         is_stuck = bool(state.waiting_reason) and now_s - since_s >= WAITING_GRACE_S
         problems = reports.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
-        await publish_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
+        await publish_tenant_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
 
 
 async def _swap_volume(
