@@ -30,6 +30,18 @@ flynn scale web=3 clock=singleton
 """
 
 
+def task_bugs_on(machine: Machine) -> str:
+    """Return the unexpected exceptions that the supervisors of a running machine's daemons and jobs have logged.
+
+    A plain `OSError` is left out, because tests cause it by filling disks.
+    """
+    if not machine.pid:
+        return ""
+    pattern = r"ERROR discovery\.kit\.health task .*: unexpected (?!OSError)"
+    script = 'grep -saP -m 2 -A 40 "$1" *.log logs/*/*.data'
+    return machine.try_run("sh", "-c", script, "sh", pattern, cwd="/var/lib/hostd").out
+
+
 @pytest.fixture(scope="module")
 def lab() -> Iterator[Lab]:
     """A lab without machines. The module's tests run in its gateway's network namespace."""
@@ -39,6 +51,7 @@ def lab() -> Iterator[Lab]:
         try:
             with entered_namespace(lab.gateway_netns):
                 yield lab
+            bugs = "\n".join(filter(None, map(task_bugs_on, lab.machines())))
         finally:
             lab_markers = [directory, *(machine.link for machine in lab.machines())]
             cut_power(lab.machines())
@@ -49,6 +62,7 @@ def lab() -> Iterator[Lab]:
         assert not [line for line in leftovers.splitlines() if any(marker in line for marker in lab_markers)]
         assert directory not in Path("/proc/mounts").read_text()
         assert switch not in sh("ip", "netns")
+        assert not bugs, f"supervised tasks raised unexpected exceptions:\n{bugs}"
 
 
 @pytest.fixture(scope="module")
