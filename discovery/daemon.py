@@ -3,6 +3,9 @@
 The daemon is part of the node, not a job. hostd starts it through the spawner as a plain process, so it keeps running
 when hostd restarts. It is ready once its socket accepts requests.
 
+An error in the Raft member or the mirror ends the daemon, because its state may be wrong. All other tasks are
+supervised, and `/status` names those that keep failing.
+
 The exit status is 0 after SIGTERM or SIGINT, and 70 if the disk failed or the files are corrupt. Any other
 `ServiceError` exits with its own `exit_code`.
 """
@@ -18,8 +21,8 @@ import signal
 import ssl
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -28,13 +31,17 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
-from discovery.etcd.maintenance import MaintenanceApi
+from discovery.etcd.maintenance import NO_TASKS, MaintenanceApi, TaskReport
+from discovery.kit.backoff import Backoff
+from discovery.kit.health import TaskHealth, first_leaf
+from discovery.kit.metrics import task_metrics
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.proxy.agent import Agent
-from discovery.raft import offline
-from discovery.raft.compactor import run_compactor
+from discovery.raft import compactor, offline
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.membership.config import DEFAULT_RAFT_TIMEOUTS, RaftConfig, RaftTimeouts
+from discovery.raft.replica import Replica
 from discovery.raft.storage.frames import CorruptFile
 from discovery.raft.transport.messages import MembershipChange
 from discovery.registry.services import Catalog, ServiceRegistry
@@ -56,6 +63,8 @@ _CERTIFICATE_RELOAD_INTERVAL_S = 60.0
 """How often an agent reloads its certificate to pick up a renewal."""
 _READY_TIMEOUT_S = 1.0
 """How long a cluster member waits to become ready before it opens its socket. A sole voter is ready sooner."""
+_BACKOFF = Backoff(max_s=1.0)
+"""For cheap local attempts that jobs wait for."""
 
 SETTINGS = (
     Setting("state_dir", "/var/lib/hostd/discovery", str, "directory for the Raft log and snapshots"),
@@ -110,10 +119,16 @@ class Daemon:
         leases, services = Leases(member), ServiceRegistry(member, catalog, watches)
         return cls(member, leases, watches, catalog, services, Gateway(member, leases))
 
-    def application(self) -> Any:
+    def start(self, supervisor: Supervisor) -> None:
+        """Expire leases and bound the history while this member is the leader."""
+        self.leases.on_new_deadline(supervisor.loop("lease expiry", self.leases.revoke_expired, backoff=_BACKOFF).wake)
+        compaction = supervisor.loop("history compaction", partial(compactor.compact_if_due, self.member))
+        self.member.on_applied(lambda _: compaction.wake() if compactor.is_due(self.member) else None)
+
+    def application(self, tasks: TaskReport = NO_TASKS) -> Any:
         """Return the HTTP application."""
         etcd = api.EtcdApi(self.gateway, self.member, self.watches)
-        maintenance = MaintenanceApi(self.status, self._snapshot, self._metrics, self._change_membership)
+        maintenance = MaintenanceApi(self.status, self._snapshot, self._metrics, self._change_membership, tasks)
         return api.make_application(etcd, api.ServicesApi(self.services, self.catalog), maintenance)
 
     def status(self) -> StoreStatus:
@@ -241,26 +256,22 @@ async def run(settings: dict[str, Any]) -> None:
     socket = Path(settings["socket"])
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     try:
-        async with asyncio.TaskGroup() as tasks:
-            background_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
+        async with asyncio.TaskGroup() as tasks, supervise() as supervisor:
+            member_task = tasks.create_task(daemon.member.run())
             # After the timeout, API errors explain why the member is not ready.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if cluster is None else _READY_TIMEOUT_S):
                     await daemon.member.wait_ready()
-            background_tasks.append(tasks.create_task(run_compactor(daemon.member)))
-            if settings["dns_address"]:
-                background_tasks.append(tasks.create_task(_serve_dns(daemon.catalog, settings, daemon.is_ready)))
-            async with AsyncExitStack() as stack:
-                await stack.enter_async_context(server.listen_unix(daemon.application(), socket))
-                if listener_config := _listener_config(settings):
-                    listener = tls_listener.serve_forever(listener_config, daemon.application, daemon.member)
-                    background_tasks.append(tasks.create_task(listener))
+            daemon.start(supervisor)
+            make_app = partial(daemon.application, _task_report(supervisor.health))
+            _start_dns(supervisor, settings, daemon.catalog, daemon.is_ready)
+            async with server.listen_unix(make_app(), socket):
+                _start_tls_listener(supervisor, settings, make_app, daemon.member)
                 gc.freeze()
                 log.info("ready on %s", socket)
                 await stop_requested.wait()
                 await daemon.member.transfer_leadership()
-            for task in background_tasks:
-                task.cancel()
+            member_task.cancel()
     finally:
         daemon.member.close()
 
@@ -275,20 +286,18 @@ async def _run_agent(settings: dict[str, Any], stop_requested: asyncio.Event) ->
     agent = Agent.create(addresses, settings["member_id"] or "agent", tls)
     socket = Path(settings["socket"])
     socket.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    async with asyncio.TaskGroup() as tasks:
-        background_tasks = [tasks.create_task(agent.run())]
+    async with asyncio.TaskGroup() as tasks, supervise() as supervisor:
+        mirror_task = tasks.create_task(agent.run())
         if tls is not None:
-            background_tasks.append(tasks.create_task(_reload_certificate(tls, settings)))
-        if settings["dns_address"]:
-            background_tasks.append(tasks.create_task(_serve_dns(agent.catalog, settings, agent.mirror.is_ready)))
-        async with server.listen_unix(agent.application(), socket):
-            if listener_config := _listener_config(settings):
-                listener = tls_listener.serve_forever(listener_config, agent.application, agent.mirror)
-                background_tasks.append(tasks.create_task(listener))
+            reload = partial(_reload_certificate, tls, settings)
+            supervisor.every("certificate reload", _CERTIFICATE_RELOAD_INTERVAL_S, reload)
+        make_app = partial(agent.application, _task_report(supervisor.health))
+        _start_dns(supervisor, settings, agent.catalog, agent.mirror.is_ready)
+        async with server.listen_unix(make_app(), socket):
+            _start_tls_listener(supervisor, settings, make_app, agent.mirror)
             log.info("running as an agent of %s on %s", ", ".join(addresses), socket)
             await stop_requested.wait()
-        for task in background_tasks:
-            task.cancel()
+        mirror_task.cancel()
 
 
 def _client_tls(settings: dict[str, Any]) -> ssl.SSLContext | None:
@@ -302,19 +311,37 @@ def _client_tls(settings: dict[str, Any]) -> ssl.SSLContext | None:
 
 
 async def _reload_certificate(tls: ssl.SSLContext, settings: dict[str, Any]) -> None:
-    """Reload the certificate periodically. A renewed certificate applies to new connections."""
-    while True:
-        await asyncio.sleep(_CERTIFICATE_RELOAD_INTERVAL_S)
-        with contextlib.suppress(OSError):  # The file may be only partly written.
-            tls.load_cert_chain(settings["tls_cert"], settings["tls_key"] or None)
+    """Make new connections use a renewed certificate."""
+    tls.load_cert_chain(settings["tls_cert"], settings["tls_key"] or None)
 
 
-async def _serve_dns(catalog: Catalog, settings: dict[str, Any], is_ready: Callable[[], bool]) -> None:
+def _task_report(health: TaskHealth) -> TaskReport:
+    return TaskReport(
+        failing=lambda: {failure.task: failure.reason for failure in health.problems()},
+        metrics=partial(task_metrics, "discovery", health),
+    )
+
+
+def _start_tls_listener(
+    supervisor: Supervisor, settings: dict[str, Any], make_app: Callable[[], server.Application], member: Replica
+) -> None:
+    """Serve the API over TCP, if that is enabled. The certificates may be created after the daemon starts."""
+    if listener := _listener_config(settings):
+        supervisor.start("TLS listener", partial(tls_listener.serve_forever, listener, make_app), backoff=_BACKOFF)
+        supervisor.loop("client URL", partial(tls_listener.publish_client_url, member, listener.url))
+
+
+def _start_dns(
+    supervisor: Supervisor, settings: dict[str, Any], catalog: Catalog, is_ready: Callable[[], bool]
+) -> None:
+    if not settings["dns_address"]:
+        return
     from discovery.registry.dns import DnsServer  # Imported lazily because it takes 40 ms.
     from discovery.registry.resolvers import Resolvers
 
     host, port = _parse_address(settings["dns_address"])
-    await DnsServer(catalog, Resolvers(Path(settings["resolv_conf"]), host), is_ready).run(host, port)
+    dns_server = DnsServer(catalog, Resolvers(Path(settings["resolv_conf"]), host), is_ready)
+    supervisor.start("DNS server", partial(dns_server.run, host, port), backoff=_BACKOFF)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -332,14 +359,8 @@ def _command(**flags: str | None) -> int:
         settings = config.load(SETTINGS, prefix="DISCOVERY", flags=flags)
         asyncio.run(run(settings))
     except Exception as error:  # noqa: BLE001  # report any error and exit with a status
-        return _report_fatal(_first_leaf(error))
+        return _report_fatal(first_leaf(error))
     return 0
-
-
-def _first_leaf(error: BaseException) -> BaseException:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def _report_fatal(error: BaseException) -> int:

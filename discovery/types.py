@@ -166,5 +166,7 @@ class StoreStatus(msgspec.Struct, frozen=True, kw_only=True):
     service_count: int = msgspec.field(name="services", default=0)
     instance_count: int = msgspec.field(name="instances", default=0)
     members: list[StoreMember] = []
+    failing_tasks: dict[str, str] = {}
+    """The reason for each background task that keeps failing."""
     upstream_address: str = ""
     is_connected: bool = True

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from discovery.daemon import Daemon
+from discovery.kit.supervisor import supervise
 from discovery.raft.membership.config import RaftConfig
 from discovery.wire.http import server
 
@@ -20,9 +21,9 @@ from discovery.wire.http import server
 async def run(directory: Path, port: int, name: str, members: str) -> None:
     """Run until killed."""
     daemon = Daemon.create(directory / "state", name, raft_config(directory, name, members))
-    async with asyncio.TaskGroup() as tasks:
+    async with asyncio.TaskGroup() as tasks, supervise() as supervisor:
         tasks.create_task(daemon.member.run())
-        tasks.create_task(daemon.leases.run())
+        daemon.start(supervisor)
         await daemon.member.wait_ready()
         async with server.listen_tcp(daemon.application(), "127.0.0.1", port):
             gc.freeze()

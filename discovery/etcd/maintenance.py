@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from typing import NamedTuple
 
+from msgspec.structs import replace
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, generate_latest
 from prometheus_client.core import GaugeMetricFamily, Metric
 from starlette.responses import Response
@@ -17,6 +19,16 @@ from discovery.types import StoreStatus
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import Endpoint, RequestContext, send_stream
 from discovery.wire.tls import identity
+
+
+class TaskReport(NamedTuple):
+    """Functions that describe the daemon's background tasks. `failing` returns the reasons by task."""
+
+    failing: Callable[[], dict[str, str]]
+    metrics: Callable[[], Iterable[Metric]]
+
+
+NO_TASKS = TaskReport(dict, list)
 
 
 class MaintenanceApi:
@@ -35,7 +47,9 @@ class MaintenanceApi:
         get_state: Callable[[], Awaitable[tuple[StateSnapshot, int, int]]],
         get_metrics: Callable[[], Iterable[Metric]],
         change_membership: Callable[[str, str, str, str], Awaitable[None]] | None = None,
+        tasks: TaskReport = NO_TASKS,
     ) -> None:
+        self._tasks = tasks
         self._get_status = get_status
         self._get_state = get_state
         self._get_metrics = get_metrics
@@ -58,10 +72,11 @@ class MaintenanceApi:
         """Yield the current metrics, as `prometheus_client`'s collector interface requires."""
         yield from _status_metrics(self._get_status())
         yield from self._get_metrics()
+        yield from self._tasks.metrics()
 
     async def _status(self, ctx: RequestContext) -> StoreStatus:
         _authorize(ctx, is_maintenance=False)
-        return self._get_status()
+        return replace(self._get_status(), failing_tasks=self._tasks.failing())
 
     async def _metrics(self, ctx: RequestContext) -> Response:
         _authorize(ctx, is_maintenance=False)

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from discovery.raft.replica import Replica
-from discovery.store.operations import PutRequest, RequestRefused
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.store.operations import PutRequest
+from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, listen_tcp
 from discovery.wire.tls.contexts import reloading_server_context
 
@@ -24,7 +24,6 @@ log = logging.getLogger(__name__)
 
 CLIENT_URLS_PREFIX = b"/discoverd/members/"
 """The key PREFIX/MEMBER holds the member's client URLs, separated by commas."""
-_RETRY_DELAY_S = 0.5
 
 
 @dataclass(frozen=True)
@@ -54,34 +53,18 @@ async def listen(config: TlsListenerConfig, make_app: Callable[[], Application])
         raise Unavailable(f"the API cannot listen on {config.host}:{config.port}: {error}") from error
 
 
-async def serve_forever(config: TlsListenerConfig, make_app: Callable[[], Application], member: Replica) -> None:
-    """Serve and publish the client URL until cancelled, retrying if the listener cannot start.
-
-    The certificates may be created after the daemon starts. An address that is in use must not stop the store.
-    """
-    has_warned = False
-    while True:
-        try:
-            async with listen(config, make_app):
-                await publish_client_url(member, config.url)
-                await asyncio.Event().wait()
-        except Unavailable as error:
-            if not has_warned:
-                log.warning("%s; retrying", error.message)
-            has_warned = True
-        await asyncio.sleep(_RETRY_DELAY_S)
+async def serve_forever(config: TlsListenerConfig, make_app: Callable[[], Application]) -> None:
+    """Serve until cancelled. Raises `Unavailable` if the listener cannot start."""
+    async with listen(config, make_app):
+        await asyncio.Event().wait()
 
 
 async def publish_client_url(member: Replica, url: str) -> None:
     """Write this member's client URL to the store, unless it is already stored."""
     key = CLIENT_URLS_PREFIX + member.member_id.encode()
     await member.wait_ready()
-    while client_urls(member, member.member_id) != [url]:
-        try:
-            await member.propose(PutRequest(key=key, value=url.encode()))
-        except (RequestRefused, ServiceError) as error:
-            log.debug("failed to publish this member's client URL: %s", error)
-            await asyncio.sleep(_RETRY_DELAY_S)
+    if client_urls(member, member.member_id) != [url]:
+        await member.propose(PutRequest(key=key, value=url.encode()))
 
 
 def client_urls(member: Replica, name: str) -> list[str]:

@@ -85,8 +85,10 @@ class MembershipManager:
         while True:
             self._wakeup.clear()
             is_idle = await self._reconcile()
+            is_alone = len(self._member.status().members) == 1
+            idle_delay_s = None if is_alone else _IDLE_POLL_INTERVAL_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_IDLE_POLL_INTERVAL_S if is_idle else _POLL_INTERVAL_S):
+                async with asyncio.timeout(idle_delay_s if is_idle else _POLL_INTERVAL_S):
                     await self._wakeup.wait()
 
     def wake(self) -> None:

@@ -46,6 +46,7 @@ _IN_FLIGHT_MAX_BYTES = 4 * 1024 * 1024
 """Maximum size of the entries that have been sent to a follower but not acknowledged."""
 _COMMIT_DELAY_S = 0.002
 """How long the leader delays announcing a new commit index, in case it can be sent along with an entry."""
+_SOLE_MEMBER_STEP_INTERVAL_S = 60.0
 _APPLY_BUDGET_S, _APPLY_BATCH_ENTRIES_MAX = 0.02, 16
 """Time budget for applying entries in one step, and the number of entries applied between clock checks."""
 ReadIndexCallback = Callable[[int | None], None]
@@ -152,6 +153,8 @@ class RaftCore(Consensus):
             return 0.0
         if self.is_leader and self._progress:
             return min(self._heartbeat_due_s, self._commit_due_s or math.inf)
+        if self.is_leader and self.commit_index == self.last_index and not self.proposals:
+            return clock.monotonic_s() + _SOLE_MEMBER_STEP_INTERVAL_S
         if self.is_leader or not self.is_voter:
             return clock.monotonic_s() + 1.0
         return min(clock.monotonic_s() + 1.0, self.election_due_s)

@@ -9,7 +9,7 @@ from discovery.raft.membership import config as membership
 from discovery.raft.replica import Listeners
 from discovery.raft.storage.snapshot import SnapshotFile
 from discovery.store import codec
-from discovery.store.operations import ApplyResult, KeyEvent, LeaseGrant, RequestRefused
+from discovery.store.operations import ApplyResult, Compact, KeyEvent, LeaseGrant, RequestRefused
 from discovery.store.state import KeyValueState
 from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable
 
@@ -81,6 +81,7 @@ class StateMachine:
 
         Raises:
             CodecError: the command was written by a newer version. The member must stop rather than skip it.
+            MemoryError: other members may have applied the command, so this one must stop as well.
         """
         command = codec.decode_command(payload)
         if self.dedup.is_duplicate(command.id):
@@ -94,8 +95,12 @@ class StateMachine:
             outcome = self.state.apply(command.operation)
         except RequestRefused as refusal:
             return command.id, refusal
-        except Exception:
-            log.exception("failed to apply a committed command: %r", payload[:200])
+        except Exception as error:
+            if isinstance(error, MemoryError) or isinstance(command.operation, Compact):
+                raise  # A partial compaction has damaged the history that a rollback needs.
+            # A bug affects every member and every replay in the same way, so stopping would end the store for good.
+            log.exception("failed to apply log entry %d (%s)", index, type(command.operation).__name__)
+            self.state.discard_partial_change()
             hint = "see the discovery daemon's log"
             return command.id, Internal("the store failed to apply the change", hint=hint)
         if outcome.events:

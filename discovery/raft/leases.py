@@ -12,22 +12,18 @@ Invariant: a lease does not expire earlier than its TTL after an acknowledged ke
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 import math
 import secrets
 
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus
+from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import GetLeaseTtls, RenewLeases
 from discovery.store.operations import NOT_FOUND, ApplyResult, Lease, LeaseGrant, LeaseRevoke, RequestRefused
 from discovery.wire import clock
-from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)
-
-_RETRY_DELAY_S = 1.0
 
 
 class Leases:
@@ -37,7 +33,8 @@ class Leases:
         self._member = member
         self._deadlines_s: dict[int, float] = {}
         self._revoking_ids: set[int] = set()
-        self._changed = asyncio.Event()
+        self.on_new_deadline = Listeners[None]()
+        """Notified when `revoke_expired` may be due earlier than it has said."""
         self._term = 0
         member.on_leader(self._on_leader_changed)
         member.on_grant(self._on_grant)
@@ -118,7 +115,7 @@ class Leases:
     def _on_grant(self, grant: LeaseGrant) -> None:
         if self._member.is_leader:
             self._deadlines_s[grant.id] = clock.monotonic_s() + grant.ttl_s
-            self._changed.set()
+            self.on_new_deadline.notify(None)
 
     def _on_leader_changed(self, status: MemberStatus) -> None:
         """Reset every lease to its full TTL when this member becomes the leader."""
@@ -129,19 +126,9 @@ class Leases:
             self._term = status.term
             now_s = clock.monotonic_s()
             self._deadlines_s = {lease.id: now_s + lease.ttl_s for lease in self._member.state.leases()}
-        self._changed.set()
+        self.on_new_deadline.notify(None)
 
-    async def run(self) -> None:
-        """Revoke expired leases while this member is the leader. Runs until cancelled."""
-        await self._member.wait_ready()
-        while True:
-            self._changed.clear()
-            delay_s = await self._revoke_expired()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._changed.wait()
-
-    async def _revoke_expired(self) -> float | None:
+    async def revoke_expired(self) -> float | None:
         """Revoke the expired leases. Return the seconds until the next check, or `None` if there are no leases."""
         now_s = clock.monotonic_s()
         for id in [id for id, deadline_s in self._deadlines_s.items() if deadline_s <= now_s]:
@@ -154,9 +141,6 @@ class Leases:
                 if refusal.code != NOT_FOUND:
                     raise
                 self._deadlines_s.pop(id, None)
-            except ServiceError as error:
-                log.warning("failed to revoke expired lease %d, will retry: %s", id, error.message)
-                return _RETRY_DELAY_S
         if not self._deadlines_s:
             return None
         return max(0.05, min(self._deadlines_s.values()) - clock.monotonic_s())

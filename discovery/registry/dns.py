@@ -25,13 +25,13 @@ from discovery.registry.resolvers import Resolvers
 from discovery.registry.services import Catalog
 from discovery.wire.acceptor import close_server
 from discovery.wire.connlimit import ConnectionLimit
+from discovery.wire.errors import Unavailable
 
 log = logging.getLogger(__name__)
 
 FORWARDED_QUERIES_MAX = 256
 TCP_CONNECTIONS_MAX = 128
 TCP_IDLE_TIMEOUT_S = 10.0
-BIND_RETRY_DELAY_S = 1.0
 _QUERY_MAX_BYTES = 4096
 _BATCH_DATAGRAMS_MAX = 64
 """Datagrams handled before yielding to the event loop, so that a flood cannot starve the store."""
@@ -56,10 +56,10 @@ class DnsServer:
         self._tasks: asyncio.TaskGroup | None = None
 
     async def run(self, host: str, port: int, ready: asyncio.Event | None = None) -> None:
-        """Serve until cancelled. The address need not exist yet, and binding is retried while it is in use."""
+        """Serve until cancelled. The address need not exist yet. Raises `Unavailable` if it is in use."""
         loop = asyncio.get_running_loop()
         async with asyncio.TaskGroup() as self._tasks:
-            udp_socket, tcp_socket = await _bind(host, port)
+            udp_socket, tcp_socket = _bind(host, port)
             with udp_socket:
                 server = await asyncio.start_server(self._on_accepted, sock=tcp_socket, start_serving=False)
                 loop.add_reader(udp_socket, self._on_readable, udp_socket)
@@ -177,26 +177,21 @@ def _error_response(query: dns.message.Message, code: dns.rcode.Rcode) -> bytes:
     return response.to_wire()
 
 
-async def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
-    """Bind the UDP and TCP sockets, even before the bridge has the address. Retry while the address is in use."""
-    has_logged = False
-    while True:
-        sockets = []
-        try:
-            for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
-                sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind | socket.SOCK_NONBLOCK)
-                sockets.append(sock)
-                sock.setsockopt(socket.SOL_IP, _IP_FREEBIND, 1)
-                with contextlib.suppress(OSError):  # Without root, keep the default size.
-                    sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
-                if kind == socket.SOCK_STREAM:
-                    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                sock.bind((host, port or sockets[0].getsockname()[1]))
-            return sockets[0], sockets[1]
-        except OSError as error:
-            for sock in sockets:
-                sock.close()
-            if not has_logged:
-                log.error("cannot bind DNS to %s port %d, retrying: %s", host, port, error)
-                has_logged = True
-            await asyncio.sleep(BIND_RETRY_DELAY_S)
+def _bind(host: str, port: int) -> tuple[socket.socket, socket.socket]:
+    """Bind the UDP and TCP sockets, even before the bridge has the address. Raises `Unavailable`."""
+    sockets = []
+    try:
+        for kind in (socket.SOCK_DGRAM, socket.SOCK_STREAM):
+            sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, kind | socket.SOCK_NONBLOCK)
+            sockets.append(sock)
+            sock.setsockopt(socket.SOL_IP, _IP_FREEBIND, 1)
+            with contextlib.suppress(OSError):  # Without root, keep the default size.
+                sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER_BYTES)
+            if kind == socket.SOCK_STREAM:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((host, port or sockets[0].getsockname()[1]))
+    except OSError as error:
+        for sock in sockets:
+            sock.close()
+        raise Unavailable(f"cannot bind DNS to {host} port {port}: {error.strerror}") from error
+    return sockets[0], sockets[1]

@@ -7,6 +7,8 @@
 
 `Catalog` tracks the store and serves reads from memory, even without a quorum. `ServiceRegistry` performs writes. Names
 are validated here because they are used as path segments and DNS labels.
+
+A service or instance whose record becomes unreadable keeps its last readable value, if this process has seen one.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from collections.abc import AsyncIterator
 
 import msgspec
 
-from discovery.errors import LeaseNotFound, ServiceNotFound
+from discovery.errors import LeaseNotFound, RecordUnreadable, ServiceNotFound
 from discovery.raft.replica import Listeners, Replica
 from discovery.store.operations import (
     NOT_FOUND,
@@ -41,6 +43,7 @@ from discovery.store.state import KeyValueState
 from discovery.store.watches import WatchRegistry
 from discovery.types import Instance, InstanceEvent, Service, ServiceMeta
 from discovery.wire.errors import Conflict, Internal, Invalid, NotFound, ServiceError, Unavailable
+from discovery.wire.fields import DECODE_ERRORS, encode_update
 
 SERVICES_PREFIX = b"/discoverd/services/"
 INSTANCES_PREFIX = b"/discoverd/instances/"
@@ -88,7 +91,7 @@ def decode_instance(record: KeyVersion) -> Instance | None:
         instance = check_instance(msgspec.json.decode(record.value, type=Instance))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, Invalid):
         return None
-    if record.key != INSTANCES_PREFIX + f"{instance.service}/{instance.id}".encode():
+    if record.key != _instance_key(instance.service, instance.id):
         return None
     return msgspec.structs.replace(instance, created_index=record.create_revision)
 
@@ -120,9 +123,15 @@ class Catalog:
     def on_reset(self, _: int) -> None:
         """Rebuild the index from the store."""
         previous_names = {*self._services, *self._instances, *self._manual_leaders}
-        for table in (self._services, self._instances, self._manual_leaders, self._sorted_instances):
-            table.clear()
         result = self._state.read(RangeRequest(key=_REGISTRY_PREFIX, range_end=prefix_end(_REGISTRY_PREFIX)))
+        self._manual_leaders.clear()
+        self._sorted_instances.clear()
+        for name in list(self._services):
+            if self._state.value(SERVICES_PREFIX + name.encode()) is None:
+                del self._services[name]
+        for instance in self.all_instances():
+            if self._state.value(_instance_key(instance.service, instance.id)) is None:
+                self._remove_instance(instance.service, instance.id)
         self.on_applied([KeyEvent(record, None) for record in result.records])
         for service in previous_names:
             self.on_changed.notify(service)
@@ -161,6 +170,10 @@ class Catalog:
             self._sorted_instances[service] = sorted_instances
         return sorted_instances or ()
 
+    def all_instances(self) -> list[Instance]:
+        """Return the instances of all services, in no particular order."""
+        return [instance for instances in self._instances.values() for instance in instances.values()]
+
     def instance(self, service: str, id: str) -> Instance | None:
         """Return an instance, if it exists."""
         return self._instances.get(service, {}).get(id)
@@ -176,25 +189,25 @@ class Catalog:
     def _apply_instance(self, record: KeyVersion) -> None:
         service, _, id = record.key.removeprefix(INSTANCES_PREFIX).decode("utf-8", "replace").partition("/")
         self._sorted_instances.pop(service, None)
-        instance = decode_instance(record) if record.version else None
-        if instance is not None:
+        if not record.version:
+            self._remove_instance(service, id)
+        elif instance := decode_instance(record):
             self._instances.setdefault(service, {})[id] = instance
-        else:
-            instances = self._instances.get(service, {})
-            instances.pop(id, None)
-            if not instances:
-                self._instances.pop(service, None)
         self.on_changed.notify(service)
+
+    def _remove_instance(self, service: str, id: str) -> None:
+        instances = self._instances.get(service, {})
+        instances.pop(id, None)
+        if not instances:
+            self._instances.pop(service, None)
 
     def _apply_service(self, record: KeyVersion) -> None:
         name = record.key.removeprefix(SERVICES_PREFIX).decode("utf-8", "replace")
-        self._services.pop(name, None)
+        service = self._services.pop(name, Service())
         if record.version:
-            try:
-                stored_service = msgspec.json.decode(record.value, type=Service)
-            except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-                stored_service = Service()
-            self._services[name] = Service(name=name, leader_type=stored_service.leader_type)
+            with contextlib.suppress(*DECODE_ERRORS):
+                service = msgspec.json.decode(record.value, type=Service)
+            self._services[name] = Service(name=name, leader_type=service.leader_type)
         self.on_changed.notify(name)
 
     def _apply_leader(self, record: KeyVersion) -> None:
@@ -248,8 +261,8 @@ class ServiceRegistry:
     async def register(self, instance: Instance, lease: int) -> Instance:
         """Create or update an instance, creating its service if needed. Raises `Invalid` or `LeaseNotFound`."""
         check_instance(instance)
-        key = INSTANCES_PREFIX + f"{instance.service}/{instance.id}".encode()
-        value = msgspec.json.encode(msgspec.structs.replace(instance, created_index=0))
+        key = _instance_key(instance.service, instance.id)
+        value = _encode_instance(msgspec.structs.replace(instance, created_index=0), self._member.state.value(key))
         if not self._is_stored(key, value, lease):
             service_key = SERVICES_PREFIX + instance.service.encode()
             put_service = PutRequest(key=service_key, value=msgspec.json.encode(Service(name=instance.service)))
@@ -261,8 +274,8 @@ class ServiceRegistry:
 
     async def deregister(self, service: str, id: str) -> None:
         """Remove an instance, if it exists."""
-        if self._catalog.instance(service, id) is not None:
-            await self._propose(TxnRequest(success=(DeleteRequest(key=INSTANCES_PREFIX + f"{service}/{id}".encode()),)))
+        if self._member.state.value(_instance_key(service, id)) is not None:
+            await self._propose(TxnRequest(success=(DeleteRequest(key=_instance_key(service, id)),)))
 
     async def set_leader(self, service: str, id: str) -> None:
         """Set the leader of a `manual` service. Raises `ServiceNotFound`, `NotFound` or `Conflict`."""
@@ -278,7 +291,11 @@ class ServiceRegistry:
         result = await self._member.read(RangeRequest(key=META_PREFIX + service.encode()))
         if not result.records:
             return ServiceMeta()
-        data = msgspec.json.decode(result.records[0].value, type=dict[str, str])
+        try:
+            data = msgspec.json.decode(result.records[0].value, type=dict[str, str])
+        except DECODE_ERRORS:
+            key, hint = result.records[0].key.decode(), "as root on a node, repair it with `hostd discovery put`"
+            raise RecordUnreadable(f"the record {key} is unreadable", hint=hint, key=key) from None
         return ServiceMeta(data=data, index=result.records[0].mod_revision)
 
     async def set_meta(self, service: str, meta: ServiceMeta) -> ServiceMeta:
@@ -297,16 +314,16 @@ class ServiceRegistry:
         self._member.check_ready()
         prefix = INSTANCES_PREFIX + (service.encode() + b"/" if service else b"")
         state = self._member.state
-        snapshot = state.read(RangeRequest(key=prefix, range_end=prefix_end(prefix)))
+        instances = self._catalog.instances(service) if service else self._catalog.all_instances()
+        announced = {_instance_key(instance.service, instance.id): instance for instance in instances}
         with self._watches.open(prefix, prefix_end(prefix), state.revision + 1) as watch:
-            for instance in map(decode_instance, snapshot.records):
-                if instance is not None:
-                    yield InstanceEvent(kind="up", instance=instance)
+            for key in sorted(announced):
+                yield InstanceEvent(kind="up", instance=announced[key])
             yield InstanceEvent(kind="current")
             try:
                 async for events in watch.changes():
-                    for change in map(_instance_event, events):
-                        if change.instance is not None:
+                    for event in events:
+                        if change := _announce(event.record, announced):
                             yield change
             except RequestRefused as refusal:
                 raise to_service_error(refusal) from refusal
@@ -367,9 +384,25 @@ def _succeeded(outcome: ApplyResult) -> bool:
     return outcome.result.succeeded
 
 
-def _instance_event(event: KeyEvent) -> InstanceEvent:
-    if event.record.version == 0:
-        assert event.previous is not None, "a deletion always has a previous version"
-        return InstanceEvent(kind="down", instance=decode_instance(event.previous))
-    kind = "up" if event.previous is None else "update"
-    return InstanceEvent(kind=kind, instance=decode_instance(event.record))
+def _instance_key(service: str, id: str) -> bytes:
+    return INSTANCES_PREFIX + f"{service}/{id}".encode()
+
+
+def _encode_instance(instance: Instance, stored: bytes | None) -> bytes:
+    """Encode an instance with the unknown fields of the record that it replaces, if that is readable."""
+    if stored is not None:
+        with contextlib.suppress(*DECODE_ERRORS):
+            return encode_update(stored, msgspec.json.decode(stored, type=Instance), instance)
+    return msgspec.json.encode(instance)
+
+
+def _announce(record: KeyVersion, announced: dict[bytes, Instance]) -> InstanceEvent | None:
+    """Apply a change to the instances that one watcher knows, and return the event to send, if any."""
+    if not record.version:
+        return InstanceEvent(kind="down", instance=announced.pop(record.key)) if record.key in announced else None
+    instance = decode_instance(record)
+    if instance is None:
+        return None
+    kind = "update" if record.key in announced else "up"
+    announced[record.key] = instance
+    return InstanceEvent(kind=kind, instance=instance)

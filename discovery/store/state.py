@@ -170,6 +170,11 @@ class KeyValueState:
             self.revision += 1
         return ApplyResult(result, self.revision, events)
 
+    def discard_partial_change(self) -> None:
+        """Rebuild the state from the history of the complete revisions, after an unexpected error in a write."""
+        del self._events[bisect_left(self._events, self.revision + 1, key=_EVENT_REVISION) :]
+        self.replace_with(self.from_snapshot(self.snapshot()))
+
     # Snapshots
 
     def snapshot(self) -> StateSnapshot:

@@ -18,6 +18,7 @@ from discovery.daemon import Daemon
 from discovery.wire.errors import ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.sync_client import SyncHttpClient
+from tests.support.supervised import run_supervised
 from tests.support.waiting import wait_until
 
 TIMEOUT_S = 20.0
@@ -29,7 +30,7 @@ async def running_daemon(directory: Path, socket: Path | None = None) -> AsyncIt
     daemon = Daemon.create(directory, "test")
     try:
         async with asyncio.TaskGroup() as tasks:
-            daemon_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())]
+            daemon_tasks = [tasks.create_task(daemon.member.run()), tasks.create_task(run_supervised(daemon.start))]
             async with asyncio.timeout(TIMEOUT_S):
                 await daemon.member.wait_ready()
             try:

@@ -42,6 +42,7 @@ from hostd.types import (
 )
 from tests.support.memory_store import MemoryMember
 from tests.support.ports import free_port
+from tests.support.supervised import run_supervised
 
 T = TypeVar("T")
 OLD, NEW = "0" * 12, "1" * 12
@@ -140,7 +141,7 @@ class StandInNode:
         self._store_router, self._store_routes = store_app.router, store_app.router.routes
         for method, path in (("GET", "/status"), ("POST", "/members/{id}/{action}")):
             self._store_routes[:0] = routes_of(Endpoint(method, path, self.raft.handle, ""))
-        self.start(daemon.leases.run())
+        self.start(run_supervised(daemon.start))
         await self.enter(listen_unix(store_app, config.discovery_socket))
         await self._serve(self.api, config.api_socket)
         self.store = await self.enter(Store(f"unix://{config.discovery_socket}"))

@@ -33,6 +33,7 @@ from discovery.store.operations import (
 )
 from discovery.wire import clock
 from discovery.wire.http.server import Application, listen_unix
+from tests.support.supervised import run_supervised
 
 
 class MemoryMember:
@@ -150,7 +151,7 @@ class MemoryDiscovery:
         application = PausableApplication(daemon.application(), self._is_running)
         async with listen_unix(cast(Application, application), self._socket):
             started.set()
-            await daemon.leases.run()
+            await run_supervised(daemon.start)
 
 
 @asynccontextmanager

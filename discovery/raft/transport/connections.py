@@ -278,6 +278,7 @@ class PeerTransport:
         self._dial_tasks: dict[str, asyncio.Task[None]] = {}
         self._outgoing_connections: dict[str, _PeerConnection] = {}
         self._incoming_connections: dict[str, _PeerConnection] = {}
+        self._has_connections = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
 
     # Interface for the member
@@ -386,6 +387,7 @@ class PeerTransport:
         """Register an incoming connection, and close any earlier one from the same member."""
         previous_connection = self._incoming_connections.get(connection.id)
         self._incoming_connections[connection.id] = connection
+        self._has_connections.set()
         if previous_connection is not None:
             previous_connection.close()
 
@@ -448,6 +450,7 @@ class PeerTransport:
             if not connection.closed.done():
                 self._client_context.track(connection.transport)
                 self._outgoing_connections[id] = connection
+                self._has_connections.set()
                 if connection.hello is not None:
                     self.on_hello(connection)
             await connection.closed
@@ -479,6 +482,9 @@ class PeerTransport:
     async def _check_connections(self) -> None:
         """Close connections that have timed out or whose CA is no longer trusted, and ping idle ones."""
         while True:
+            if not self._incoming_connections and not self._outgoing_connections:
+                self._has_connections.clear()
+                await self._has_connections.wait()
             await asyncio.sleep(1.0)
             now_s = clock.monotonic_s()
             for connection in list(self._incoming_connections.values()):

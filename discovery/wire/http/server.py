@@ -606,7 +606,15 @@ async def listen_tcp(
 
 
 async def close_distrusted_forever(context: ReloadingContext) -> None:
-    """Close connections whose CA is no longer trusted, until cancelled."""
-    while True:
-        await asyncio.sleep(clock.until_tick_s(TRUST_CHECK_INTERVAL_S))
-        context.close_distrusted()
+    """Close connections whose CA is no longer trusted, until cancelled. Without connections, this does no work."""
+    was_tracked = asyncio.Event()
+    context.track_listeners.append(was_tracked.set)
+    try:
+        while True:
+            if not context.has_connections():
+                was_tracked.clear()
+                await was_tracked.wait()
+            await asyncio.sleep(clock.until_tick_s(TRUST_CHECK_INTERVAL_S))
+            context.close_distrusted()
+    finally:
+        context.track_listeners.remove(was_tracked.set)

@@ -70,6 +70,8 @@ class ReloadingContext:
         self._distrusted_subjects: set[object] = set()
         """The subjects of the CAs that are no longer trusted."""
         self._connections: WeakKeyDictionary[Any, tuple[object, socket.socket]] = WeakKeyDictionary()
+        self.track_listeners: list[Callable[[], None]] = []
+        """Called after a connection is tracked."""
 
     def __call__(self) -> ssl.SSLContext:
         """Return the context of the current files, or the previous one while they are unusable."""
@@ -90,6 +92,12 @@ class ReloadingContext:
         """Record an asyncio transport whose handshake used this context."""
         if certificate := transport.get_extra_info("peercert"):
             self._connections[transport] = certificate["issuer"], transport.get_extra_info("socket")
+            for listener in self.track_listeners:
+                listener()
+
+    def has_connections(self) -> bool:
+        """Return whether a tracked connection is still open."""
+        return any(sock is not None and sock.fileno() >= 0 for _, sock in self._connections.values())
 
     def close_distrusted(self) -> None:
         """Close the tracked connections whose peer's CA was removed from the trust file."""

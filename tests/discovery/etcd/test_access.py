@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
-from discovery.daemon import Daemon
+from discovery.daemon import Daemon, _start_tls_listener
 from discovery.etcd import tls_listener
 from discovery.etcd.access import CONTROLLER_ROLE, NO_ACCESS, READ_ONLY_ROLE, Role, role_of
+from discovery.kit.supervisor import supervise
 from discovery.store.operations import (
     CompareClause,
     DeleteRequest,
@@ -245,8 +246,10 @@ async def test_listener_failure_does_not_stop_the_store(api: TlsApi) -> None:
         api.daemon.member,
         tls_listener.TlsListenerConfig("127.0.0.1", api.port, api.directory / "no", api.directory / "no"),
     )
-    async with asyncio.TaskGroup() as tasks:
-        listener_task = tasks.create_task(tls_listener.serve_forever(config, api.daemon.application, member))
+    async with supervise() as supervisor:
+        settings = {"api_listen": f"127.0.0.1:{api.port}", "api_url": "", "api_ca": config.ca, "api_cert": config.ca}
+        _start_tls_listener(supervisor, settings, api.daemon.application, member)
+        await async_wait_until("the listener is retried", lambda: supervisor.health.failure_counts["TLS listener"] > 1)
         assert await api.client(role="controller").status(PUT_PATH, {"key": b64("a")}) == 200
         with pytest.raises(Unavailable):
             async with tls_listener.listen(replace(config, port=0), api.daemon.application):
@@ -257,8 +260,6 @@ async def test_listener_failure_does_not_stop_the_store(api: TlsApi) -> None:
         with pytest.raises(Unavailable, match="cannot listen"):
             async with tls_listener.listen(port_in_use, api.daemon.application):
                 pass
-        assert not listener_task.done()
-        listener_task.cancel()
 
 
 async def test_replaced_ca_is_trusted_without_a_restart(api: TlsApi) -> None:
@@ -333,13 +334,14 @@ async def _server_serial(port: int, context: ssl.SSLContext) -> str:
 async def test_member_publishes_its_client_url_once(api: TlsApi) -> None:
     member, url = api.daemon.member, "https://127.0.0.1:1"
     await tls_listener.publish_client_url(member, "https://previous:1")
-    config = tls_listener.TlsListenerConfig("127.0.0.1", 0, api.directory / "ca.pem", api.directory / "server.pem", url)
-    async with asyncio.TaskGroup() as tasks:
-        listener_task = tasks.create_task(tls_listener.serve_forever(config, api.daemon.application, member))
+    files = {"api_ca": api.directory / "ca.pem", "api_cert": api.directory / "server.pem"}
+    async with supervise() as supervisor:
+        _start_tls_listener(
+            supervisor, {"api_listen": "127.0.0.1:0", "api_url": url, **files}, api.daemon.application, member
+        )
         await async_wait_until(
             "the URL is published", lambda: url in tls_listener.client_urls(member, member.member_id)
         )
-        listener_task.cancel()
     _, reply = await api.client(role="read-only")("/v3/cluster/member/list", {})
     assert reply["members"][0]["clientURLs"] == [url]
     revision = member.state.revision

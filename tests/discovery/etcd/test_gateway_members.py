@@ -19,6 +19,7 @@ from discovery.wire.http import server
 from hostd.node.ca import CertificateAuthority
 from tests.discovery.members import write_member_certificate
 from tests.support.ports import free_ports
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession
 
@@ -51,7 +52,7 @@ class MemberClient:
 
 @asynccontextmanager
 async def running_member(daemon: Daemon, session: HttpSession, tasks: asyncio.TaskGroup) -> AsyncIterator[MemberClient]:
-    member_task, leases_task = tasks.create_task(daemon.member.run()), tasks.create_task(daemon.leases.run())
+    member_task, leases_task = tasks.create_task(daemon.member.run()), tasks.create_task(run_supervised(daemon.start))
     async with server.listen_tcp(daemon.application(), "127.0.0.1", 0) as port:
         yield MemberClient(daemon, session, f"http://127.0.0.1:{port}", member_task)
     for task in (member_task, leases_task):

@@ -24,6 +24,7 @@ from discovery.wire.http import server
 from discovery.wire.http.client import HttpClient
 from tests.discovery.members import FAST_RAFT_TIMEOUTS, InProcessCluster, start_members
 from tests.discovery.proxy.test_agent import running_agent, wait_connected
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 TIMEOUT_S = 60.0
@@ -48,7 +49,7 @@ class DaemonCluster(InProcessCluster):
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(daemon.member.run())
-                tasks.create_task(daemon.leases.run())
+                tasks.create_task(run_supervised(daemon.start))
                 async with server.listen_unix(daemon.application(), Path(f"{self.directory / id}.sock")):
                     await asyncio.Event().wait()
         except* (ServiceError, OSError) as group:

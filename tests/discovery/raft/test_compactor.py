@@ -1,7 +1,5 @@
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from discovery.daemon import Daemon
@@ -14,12 +12,11 @@ from tests.support.waiting import async_wait_until
 async def test_compactor_bounds_the_history_and_preserves_keys(
     daemon: Daemon, monkeypatch: pytest.MonkeyPatch, events_max: int, max_bytes: int
 ) -> None:
-    monkeypatch.setattr(compactor, "CHECK_INTERVAL_S", 0.01)
+    monkeypatch.setattr(compactor, "HISTORY_EVENTS_MAX", events_max)
+    monkeypatch.setattr(compactor, "HISTORY_MAX_BYTES", max_bytes)
     member = daemon.member
-    task = asyncio.ensure_future(compactor.run_compactor(member, events_max=events_max, max_bytes=max_bytes))
     for number in range(200):
         await member.propose(PutRequest(key=b"k%d" % (number % 10), value=bytes(900)))
     await async_wait_until("the history is compacted", lambda: member.state.history_event_count <= 25)
-    task.cancel()
     assert member.state.compacted_revision > 0
     assert len(member.state._live_keys) == 10

@@ -11,6 +11,7 @@ from typing import cast
 
 import pytest
 
+from discovery.daemon import Daemon
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.store.operations import ApplyResult, Lease, LeaseRevoke, Operation, PutRequest
@@ -18,6 +19,7 @@ from discovery.wire.errors import ServiceError, Unavailable
 from tests.discovery.conftest import TIMEOUT_S, running_daemon
 from tests.discovery.members import InProcessCluster, members
 from tests.support.memory_store import MemoryMember
+from tests.support.supervised import run_supervised
 from tests.support.virtual_time import VirtualTimeLoop
 from tests.support.waiting import async_wait_until
 
@@ -185,9 +187,10 @@ class UnreliableMember(MemoryMember):
 def test_ttl_restarts_with_each_term_and_expiry_is_retried() -> None:
     async def scenario() -> None:
         member = UnreliableMember([])
-        leases = Leases(cast(Member, member))
+        daemon = Daemon.from_member(cast(Member, member))
+        leases = daemon.leases
         async with asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(leases.run())
+            task = tasks.create_task(run_supervised(daemon.start))
             await leases.grant(10, 1)
             await leases.grant(100, 2)
             for term, remaining_s in ((1, 7), (1, 5), (2, 7)):

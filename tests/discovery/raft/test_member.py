@@ -37,6 +37,7 @@ from discovery.store.operations import (
     PutRequest,
     RangeRequest,
     RequestRefused,
+    TxnRequest,
 )
 from discovery.store.state import KeyValueState
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, ServiceError, Unavailable
@@ -143,6 +144,21 @@ async def test_command_that_raises_does_not_block_the_store(tmp_path: Path, monk
             with pytest.raises(Internal):
                 await daemon.member.propose(LeaseGrant(id=1, ttl_s=1))
         await daemon.member.propose(put("a"))
+
+
+async def test_command_that_raises_halfway_changes_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_daemon(tmp_path) as daemon:
+        member = daemon.member
+        await member.propose(LeaseGrant(id=1, ttl_s=600))
+        for key in (b"a", b"b"):
+            await member.propose(PutRequest(key=key, value=b"old", lease=1))
+        before = member.state.snapshot()
+        monkeypatch.setattr(KeyValueState, "_add_tombstone", lambda *_: 1 // 0)
+        with pytest.raises(Internal):
+            await member.propose(TxnRequest(success=(put("a"), put("new"), DeleteRequest(key=b"b"))))
+        assert member.state.snapshot() == before
+        assert [member.state.value(key) for key in (b"a", b"b", b"new")] == [b"old", b"old", None]
+        assert (member.state.key_count, member.state.lease_keys(1)) == (2, [b"a", b"b"])
 
 
 async def test_failing_listener_does_not_affect_other_listeners(tmp_path: Path) -> None:

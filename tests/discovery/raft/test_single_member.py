@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery.daemon import Daemon
 from discovery.raft import rebuild
 from discovery.raft.leases import Leases
 from discovery.raft.member import Member
@@ -17,6 +18,7 @@ from discovery.store.operations import PutRequest, RangeRequest
 from discovery.wire.errors import Conflict
 from tests.discovery.members import InProcessCluster
 from tests.support.ports import free_ports
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 SLOW_RAFT_TIMEOUTS = RaftTimeouts(heartbeat_interval_s=1.0, election_timeout_s=20.0)
@@ -27,9 +29,10 @@ async def _write_standalone(directory: Path, *, has_snapshot: bool) -> tuple[int
     """Write keys to a standalone member, one of them with a lease. Return the lease ID and the state."""
     member = Member(directory, "a")
     member.snapshotter.limits = SnapshotLimits(10 if has_snapshot else 10**6, 2**40, 0)
-    leases = Leases(member)
+    daemon = Daemon.from_member(member)
+    leases = daemon.leases
     async with asyncio.TaskGroup() as tasks:
-        background_tasks = [tasks.create_task(member.run()), tasks.create_task(leases.run())]
+        background_tasks = [tasks.create_task(member.run()), tasks.create_task(run_supervised(daemon.start))]
         await member.wait_ready()
         lease = await leases.grant(3600)
         for n in range(30):

@@ -19,7 +19,8 @@ import dns.rdatatype
 import pytest
 
 from discovery import client
-from discovery.daemon import Daemon
+from discovery.daemon import Daemon, _start_dns
+from discovery.kit.supervisor import supervise
 from discovery.registry import answers, resolvers
 from discovery.registry import dns as dns_server
 from discovery.registry.dns import DnsServer
@@ -359,18 +360,15 @@ async def test_server_binds_an_address_that_does_not_exist_yet(tmp_path: Path) -
     tcp.close()
 
 
-async def test_bind_is_retried_until_the_address_is_free(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(dns_server, "BIND_RETRY_DELAY_S", 0.02)
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as conflicting_socket:
-        port = free_port()
-        conflicting_socket.bind((SERVER_ADDRESS, port))
-        bind_task = asyncio.ensure_future(dns_server._bind(SERVER_ADDRESS, port))
-        await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, TIMEOUT_S)
-    async with asyncio.timeout(TIMEOUT_S):
-        for sock in await bind_task:
-            sock.close()
+async def test_bind_is_retried_until_the_address_is_free(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    port = free_port()
+    settings = {"dns_address": f"{SERVER_ADDRESS}:{port}", "resolv_conf": tmp_path / "none"}
+    async with supervise() as supervisor:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as conflicting_socket:
+            conflicting_socket.bind((SERVER_ADDRESS, port))
+            _start_dns(supervisor, settings, Catalog(KeyValueState()), lambda: True)
+            await async_wait_until("the bind fails", lambda: "cannot bind DNS" in caplog.text, TIMEOUT_S)
+        assert await client.resolve("web", nameserver=SERVER_ADDRESS, port=port, timeout_s=TIMEOUT_S) == []
 
 
 async def test_resolve_returns_registered_instances(port: int, daemon: Daemon) -> None:

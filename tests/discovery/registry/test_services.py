@@ -251,3 +251,23 @@ async def test_refused_or_removed_service_leaves_no_key() -> None:
     with pytest.raises(ServiceNotFound):
         await registry.set_meta("web", ServiceMeta())
     assert daemon.member.state.key_count == 0
+
+
+async def test_unreadable_instance_stays_up_until_it_is_deregistered(daemon: Daemon) -> None:
+    registered = await daemon.services.register(Instance(service="web", id="a", host="10.0.0.1", port=1), 0)
+    await daemon.member.propose(PutRequest(key=b"/discoverd/instances/web/a", value=b'{"id":'))
+    daemon.catalog.on_reset(0)
+    assert daemon.catalog.instances("web") == (registered,)
+    changes = daemon.services.follow("")
+    assert [(await anext(changes)).kind for _ in range(2)] == ["up", "current"]
+    await daemon.services.deregister("web", "a")
+    change = await anext(changes)
+    assert (change.kind, change.instance, daemon.catalog.instances("web")) == ("down", registered, ())
+
+
+async def test_registration_keeps_unknown_fields(daemon: Daemon) -> None:
+    key, fields = b"/discoverd/instances/web/a", {"service": "web", "id": "a", "host": "10.0.0.1", "port": 1, "x": 7}
+    await daemon.member.propose(PutRequest(key=key, value=msgspec.json.encode(fields)))
+    (stored,) = daemon.catalog.instances("web")
+    await daemon.services.register(msgspec.structs.replace(stored, port=2), 0)
+    assert msgspec.json.decode(daemon.member.state.value(key) or b"").items() >= (fields | {"port": 2}).items()
