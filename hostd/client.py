@@ -14,17 +14,16 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
+from discovery.client import Store, compare_revision
 from discovery.errors import TransactionFailed
-from discovery.types import Compare, Delete, Put, WriteOperation
+from discovery.kit.table import Transaction, transact
+from discovery.types import Range
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
-from hostd.tables import ALL_REDUNDANT_VOLUMES, REDUNDANT_VOLUMES
+from hostd.tables import ALL_REDUNDANT_VOLUMES, NODES, REDUNDANT_VOLUMES, ROSTER, VOLUMES
 from hostd.types import (
     API_VERSION,
-    APP_VOLUMES_PREFIX,
-    NODES_PREFIX,
-    ROSTER_KEY,
     ClusterRecord,
     ClusterReport,
     Condition,
@@ -56,7 +55,6 @@ _ROTATION_TIMEOUT_S = 150.0
 TRANSFER_TIMEOUT_S = 24 * 3600.0
 
 if TYPE_CHECKING:
-    from discovery.client import Store
     from discovery.wire.attach.websocket import ClientWebSocket
 
 
@@ -345,48 +343,47 @@ class HostClient:
 
 
 class NodeRecords:
-    """The cluster's node records in the store. Methods raise `Unavailable` if the store is unreachable."""
+    """The cluster's node records in the store. Methods raise `Unavailable` if the store is unreachable.
+
+    Except for `list`, they raise `RecordUnreadable` if a record that they need is unreadable.
+    """
 
     def __init__(self, store: Store) -> None:
         self._store = store
 
-    async def list(self) -> list[Node]:
+    async def list_complete(self) -> list[Node]:
         """Return all nodes, sorted by name."""
-        return [_decode_node(item.value) for item in (await self._store.range(NODES_PREFIX)).items]
+        return list((await NODES.list(self._store)).complete().values())
+
+    async def list(self) -> list[Node]:
+        """Return the readable nodes, sorted by name. This cannot prove that a node is absent."""
+        return list((await NODES.list(self._store)).readable.values())
 
     async def roster(self) -> Roster:
         """Return the cluster's record and all nodes, as of one revision."""
-        return (await self._read_roster())[0]
-
-    async def _read_roster(self) -> tuple[Roster, dict[str, int]]:
-        result = await self._store.range(ROSTER_KEY)
-        values = {item.key: item.value for item in result.items}
-        cluster = msgspec.json.decode(values.get(ROSTER_KEY, b"{}"), type=ClusterRecord)
-        nodes = {
-            key.removeprefix(NODES_PREFIX): _decode_node(value)
-            for key, value in values.items()
-            if key.startswith(NODES_PREFIX)
-        }
-        revisions = {item.key: item.mod_revision for item in result.items}
-        return Roster(cluster=cluster, nodes=nodes, revision=result.revision), revisions
+        return _decode_roster(await self._store.range(ROSTER.prefix))
 
     async def update(self, transform: Callable[[Roster], Roster]) -> Roster:
-        """Atomically replace the roster with `transform(roster)`, retrying after conflicts. Return the result."""
-        while True:
-            before, revisions = await self._read_roster()
+        """Atomically replace the roster with `transform(roster)`. Return the roster as it is stored afterwards."""
+
+        async def apply(transaction: Transaction) -> None:
+            stored = await self._store.range(ROSTER.prefix)
+            before = _decode_roster(stored)
             after = transform(before)
-            writes: dict[str, WriteOperation] = {
-                NODES_PREFIX + id: Delete(NODES_PREFIX + id) for id in before.nodes.keys() - after.nodes
-            }
-            for id, node in after.nodes.items():
-                if node != before.nodes.get(id):
-                    writes[NODES_PREFIX + id] = Put(NODES_PREFIX + id, msgspec.json.encode(node))
+            changed_ids = [id for id in before.nodes | after.nodes if before.nodes.get(id) != after.nodes.get(id)]
+            revisions = {item.key: item.mod_revision for item in stored.items}
+            for key in (ROSTER.key(), *map(NODES.key, changed_ids)):
+                transaction.require(compare_revision(key, revisions.get(key, 0)))
+            for id in changed_ids:
+                if id in after.nodes:
+                    await transaction.put(NODES, id, after.nodes[id])
+                else:
+                    transaction.delete(NODES, id)
             if after.cluster != before.cluster:
-                writes[ROSTER_KEY] = Put(ROSTER_KEY, msgspec.json.encode(after.cluster))
-            comparisons = [Compare(key, "MOD", "EQUAL", revisions.get(key, 0)) for key in {ROSTER_KEY, *writes}]
-            result = await self._store.txn(comparisons, [*writes.values()])
-            if result.succeeded:
-                return msgspec.structs.replace(after, revision=result.revision)
+                await transaction.put(ROSTER, "", after.cluster)
+
+        await transact(self._store, apply)
+        return await self.roster()
 
     async def new_generation(self) -> None:
         """Begin a new generation of the cluster with the same nodes."""
@@ -395,29 +392,22 @@ class NodeRecords:
     async def add(self, node: Node) -> None:
         """Add a node. Raises `Conflict` if its name is taken."""
         try:
-            await self._store.create(NODES_PREFIX + node.id, msgspec.json.encode(node))
+            await self._store.create(NODES.key(node.id), NODES.encode(node))
         except TransactionFailed:
             raise Conflict(
                 f"the cluster already has a node named {node.id}", hint=f"if it is lost, run `hostd remove {node.id}`"
             ) from None
 
     async def change(self, id: str, transform: Callable[[Node], Node]) -> Node:
-        """Replace a node with `transform(node)`, retrying after conflicts, and return the result. Raises `NotFound`."""
-        while True:
-            item = await self._store.get(NODES_PREFIX + id)
-            if item is None:
-                raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
-            node = transform(_decode_node(item.value))
-            try:
-                await self._store.replace(NODES_PREFIX + id, msgspec.json.encode(node), mod_revision=item.mod_revision)
-            except TransactionFailed:
-                continue
-            return node
+        """Atomically replace a node with `transform(node)`, and return the result. Raises `NotFound`."""
+        node = await NODES.update(self._store, id, lambda stored: None if stored is None else transform(stored))
+        if node is None:
+            raise NotFound(f"node {id[:80]!r} not found", hint="run `hostd nodes` to list the nodes")
+        return node
 
     async def all_volumes(self) -> Sequence[VolumeRecord]:
         """Return the records of all app volumes."""
-        items = (await self._store.range(APP_VOLUMES_PREFIX)).items
-        return [msgspec.json.decode(item.value, type=VolumeRecord) for item in items]
+        return list((await VOLUMES.list(self._store)).complete().values())
 
     async def volumes(self, id: str) -> Sequence[VolumeRecord]:
         """Return the app volumes whose data is on a node, whether it is up or not, except those of standbys."""
@@ -453,20 +443,7 @@ class NodeRecords:
 
     async def remove(self, id: str) -> None:
         """Remove a node, if it exists."""
-        await self._store.delete(NODES_PREFIX + id)
-
-    async def watch(self) -> AsyncIterator[dict[str, Node]]:
-        """Yield all nodes by name, initially and after every change. The iterator never ends and does not raise."""
-        nodes: dict[str, Node] = {}
-        is_current = False
-        async for event in self._store.watch(NODES_PREFIX):
-            is_current = is_current or event.is_current
-            if event.value is not None:
-                nodes[event.key.removeprefix(NODES_PREFIX)] = _decode_node(event.value)
-            elif not event.is_current:
-                nodes.pop(event.key.removeprefix(NODES_PREFIX), None)
-            if is_current:
-                yield dict(nodes)
+        await NODES.delete(self._store, id)
 
 
 def next_generation(cluster: ClusterRecord) -> ClusterRecord:
@@ -475,5 +452,6 @@ def next_generation(cluster: ClusterRecord) -> ClusterRecord:
     return msgspec.structs.replace(cluster, generation=f"{number}-{secrets.token_hex(6)}")
 
 
-def _decode_node(value: bytes) -> Node:
-    return msgspec.json.decode(value, type=Node)
+def _decode_roster(stored: Range) -> Roster:
+    cluster = ROSTER.decode_all(stored.items).complete().get("", ClusterRecord())
+    return Roster(cluster=cluster, nodes=NODES.decode_all(stored.items).complete(), revision=stored.revision)

@@ -5,11 +5,11 @@ Conditions are kept in memory only, because a node with a full disk or without t
 
 from __future__ import annotations
 
-import asyncio
+import itertools
 import logging
 import statistics
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -22,23 +22,30 @@ CLOCK_SKEW_MAX_S = 5.0
 
 
 class Conditions:
-    """At most one condition of each kind. The component that sets a kind also clears it."""
+    """One condition for each failing task, and at most one of any other kind.
+
+    The component that sets a kind also clears it.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._by_kind: dict[str, Condition] = {}
-        self._updated = asyncio.Event()
+        self._tasks_by_daemon: dict[str, list[Condition]] = {}
+        self._on_change: Callable[[], None] = lambda: None
 
     def set(self, kind: str, condition: Condition | None) -> None:
         """Set or replace the condition of `kind`, or clear it with `None`. Only transitions are logged."""
-        self._updated.set()
-        if condition is None:
-            if self._by_kind.pop(kind, None):
-                log.info("condition %s cleared", kind)
-            return
-        if kind not in self._by_kind:
-            log.warning("condition %s: %s", kind, condition.message)
-        self._by_kind[kind] = msgspec.structs.replace(condition, kind=kind, node=self._node)
+        if condition is not None:
+            if kind not in self._by_kind:
+                log.warning("condition %s: %s", kind, condition.message)
+            self._by_kind[kind] = msgspec.structs.replace(condition, kind=kind, node=self._node)
+        elif self._by_kind.pop(kind, None):
+            log.info("condition %s cleared", kind)
+        self._on_change()
+
+    def set_failing_tasks(self, daemon: str, conditions: Sequence[Condition]) -> None:
+        """Replace the `task` conditions of one of the node's daemons."""
+        self._tasks_by_daemon[daemon] = [msgspec.structs.replace(item, node=self._node) for item in conditions]
 
     def get(self, kind: str) -> Condition | None:
         """Return the condition of `kind`, if it is set."""
@@ -50,21 +57,26 @@ class Conditions:
 
     def current(self) -> tuple[Condition, ...]:
         """Return the conditions, sorted by kind."""
-        return tuple(self._by_kind[kind] for kind in sorted(self._by_kind))
+        conditions = itertools.chain(self._by_kind.values(), *self._tasks_by_daemon.values())
+        return tuple(sorted(conditions, key=lambda condition: (condition.kind, condition.subject)))
 
-    async def publish(self, instance: Instance, register: Callable[[Instance], None]) -> None:
-        """Keep the serious conditions in the metadata of this host's service instance, until cancelled.
+    def publish(self, instance: Instance, register: Callable[[Instance], None]) -> None:
+        """Keep the serious conditions in the metadata of this host's service instance from now on.
 
         Controllers and routers already watch that instance. A change to the message alone does not cause a write.
         """
         published_kinds: list[tuple[str, bool]] = []
-        while await self._updated.wait():
-            self._updated.clear()
+
+        def on_change() -> None:
+            nonlocal published_kinds
             serious_conditions = [item for item in self.current() if item.blocks_placement or item.kind == "clock"]
             if (kinds := [(item.kind, item.blocks_placement) for item in serious_conditions]) != published_kinds:
                 meta = instance.meta | {"conditions": msgspec.json.encode(serious_conditions).decode()}
                 register(msgspec.structs.replace(instance, meta=meta))
                 published_kinds = kinds
+
+        self._on_change = on_change
+        on_change()
 
 
 def clock_condition(

@@ -1,8 +1,9 @@
 """The hostd daemon. It opens a node's components in order, runs them, and closes them in reverse order.
 
 SIGTERM stops the daemon and leaves all jobs running, for the next daemon to adopt. `POST /shutdown?jobs` also stops the
-jobs. If the spawner dies, a new one is started and adopts the running processes. If a background task fails, all
-components are closed and reopened, which is equivalent to a restart.
+jobs. If the spawner dies, a new one is started and adopts the running processes. A background task that fails is
+retried alone, and becomes a condition of the node. The components are reopened when the node is retired, when its
+address changes, and when an API listener fails.
 """
 
 from __future__ import annotations
@@ -16,15 +17,17 @@ import resource
 import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from ipaddress import IPv4Address
 from typing import NamedTuple
 from zlib import crc32
 
 import msgspec
 
-from discovery.client import Services, Store
+from discovery.client import Services
+from discovery.kit.health import TaskHealth, first_leaf
 from discovery.kit.informer import Informers
-from discovery.kit.supervisor import supervise
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire import logging as wire_logging
@@ -41,12 +44,12 @@ from hostd.host.canary import Canary
 from hostd.host.service import HostService
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
-from hostd.jobs.jobs import JobManager
+from hostd.jobs.jobs import LIMIT_POLL_INTERVAL_S, SWEEP_INTERVAL_S, JobManager
 from hostd.jobs.records import JobRecords
 from hostd.jobs.recovery import JobRecovery
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
-from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
+from hostd.node import dirs, identity, priority, self_update, state_format, systemd, tls_listener, updates
 from hostd.node.checks import NodeChecks
 from hostd.node.cluster import mesh
 from hostd.node.cluster.join import JoinServer
@@ -57,6 +60,7 @@ from hostd.node.compatibility import VersionReporter
 from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
+from hostd.problems import task_conditions
 from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.launch import Launcher, NullGrantIssuer, proxy_variables
@@ -74,19 +78,26 @@ log = logging.getLogger(__name__)
 HOST_PORT = 1113
 """The API port to advertise if `api_listen` has none."""
 _REOPEN_DELAY_MIN_S, _REOPEN_DELAY_MAX_S = 1.0, 30.0
+_IDENTITY_CHECK_INTERVAL_S = 5.0
 
 
 class HostDaemon:
     """The services of a running node, built on its `HostContext`."""
 
-    def __init__(self, context: HostContext, group: asyncio.TaskGroup) -> None:
+    def __init__(self, context: HostContext, supervisor: Supervisor) -> None:
         self._context = context
-        execs = ExecManager(context, group)
-        self._jobs = JobManager(context, execs, group)
-        self.host = HostService(context, self._jobs)
+        execs = ExecManager(context, supervisor)
+        self._jobs = JobManager(context, execs, supervisor)
+        self.host = HostService(context, self._jobs, supervisor.health)
         self._recovery = JobRecovery(context, self._jobs, execs)
         self.fence = Fence(context.config.host_id, f"unix://{context.config.discovery_socket}")
         self.create_app = HostApi(self._jobs, execs, self.host, self.fence).application
+        supervisor.health.subscribe(partial(self._report_failing_tasks, supervisor.health))
+
+    def _report_failing_tasks(self, health: TaskHealth) -> None:
+        node = self._context.config.host_id
+        hint = f"It is retried automatically. hostd's log on {node} shows the error."
+        self._context.conditions.set_failing_tasks("hostd", task_conditions(health, f"hostd on node {node}", hint))
 
     async def open(self) -> None:
         """Register the host, adopt the running jobs, and mark the host as ready."""
@@ -111,61 +122,51 @@ class HostDaemon:
             await self._context.cluster.open()
         self.host.is_ready = True
 
-    def start(self, group: asyncio.TaskGroup) -> None:
-        """Start the background tasks, which run until they are cancelled."""
-        context = self._context
-        group.create_task(self._recovery.run())
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the background tasks."""
+        context, host, jobs = self._context, self.host, self._jobs
+        config, conditions = context.config, context.conditions
+        self._recovery.start(supervisor)
         if context.retirement is not None:
-            group.create_task(self.stop_all())
+            supervisor.start("retirement", self.stop_all)
             return
-        group.create_task(context.conditions.publish(self._instance, context.registry.register_nowait))
-        group.create_task(self.host.counters.follow(context.records))
-        group.create_task(self.host.recorder.run())
-        group.create_task(context.network.run())
-        group.create_task(context.network.link_forwarder.run())
-        group.create_task(dirs.rotate_logs(context.config))
-        group.create_task(self.host.gc.run())
-        group.create_task(context.storage.unpack_images())
-        group.create_task(self._jobs.watch_limits())
-        group.create_task(self._jobs.sweep(self._recovery.leftovers))
-        group.create_task(context.checks.watch_resources())
-        group.create_task(
-            failed_volumes.watch(context.config.host_id, context.storage.volumes, self._jobs, context.conditions)
-        )
-        group.create_task(Canary(context.config.host_id, self._jobs, self.host.images, context.conditions).run())
-        if context.peer_prober is not None:
-            group.create_task(context.peer_prober.run(context.conditions))
-        if context.discovery is not None:
-            group.create_task(context.discovery.run())
-            group.create_task(self._follow_network_policy())
-            group.create_task(self.host.log_drains.run())
-            group.create_task(context.checks.watch_store(lambda: context.registry.last_error))
+        conditions.publish(self._instance, context.registry.register_nowait)
+        context.registry.start(supervisor)
+        context.network.start(supervisor)
+        context.network.link_forwarder.start(supervisor)
+        context.checks.watch_resources(supervisor)
+        host.recorder.start(supervisor)
+        host.gc.start(supervisor)
+        Canary(config.host_id, jobs, host.images, conditions).start(supervisor)
+        supervisor.start("job counters", partial(host.counters.follow, context.records))
+        supervisor.loop("image unpacking", context.storage.unpack_images)
+        supervisor.every("log rotation", dirs.LOG_CHECK_INTERVAL_S, partial(dirs.rotate_logs, config))
+        supervisor.every("limit check", LIMIT_POLL_INTERVAL_S, jobs.poll_limits)
+        supervisor.every("job sweep", SWEEP_INTERVAL_S, partial(jobs.sweep, self._recovery.leftovers))
+        check_volumes = partial(failed_volumes.check, config.host_id, context.storage.volumes, jobs, conditions)
+        supervisor.every("volume check", failed_volumes.CHECK_INTERVAL_S, check_volumes)
         if isinstance(context.launcher.grants, StoreGrants):
-            group.create_task(context.launcher.grants.run(self._jobs_with_grants))
-        if isinstance(context.registry, DiscoveryRegistry):
-            group.create_task(context.registry.run())
-        if context.cluster is not None and context.join_server is not None:
-            group.create_task(context.cluster.run())
-            group.create_task(context.cluster.follow_route_ports(context.network.set_route_ports))
-            group.create_task(context.join_server.run())
-            group.create_task(self._follow_updates())
-            group.create_task(self.host.images.copy_from(context.cluster.peer_addresses))
+            context.launcher.grants.start(supervisor, self._jobs_with_grants)
+        if context.cluster is not None:
+            self._start_cluster_tasks(supervisor, context.cluster)
 
-    async def _follow_updates(self) -> None:
-        context = self._context
-        async with updates.open_store(context.config) as store, supervise() as supervisor:
-            informers = Informers(store, supervisor)
-            updates.catch_up(context.config, store, supervisor, informers)
-            VersionReporter(context.config, store, context.storage.layers, self._active_specs).start(
-                supervisor, informers
-            )
-            await asyncio.Event().wait()
-
-    async def _follow_network_policy(self) -> None:
-        network = self._context.network
-        async with Store(f"unix://{self._context.config.discovery_socket}") as store, supervise() as supervisor:
-            network.isolation.start(supervisor, Informers(store, supervisor), network.install_isolation)
-            await asyncio.Event().wait()
+    def _start_cluster_tasks(self, supervisor: Supervisor, cluster: ClusterView) -> None:
+        context, store = self._context, cluster.store
+        informers = Informers(store, supervisor)
+        cluster.membership.on_retired = partial(self.host.shut_down, stop_jobs=False)
+        cluster.start(supervisor)
+        cluster.follow_route_ports(supervisor, context.network.set_route_ports)
+        if context.discovery is not None:
+            context.discovery.start(supervisor, cluster.membership.resync)
+        if context.peer_prober is not None:
+            cluster.member_listeners.append(context.peer_prober.start(supervisor, context.conditions).wake)
+        context.checks.watch_store(supervisor, store, lambda: context.registry.last_error)
+        self.host.join_server.start(supervisor)
+        self.host.log_drains.start(supervisor, informers)
+        supervisor.loop("image copy", partial(self.host.images.copy_from, cluster.peer_addresses))
+        context.network.isolation.start(supervisor, informers, context.network.install_isolation)
+        updates.catch_up(context.config, store, supervisor, informers)
+        VersionReporter(context.config, store, context.storage.layers, self._active_specs).start(supervisor, informers)
 
     def _active_specs(self) -> list[JobSpec]:
         return [record.job.spec for record in self._context.records.active()]
@@ -319,10 +320,6 @@ def _resolver(services: Services | None) -> Callable[[str], Awaitable[list[tuple
     return resolve
 
 
-class _Shutdown(Exception):
-    """Raised to cancel a task group whose tasks never return."""
-
-
 async def serve_node(
     config: HostdConfig, stop: asyncio.Event, on_ready: Callable[[], None], must_reopen: Callable[[], bool]
 ) -> bool:
@@ -330,29 +327,23 @@ async def serve_node(
 
     Raises:
         ServiceError, OSError: the node could not be opened.
-        ExceptionGroup: a task failed later.
+        ExceptionGroup: an API listener failed later.
     """
-    stop_jobs = False
     async with open_context(config) as context:
-        try:
-            async with asyncio.TaskGroup() as group:
-                daemon = HostDaemon(context, group)
-                async with contextlib.AsyncExitStack() as listeners:
-                    listeners.push_async_callback(daemon.fence.close)
-                    await listeners.enter_async_context(server.listen_unix(daemon.create_app(), config.api_socket))
-                    is_node = context.cluster.is_node if context.cluster else lambda _: False
-                    if context.retirement is None:
-                        await listeners.enter_async_context(tls_listener.listen(config, daemon.create_app, is_node))
-                    await daemon.open()
-                    on_ready()
-                    group.create_task(_stop_on_event(daemon.host, stop))
-                    group.create_task(_stop_when(daemon.host, must_reopen))
-                    daemon.start(group)
-                    if stop_jobs := await daemon.host.shutdown_requested:
-                        await daemon.stop_all()
-                raise _Shutdown
-        except* _Shutdown:
-            pass
+        async with supervise() as supervisor, contextlib.AsyncExitStack() as listeners:
+            daemon = HostDaemon(context, supervisor)
+            listeners.push_async_callback(daemon.fence.close)
+            await listeners.enter_async_context(server.listen_unix(daemon.create_app(), config.api_socket))
+            is_node = context.cluster.is_node if context.cluster else lambda _: False
+            if context.retirement is None:
+                await listeners.enter_async_context(tls_listener.listen(config, supervisor, daemon.create_app, is_node))
+            await daemon.open()
+            on_ready()
+            supervisor.start("shutdown signal", partial(_stop_on_event, daemon.host, stop))
+            supervisor.every("identity check", _IDENTITY_CHECK_INTERVAL_S, partial(_stop_if, daemon.host, must_reopen))
+            daemon.start(supervisor)
+            if stop_jobs := await daemon.host.shutdown_requested:
+                await daemon.stop_all()
         if stop_jobs:
             await context.network.teardown()
             await context.cgroups.teardown()
@@ -365,10 +356,9 @@ async def _stop_on_event(host: HostService, stop: asyncio.Event) -> None:
     host.shut_down(stop_jobs=False)
 
 
-async def _stop_when(host: HostService, must_reopen: Callable[[], bool]) -> None:
-    while not must_reopen():
-        await asyncio.sleep(clock.until_tick_s(1.0))
-    host.shut_down(stop_jobs=False)
+async def _stop_if(host: HostService, must_reopen: Callable[[], bool]) -> None:
+    if must_reopen():
+        host.shut_down(stop_jobs=False)
 
 
 def _reopen_predicate(settings: HostdConfig, config: HostdConfig) -> Callable[[], bool]:
@@ -433,7 +423,7 @@ async def run(settings: HostdConfig) -> None:
             return
         except Exception as error:
             if not ready.is_set():
-                raise _first_leaf(error) from error
+                raise first_leaf(error) from error
             was_stable = clock.monotonic_s() - started_at_s > _REOPEN_DELAY_MAX_S * 2
             if was_stable:
                 delay_s = _REOPEN_DELAY_MIN_S
@@ -442,13 +432,6 @@ async def run(settings: HostdConfig) -> None:
             return
         await asyncio.sleep(delay_s)
         delay_s = min(delay_s * 2, _REOPEN_DELAY_MAX_S)
-
-
-def _first_leaf(error: BaseException) -> BaseException:
-    """Return the first leaf exception of nested exception groups."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return error
 
 
 def main(config: HostdConfig) -> int:
@@ -462,5 +445,6 @@ def main(config: HostdConfig) -> int:
     state_format.initialize(config.state_dir)
     dirs.create_dirs(config)
     with dirs.lock_state_dir(config):
+        priority.raise_own_priority()
         asyncio.run(run(config))
     return 0

@@ -28,7 +28,8 @@ from hostd.errors import StaleLeader
 from hostd.types import CONTROLLER_LEADER_KEY
 
 log = logging.getLogger(__name__)
-CHECK_TIMEOUT_S = 3.0
+CHECK_TIMEOUT_S = 8.0
+"""As long as a leader's term lasts without a renewal."""
 
 
 class Fence:

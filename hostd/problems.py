@@ -41,9 +41,14 @@ def task_conditions(health: TaskHealth, daemon: str, hint: str) -> list[Conditio
         scope = f" for {', '.join(keys[:_KEYS_SHOWN_MAX])}" if keys else ""
         if len(keys) > _KEYS_SHOWN_MAX:
             scope += f" and {len(keys) - _KEYS_SHOWN_MAX} more"
-        message = f'The task "{task}" of {daemon} keeps failing{scope}: {failures[0].reason}.'
-        conditions.append(Condition("task", message, hint, subject=f"{daemon}: {task}"))
+        conditions.append(task_condition(task, daemon, failures[0].reason, hint, scope=scope))
     return conditions
+
+
+def task_condition(task: str, daemon: str, reason: str, hint: str, *, scope: str = "") -> Condition:
+    """Return the condition of one failing task."""
+    message = f'The task "{task}" of {daemon} keeps failing{scope}: {reason}.'
+    return Condition("task", message, hint, subject=f"{daemon}: {task}")
 
 
 def report_conditions(

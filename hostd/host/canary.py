@@ -8,10 +8,12 @@ being sent to the node.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
+from functools import partial
 
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.workqueue import WorkQueue
+from discovery.wire.errors import ServiceError
 from hostd.conditions import Conditions
 from hostd.errors import HostFull
 from hostd.host.images import ImageService
@@ -41,33 +43,28 @@ class Canary:
         self._images = images
         self._conditions = conditions
         self._failure_count = 0
-        self._is_node_suspect = asyncio.Event()
 
-    async def run(self) -> None:
-        """Watch until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._count_failures())
-            while True:
-                await self._is_node_suspect.wait()
-                await asyncio.sleep(CANARY_INTERVAL_S)
-                if self._is_node_suspect.is_set():
-                    await self._update_condition()
+    def start(self, supervisor: Supervisor) -> None:
+        """Count failed starts, and run the canary while the node is suspect."""
+        checks = supervisor.queue("canary", self._check)
+        supervisor.start("start failure count", partial(self._count_failures, checks))
 
-    async def _count_failures(self) -> None:
-        while True:
-            with contextlib.suppress(Unavailable):  # events were dropped; watch again
-                async for event in self._jobs.records.watch({}):
-                    if event.kind == "started":
-                        self._reset_failures()
-                    elif event.kind == "ended" and event.job and _may_be_node_fault(event.job):
-                        self._failure_count += 1
-                        if self._failure_count >= START_FAILURES_MIN:
-                            self._is_node_suspect.set()
+    async def _count_failures(self, checks: WorkQueue) -> None:
+        async for event in self._jobs.records.watch({}):
+            if event.kind == "started":
+                self._failure_count = 0
+            elif event.kind == "ended" and event.job and _may_be_node_fault(event.job):
+                self._failure_count += 1
+                if self._is_node_suspect():
+                    checks.add_after("", CANARY_INTERVAL_S)
 
-    def _reset_failures(self) -> None:
-        self._failure_count = 0
-        if not self._conditions.has("starts"):  # only the canary clears the condition
-            self._is_node_suspect.clear()
+    def _is_node_suspect(self) -> bool:
+        return self._failure_count >= START_FAILURES_MIN or self._conditions.has("starts")
+
+    async def _check(self, _: str) -> float | None:
+        if self._is_node_suspect():
+            await self._update_condition()
+        return CANARY_INTERVAL_S if self._is_node_suspect() else None
 
     async def _update_condition(self) -> None:
         try:
@@ -83,7 +80,7 @@ class Canary:
             self._conditions.set("starts", Condition("starts", message, hint, blocks_placement=True))
         else:
             self._conditions.set("starts", None)
-            self._reset_failures()
+            self._failure_count = 0
 
     async def _start_canary(self) -> str:
         """Run the canary and return the reason for its failure to start, or an empty string."""

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from discovery.wire import clock
 from hostd.conditions import Conditions
 from hostd.errors import JobNotFound
 from hostd.jobs.jobs import JobManager
@@ -18,21 +17,19 @@ from hostd.runtime.storage.volume_disks import has_space_for_repair
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import Condition
 
-CHECK_INTERVAL_S = 2.0
+CHECK_INTERVAL_S = 5.0
 
 
-async def watch(node_id: str, volumes: VolumeStore, jobs: JobManager, conditions: Conditions) -> None:
-    """Maintain the `volume` condition and stop the affected jobs, until cancelled."""
-    while True:
-        names = await asyncio.to_thread(volumes.failed_names)
-        job_ids = sorted({job_id for name in names for job_id in volumes.users(name)})
-        conditions.set("volume", _condition(node_id, names, job_ids) if job_ids else None)
-        if job_ids and has_space_for_repair(volumes.path):
-            for job_id in job_ids:
-                with contextlib.suppress(JobNotFound):
-                    if run := jobs.run_of(job_id):
-                        run.request_stop(prevent_restart=False)
-        await asyncio.sleep(clock.until_tick_s(CHECK_INTERVAL_S))
+async def check(node_id: str, volumes: VolumeStore, jobs: JobManager, conditions: Conditions) -> None:
+    """Update the `volume` condition and stop the affected jobs."""
+    names = await asyncio.to_thread(volumes.failed_names)
+    job_ids = sorted({job_id for name in names for job_id in volumes.users(name)})
+    conditions.set("volume", _condition(node_id, names, job_ids) if job_ids else None)
+    if job_ids and has_space_for_repair(volumes.path):
+        for job_id in job_ids:
+            with contextlib.suppress(JobNotFound):
+                if run := jobs.run_of(job_id):
+                    run.request_stop(prevent_restart=False)
 
 
 def _condition(node_id: str, names: tuple[str, ...], job_ids: list[str]) -> Condition:

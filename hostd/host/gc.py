@@ -23,6 +23,8 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from hostd.config import HostdConfig
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
@@ -227,14 +229,15 @@ class DiskCollector:
 
     # Periodic collection
 
-    async def run(self) -> None:
-        """Collect garbage periodically until cancelled."""
-        while True:
-            await asyncio.sleep(GC_INTERVAL_S)
-            try:
-                await self.run_once()
-            except OSError as error:  # A full disk can cause even a removal to fail.
-                log.warning("garbage collection failed: %s", error)
+    def start(self, supervisor: Supervisor) -> None:
+        """Collect garbage periodically. The first collection waits until the node has had time to start its jobs."""
+
+        async def collect(_: str) -> float:
+            await self.run_once()
+            return GC_INTERVAL_S
+
+        backoff = Backoff(min_s=GC_INTERVAL_S, max_s=GC_INTERVAL_S)
+        supervisor.queue("garbage collection", collect, backoff=backoff).add_after("", GC_INTERVAL_S)
 
     async def run_once(self) -> list[RemovedObject]:
         """Run one collection, under disk pressure if usage is above the high watermark."""

@@ -21,7 +21,7 @@ from rootfs.errors import RootfsError, StoreBusy
 from rootfs.types import ON_DEMAND_IMAGES, PLATFORM_IMAGES, StoredImageConfig, StoredLayer
 
 log = logging.getLogger(__name__)
-_COPY_RETRY_DELAY_S = 2.0
+_COPY_INTERVAL_S = 2.0
 
 
 class ImageService:
@@ -78,26 +78,30 @@ class ImageService:
             raise ImageNotFound(f"no image on this host has the layer {digest[:80]!r}")
         return self._storage.images.blob(digest)
 
-    async def copy_from(self, peer_addresses: Callable[[], Iterable[str]]) -> None:
-        """Wait until all platform images are stored, then unpack them.
+    async def copy_from(self, peer_addresses: Callable[[], Iterable[str]]) -> float | None:
+        """Copy the missing platform images from other hosts, and unpack them once all are stored.
 
-        Missing images are copied from the hosts whose addresses `peer_addresses` returns. On the first node, `make up`
-        builds them instead.
+        Returns the delay of the next call while no host has them. On the first node, `make up` builds them instead.
+        Raises `Unavailable` if a copy failed and no other host made up for it.
         """
-        store = self._storage.images
-        while missing_names := PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}:
-            for address in list(peer_addresses()):
-                try:
-                    with store.prevent_gc():
-                        async with HostClient(address) as host:
-                            for image in await host.images():
-                                if image.name in missing_names:
-                                    await self._copy(image)
-                                    missing_names -= {image.name}
-                except (ServiceError, RootfsError) as error:
-                    log.warning("failed to copy images from another host, will retry: %s", error)
-            await asyncio.sleep(_COPY_RETRY_DELAY_S)
-        await self._storage.unpack_images()
+        store, failure = self._storage.images, None
+        missing_names = PLATFORM_IMAGES - {image.name for image in await asyncio.to_thread(store.images)}
+        for address in list(peer_addresses()) if missing_names else ():
+            try:
+                with store.prevent_gc():
+                    async with HostClient(address) as host:
+                        for image in await host.images():
+                            if image.name in missing_names:
+                                await self._copy(image)
+                                missing_names -= {image.name}
+            except (ServiceError, RootfsError) as error:
+                failure = error
+        if not missing_names:
+            await self._storage.unpack_images()
+            return None
+        if failure is not None:
+            raise Unavailable(f"cannot copy images from another host: {failure}") from failure
+        return _COPY_INTERVAL_S
 
     async def _copy(self, image: HostImage) -> None:
         store = self._storage.images

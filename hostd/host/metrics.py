@@ -5,14 +5,12 @@ The job counters reset when hostd restarts. Values that the kernel counts, such 
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4, CollectorRegistry, Counter, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from discovery.wire.errors import Unavailable
 from hostd.jobs.records import JobRecords
 from hostd.types import Job, JobEvent, JobStats, NodeStats, Pressure, RouteStats, Stats
 
@@ -78,12 +76,10 @@ class JobCounters:
         self.restarts = Counter("hostd_restarts_total", "Jobs started by a restart policy.", registry=self.registry)
 
     async def follow(self, records: JobRecords) -> None:
-        """Count job events until cancelled."""
-        while True:
-            with contextlib.suppress(Unavailable):  # The watch fell behind. Dropped events are not counted.
-                async for event in records.watch({}):
-                    if event.job is not None:
-                        self._count_event(event, event.job, records)
+        """Count job events until cancelled. Raises `Unavailable` after falling behind."""
+        async for event in records.watch({}):
+            if event.job is not None:
+                self._count_event(event, event.job, records)
 
     def _count_event(self, event: JobEvent, job: Job, records: JobRecords) -> None:
         if event.kind == "created":
@@ -95,12 +91,14 @@ class JobCounters:
             self.ended_jobs.labels(job.end_reason or "unknown").inc()
 
 
-def render(stats: Stats, counters: JobCounters, routes: Sequence[RouteStats] | None = None) -> bytes:
+def render(
+    stats: Stats, counters: JobCounters, routes: Sequence[RouteStats] | None = None, tasks: Sequence[Metric] = ()
+) -> bytes:
     """Return all metrics in the Prometheus text format. Safe to call from any thread.
 
     `routes` is `None` if the router did not report.
     """
-    return generate_latest(_HostCollector(stats, counters, routes))
+    return generate_latest(_HostCollector(stats, counters, routes, tasks))
 
 
 @dataclass(frozen=True)
@@ -110,11 +108,13 @@ class _HostCollector:
     stats: Stats
     counters: JobCounters
     routes: Sequence[RouteStats] | None
+    tasks: Sequence[Metric]
 
     def collect(self) -> Iterator[Metric]:
         yield from _node_metrics(self.stats.node)
         yield GaugeMetricFamily("hostd_node_jobs", "Number of active jobs.", len(self.stats.jobs))
         yield from self.counters.registry.collect()
+        yield from self.tasks
         yield from _job_metrics(self.stats.jobs)
         yield GaugeMetricFamily("hostd_router_up", "Whether the router reported its routes.", self.routes is not None)
         yield from _route_metrics(self.routes or ())

@@ -73,7 +73,7 @@ async def _store_view(address: str) -> StoreView:
             for item in (await store.range(PROBLEMS_PREFIX)).items
             for entry in decode_conditions(item.key, item.value)
         ]
-    leader_job_id = leader.value.decode() if leader else None
+    leader_job_id = leader.value.decode(errors="replace") if leader else None
     return StoreView(
         is_external=status.role == "agent",
         members=tuple(status.members),

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from discovery.kit.health import TaskHealth
+from discovery.kit.metrics import task_metrics
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.host import metrics, report, usage
@@ -25,7 +27,7 @@ from hostd.types import ClusterReport, HostStatus, NodeReport, Stats
 class HostService:
     """One host. `shutdown_requested` completes when hostd must exit, with True if the jobs must stop as well."""
 
-    def __init__(self, context: HostContext, jobs: JobManager) -> None:
+    def __init__(self, context: HostContext, jobs: JobManager, health: TaskHealth) -> None:
         self.images = ImageService(context.config, context.storage, context.records)
         self.volumes = VolumeService(context.storage, context.cgroups)
         self.gc = DiskCollector(context.config, context.storage, jobs)
@@ -38,6 +40,7 @@ class HostService:
         self.config = context.config
         self._context = context
         self._jobs = jobs
+        self._health = health
 
     @property
     def cluster(self) -> ClusterView:
@@ -79,7 +82,9 @@ class HostService:
         stats = await self.stats(include_pressure=True)
         routes = await fetch_route_stats(self._jobs.list({}, active_only=True))
         # Hundreds of jobs have thousands of samples, and formatting them would block the event loop.
-        return await asyncio.to_thread(metrics.render, stats, self.counters, routes)
+        return await asyncio.to_thread(
+            metrics.render, stats, self.counters, routes, task_metrics("hostd", self._health)
+        )
 
     def _check_ready(self) -> None:
         if not self.is_ready:

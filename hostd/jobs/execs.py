@@ -13,9 +13,11 @@ import logging
 import os
 import secrets
 import signal
+from functools import partial
 
 import msgspec
 
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError
 from hostd import admission
 from hostd.errors import JobNotFound, JobNotRunning
@@ -114,10 +116,10 @@ def _signal_group(pid: int, number: int) -> None:
 class ExecManager:
     """The exec processes of this host."""
 
-    def __init__(self, context: HostContext, group: asyncio.TaskGroup) -> None:
+    def __init__(self, context: HostContext, supervisor: Supervisor) -> None:
         self._context = context
         self._spawner = context.spawner
-        self._group = group
+        self._supervisor = supervisor
         self._processes: dict[str, ExecProcess] = {}
 
     async def open(self, listing: SpawnerListing) -> None:
@@ -165,7 +167,9 @@ class ExecManager:
         process = self._processes[request.id] = ExecProcess(request, self._spawner)
         start_result: asyncio.Future[ExecProcess] = asyncio.get_running_loop().create_future()
         # Start in a separate task, so that cancelling the caller cannot leave an untracked process.
-        self._group.create_task(self._run_process(process, request, start_result))
+        self._supervisor.start(
+            "exec process", partial(self._run_process, process, request, start_result), key=process.id
+        )
         try:
             return await asyncio.shield(start_result)
         except asyncio.CancelledError:
@@ -176,18 +180,17 @@ class ExecManager:
     async def _run_process(
         self, process: ExecProcess, request: ExecRequest, start_result: asyncio.Future[ExecProcess]
     ) -> None:
-        try:
+        if not start_result.done():
             try:
                 process.open(await self._spawner.exec(request))
-            except ServiceError as error:
+                start_result.set_result(process)
+            except Exception as error:  # noqa: BLE001 — raised in the caller, because a retry could run it twice
                 start_result.set_exception(self._start_error(process.job_id, error))
-                return
-            start_result.set_result(process)
+        if start_result.exception() is None:
             await process.supervise()
-        finally:
-            del self._processes[process.id]
+        self._processes.pop(process.id, None)
 
-    def _start_error(self, job_id: str, error: ServiceError) -> ServiceError:
+    def _start_error(self, job_id: str, error: Exception) -> Exception:
         try:
             self.require_running(job_id)  # The job may have ended in the meantime.
         except ServiceError as job_error:

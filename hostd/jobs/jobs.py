@@ -15,12 +15,14 @@ import contextlib
 import logging
 import secrets
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from functools import partial
 
 import msgspec
 
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, ServiceError, Unavailable
+from discovery.wire.errors import Conflict, Unavailable
 from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning
 from hostd.jobs.context import HostContext
@@ -44,6 +46,7 @@ _CONCURRENT_STOPS_MAX = 8
 _RESUME_TIMEOUT_S = 2.0
 """The time that a resumed job waits for the launch of the previous one."""
 ENDED_SPECS_MAX_BYTES = 32 * 1024 * 1024
+_RESTART_TASK = "job restart"
 _ID_PREFIX_LENGTH_MAX = 54
 _LOST_OUTPUT_MESSAGE = "the job ended during recovery; its output from while hostd and the spawner were down is lost"
 """The job's pipes were destroyed with it, before they could be reopened."""
@@ -99,12 +102,12 @@ def expired_job_ids(records: Iterable[JobRecord], *, now_s: float, keep_count: i
 class JobManager:
     """The jobs of this host. New jobs are rejected while the host is starting or shutting down."""
 
-    def __init__(self, context: HostContext, execs: ExecManager, group: asyncio.TaskGroup) -> None:
+    def __init__(self, context: HostContext, execs: ExecManager, supervisor: Supervisor) -> None:
         self.records = context.records
         self.logs = context.logs
         self._context = context
         self._execs = execs
-        self._group = group
+        self._supervisor = supervisor
         self._runs: dict[str, JobRun] = {}
         self._pending_saves: dict[str, asyncio.Future[Job]] = {}
         self._is_open = False
@@ -163,22 +166,24 @@ class JobManager:
             if needs_restart(record) and record.job.end_reason in ("stopped", "lost"):
                 records_to_resume.append(record)
             elif needs_restart(record):
-                self._group.create_task(self._restart(record))
-        self._group.create_task(self._resume_in_order(sorted(records_to_resume, key=resume_order)))
+                self._schedule_restart(record)
+        self._supervisor.start(
+            "job resumption", partial(self._resume_in_order, sorted(records_to_resume, key=resume_order))
+        )
         self._is_open = True
 
     async def _resume_in_order(self, records: list[JobRecord]) -> None:
         """Start the jobs that went down with the host in order, each after the previous one has launched."""
-        for record in records:
-            run = self._runs.get(record.job.spec.id)
-            if run is not None:
-                self._group.create_task(self._supervise(run))
-            else:
-                run = await self._start_successor(record)
-            if run is not None:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_RESUME_TIMEOUT_S):
-                        await run.launched_or_ended.wait()
+        while records:
+            record = records.pop(0)  # so that another attempt continues with the next job
+            if run := self._runs.get(record.job.spec.id):
+                self._supervise(run, run.run)
+            resumption = self._supervisor.start(_RESTART_TASK, partial(self._resume, record), key=record.job.spec.id)
+            await asyncio.wait([resumption], timeout=_RESUME_TIMEOUT_S)
+
+    async def _resume(self, record: JobRecord) -> None:
+        if run := self._runs.get(record.job.spec.id) or await self._start_successor(record):
+            await run.launched_or_ended.wait()
 
     async def _recover_job(self, record: JobRecord, child: ProcessEntry | None, *, is_new_boot: bool) -> bool:
         """Recover one active job. Return True if it has a new `JobRun` that the caller must still start."""
@@ -193,7 +198,7 @@ class JobManager:
             run.adopt(fds, *allocation, is_waiting=child.state == "waiting")
             if job.status == "stopping":
                 run.request_stop(prevent_restart=record.is_stop_requested)
-            self._group.create_task(self._supervise(run))
+            self._supervise(run, run.run)
             return False
         if child is not None:
             await self._remove_unknown_child(child)
@@ -247,16 +252,21 @@ class JobManager:
         run = self._runs[spec.id] = JobRun(self._context, self._execs, spec)
         return run
 
-    async def _supervise(self, run: JobRun) -> None:
-        try:
-            await run.run()
-        finally:
-            self._runs.pop(run.spec.id, None)
-        if run.spec.id not in self.records:
-            return
-        record = self.records.get(run.spec.id)
-        if needs_restart(record):
-            await self._restart(record)
+    def _supervise(self, run: JobRun, attempt: Callable[[], Awaitable[None]]) -> None:
+        """Call `attempt` until it returns, and then apply the job's restart policy."""
+        job_id = run.spec.id
+
+        async def run_to_end() -> None:
+            await attempt()
+            run.close()
+            self._runs.pop(job_id, None)
+            if job_id in self.records and needs_restart(self.records.get(job_id)):
+                self._schedule_restart(self.records.get(job_id))
+
+        self._supervisor.start("job lifecycle", run_to_end, key=job_id).add_done_callback(lambda _: run.close())
+
+    def _schedule_restart(self, record: JobRecord) -> None:
+        self._supervisor.start(_RESTART_TASK, partial(self._restart, record), key=record.job.spec.id)
 
     async def _restart(self, record: JobRecord) -> None:
         await asyncio.sleep(restart_delay_s(record.restart_count))
@@ -287,18 +297,20 @@ class JobManager:
         self._pending_saves[spec.id] = save_result
         save_result.add_done_callback(lambda _: self._pending_saves.pop(spec.id, None))
 
-        async def record_and_run(run: JobRun) -> None:
-            try:
-                record = await self.records.add(job, predecessor=predecessor, restart_count=restart_count)
-            except ServiceError as error:
-                self._runs.pop(spec.id, None)
-                save_result.set_exception(error)
-                return
-            save_result.set_result(record.job)
-            await self._supervise(run)
+        run = self._create_run(spec)
+
+        async def record_and_run() -> None:
+            if not save_result.done():
+                try:
+                    record = await self.records.add(job, predecessor=predecessor, restart_count=restart_count)
+                except Exception as error:  # noqa: BLE001 — raised in the caller
+                    save_result.set_exception(error)
+                    return
+                save_result.set_result(record.job)
+            await run.run()
 
         # Record in a separate task, so that cancelling the caller cannot leave a partly recorded job.
-        self._group.create_task(record_and_run(self._create_run(spec)))
+        self._supervise(run, record_and_run)
         return await asyncio.shield(save_result)
 
     # API operations
@@ -383,22 +395,25 @@ class JobManager:
     # Background tasks and shutdown
 
     async def sweep(self, leftovers: Callable[[], Iterable[str]]) -> None:
-        """Periodically remove orphaned logs and retry failed launch cleanups, until cancelled."""
-        while True:
-            await asyncio.sleep(SWEEP_INTERVAL_S)
-            for job_id in set(self.logs.job_ids()):
-                if job_id not in self.records:
-                    self.logs.remove(job_id)
-            for job_id in set(leftovers()):
-                if job_id not in self._runs:
-                    await undo(self._context.launcher, job_id)
+        """Remove orphaned logs and retry failed launch cleanups."""
+        for job_id in set(self.logs.job_ids()):
+            if job_id not in self.records:
+                self.logs.remove(job_id)
+        for job_id in set(leftovers()):
+            if job_id not in self._runs:
+                await undo(self._context.launcher, job_id)
 
-    async def watch_limits(self) -> None:
-        """Poll each job's limit events until cancelled."""
-        while True:
-            await asyncio.sleep(clock.until_tick_s(LIMIT_POLL_INTERVAL_S))
-            for run in self._runs.values():
+    async def poll_limits(self) -> None:
+        """Poll each job's limit events. An error for one job is raised after all others have been polled."""
+        errors = []
+        for run in self._runs.values():
+            try:
                 run.poll_limits()
+            except Exception as error:  # noqa: BLE001 — raised below
+                error.add_note(f"job {run.spec.id}")
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("cannot poll the limits of some jobs", errors)
 
     def limit_events(self, job_id: str) -> LimitEvents:
         """Return a job's limit event counts as of the last poll."""
@@ -419,6 +434,8 @@ class JobManager:
     async def stop_all(self) -> None:
         """Stop all jobs, newest first. Jobs with a restart policy are resumed when hostd next starts."""
         self._is_closing = True
+        if self._pending_saves:
+            await asyncio.wait(self._pending_saves.values())
         slots = asyncio.Semaphore(_CONCURRENT_STOPS_MAX)
 
         async def stop(run: JobRun) -> None:

@@ -4,6 +4,9 @@
 
 `JobRun.run` goes through these states in order, and records each one before acting on it. A restarted hostd creates a
 `JobRun` for every job that the spawner still tracks, and resumes from the recorded state.
+
+After an exception, `run` is called again and repeats only the step that failed. Meanwhile the process keeps running,
+registered and logged.
 """
 
 from __future__ import annotations
@@ -65,6 +68,8 @@ class JobRun:
         self._is_released = False
         self._needs_relaunch = asyncio.Event()
         self._kill_reason = ""
+        self._has_started = False
+        self._outcome: tuple[str, ProcessExit | None, str] | None = None
         self._monitor_tasks = asyncio.TaskGroup()
         self._exited: asyncio.Future[ProcessExit] = asyncio.get_running_loop().create_future()
         self._error: ErrorBody | None = None
@@ -87,6 +92,9 @@ class JobRun:
         self._network, self._uid_base = network, uid_base
         self.limit_events = self._context.cgroups.limit_events(self.spec.id)
         self._fds, self._starts_paused, self._is_adopted = fds, is_waiting, True
+        self._register_if_up()
+
+    def _register_if_up(self) -> None:
         if self._job.is_up:
             for index, port in self._service_ports():
                 self._context.registry.register_nowait(self.instance(index, port))
@@ -137,22 +145,31 @@ class JobRun:
     # Lifecycle
 
     async def run(self) -> None:
-        """Run the job until its end has been recorded."""
-        try:
-            while True:
-                if self._fds is None and not await self._launch():
-                    return
+        """Run the job until its end has been recorded. Call `close` after the last attempt."""
+        if self._pending_save is not None and self._pending_save.done() and self._pending_save.exception():
+            self._pending_save = self._context.records.change_nowait(self.spec.id, "started")
+        if self._outcome is not None:
+            await self._end(*self._outcome)
+            return
+        while not self._has_started:
+            if self._fds is None and not await self._launch():
+                return
+            if self.output is None:
                 self._open_pipes()
-                await self._wait_for_release()
-                if not self._needs_relaunch.is_set():
-                    break
+            await self._wait_for_release()
+            if self._needs_relaunch.is_set():
                 await self._discard_launch()
-            await self._start()
+            else:
+                await self._start()
+                self._has_started = True
+        if not self._exited.done():
             await self._monitor()
-            await self._finish(self._exited.result())
-        finally:
-            self.close_pipes()
-            self.closed.set()
+        await self._finish(self._exited.result())
+
+    def close(self) -> None:
+        """Release hostd's descriptors of the job. Safe to call twice."""
+        self.close_pipes()
+        self.closed.set()
 
     async def _discard_launch(self) -> None:
         log.warning("job %s was waiting when the spawner died; launching it again", self.spec.id)
@@ -323,7 +340,12 @@ class JobRun:
         """Run the health checks and handle stop requests until the process exits."""
         if self.spec.resources.is_batch:
             self._context.cgroups.set_priority(self.spec.id, self.spec.resources)
+        if self._is_port_up:  # An earlier attempt may have failed between a deregistration and its record.
+            self._register_if_up()
+        self._monitor_tasks, self._health_changes = asyncio.TaskGroup(), asyncio.Queue()
         async with self._monitor_tasks as group:
+            if self._kill_reason:
+                group.create_task(self._kill())
             tasks = [group.create_task(checker.run()) for checker in self._health_checkers()]
             monitors = [group.create_task(self._stop_on_request(tasks)), *tasks]
             if tasks:  # A job without service ports has no health state.
@@ -364,6 +386,8 @@ class JobRun:
         if job.status != "running":
             return []
         self._is_port_up = {index: job.is_up for index, _ in self._service_ports()}
+        if self._stop_requested.is_set():  # A check that keeps raising must not prevent the stop.
+            return []
         return [self._health_checker(job, index, port) for index, port in self._service_ports()]
 
     def _health_checker(self, job: Job, index: int, port: Port) -> HealthChecker:
@@ -552,9 +576,20 @@ class JobRun:
 
     async def _end(self, status: str, exited: ProcessExit | None, reason: str) -> None:
         """Release the job's resources, record its end and acknowledge the exit to the spawner."""
+        self._outcome = (status, exited, reason)
+        if not self.ended.is_set() and self.spec.id in self._context.records:
+            await self._record_end(status, exited, reason)
+        self._context.logs.end(self.spec.id)
+        self.ended.set()
+        self.stopping_or_ended.set()
+        self.launched_or_ended.set()
+        if exited is not None:
+            await self._context.spawner.ack(self.spec.id)
+
+    async def _record_end(self, status: str, exited: ProcessExit | None, reason: str) -> None:
         # `undo` removes the launch record. If the start were not saved first, a crash here would run the job twice.
         if self._pending_save is not None:
-            await self._pending_save
+            await asyncio.shield(self._pending_save)
         await undo(self._context.launcher, self.spec.id)
         await self._context.records.change(
             self.spec.id,
@@ -568,12 +603,6 @@ class JobRun:
             ended_at=clock.now_s() if exited is None else exited.ended_at,
             error=self._error,
         )
-        self._context.logs.end(self.spec.id)
-        self.ended.set()
-        self.stopping_or_ended.set()
-        self.launched_or_ended.set()
-        if exited is not None:
-            await self._context.spawner.ack(self.spec.id)
 
     def _log(self, text: str) -> None:
         if self.spec.has_log:

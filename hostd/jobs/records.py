@@ -91,8 +91,10 @@ class JobRecords:
             changed_records.append(updated_predecessor)
         try:
             await asyncio.shield(self._save(changed_records, "created", job, may_defer=predecessor is not None))
-        except Unavailable:
+        except Exception:
             del self._records[job.spec.id]  # No event was published.
+            if predecessor is not None and predecessor.job.spec.id in self:  # It still needs a successor.
+                self._records[predecessor.job.spec.id] = predecessor
             raise
         return record
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import logging
 from collections.abc import Iterable
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import ServiceError
 from hostd.admission import is_exec
 from hostd.errors import SpawnerUnavailable
@@ -19,7 +21,6 @@ from hostd.runtime.spawner.messages import SpawnerListing
 
 log = logging.getLogger(__name__)
 
-_RESTART_DELAYS_S = (0.0, 0.1, 0.5, 2.0)
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -79,32 +80,31 @@ class JobRecovery:
             *self._context.storage.orphaned_job_ids(active_ids),
         ]
 
-    async def run(self) -> None:
-        """Dispatch process exits until cancelled. Raises `SpawnerUnavailable` if no spawner can be started."""
-        spawner = self._context.spawner
-        spawner.is_supervised = True
+    def start(self, supervisor: Supervisor) -> None:
+        """Dispatch process exits, and replace the spawner whenever it dies."""
+        self._context.spawner.is_supervised = True
+        supervisor.start("process exits", self._dispatch_exits, backoff=Backoff(min_s=0.1, max_s=2.0))
+
+    async def _dispatch_exits(self) -> None:
+        """Run until cancelled. Each watch begins with the exits that have not been acknowledged."""
         while True:
-            try:
-                async for exited in spawner.exits():
+            with contextlib.suppress(SpawnerUnavailable):
+                async for exited in self._context.spawner.exits():
                     if self._context.discovery is not None:
                         self._context.discovery.on_exit(exited)
                     self._execs.on_exit(exited)
                     self._jobs.on_exit(exited)
-            except SpawnerUnavailable:
-                await self._restart_spawner()
+            await self._restart_spawner()
 
     async def _restart_spawner(self) -> None:
         """Start a new spawner that adopts the dead one's children. Raises `SpawnerUnavailable`."""
         spawner = self._context.spawner
         self._context.network.discard_pool()
         log.warning("the spawner (pid %d) died; starting a new one to adopt its jobs", spawner.pid)
-        for delay_s in _RESTART_DELAYS_S:
-            await asyncio.sleep(delay_s)
-            try:
-                await spawner.reopen(self._jobs.adoption_info)
-                break
-            except (ServiceError, OSError) as error:
-                log.error("failed to start a new spawner: %s", error)
-        else:
-            raise SpawnerUnavailable("the spawner died and could not be restarted")
+        try:
+            await spawner.reopen(self._jobs.adoption_info)
+        except (ServiceError, OSError) as error:
+            raise SpawnerUnavailable(f"the spawner died and could not be restarted: {error}") from error
+        with contextlib.suppress(ServiceError):  # The singletons' deadline has died with the old spawner.
+            await self._context.registry.fence()
         log.warning("started a new spawner (pid %d)", spawner.pid)

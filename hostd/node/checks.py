@@ -2,27 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import re
 from collections.abc import Callable
+from functools import partial
 
 from discovery.client import Store
+from discovery.kit.supervisor import Supervisor
+from discovery.types import StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
+from discovery.wire.http.client import HttpClient
 from hostd.conditions import Conditions
 from hostd.config import HostdConfig
+from hostd.problems import task_condition
 from hostd.runtime.cgroup.tree import CgroupStep, MemoryCapacity, read_file, stat_value
 from hostd.types import MIB, Condition
 
-RESOURCE_CHECK_INTERVAL_S = 2.0
+RESOURCE_CHECK_INTERVAL_S = 5.0
+_RECHECK_DELAY_S = 2.0
+"""The delay of a check that confirms a change, or that waits for the end of a failure."""
 OOM_HOLD_S = 15.0
 """The time for which an OOM kill counts as pressure. The kill itself frees memory, so the usage alone would flap."""
-STORE_CHECK_INTERVAL_S = 3.0
-STORE_GRACE_S = 5.0
+STORE_CHECK_INTERVAL_S = 10.0
+STORE_TASK_CHECK_INTERVAL_S = 30.0
+STORE_GRACE_S = 8.0
 """The grace period before a store failure is reported. An election or a restart of the store takes less."""
-_STORE_TIMEOUT_S = 2.0
 _PROBE_KEY = "/discoverd/probe"
 _DISK_RESERVE_BYTES = 2048 * MIB
 """The blob store refuses uploads at the same threshold."""
@@ -100,6 +106,7 @@ class NodeChecks:
         self._conditions = conditions
         self._oom_kill_at_s = -math.inf
         self._was_memory_low = False
+        self._store_failing_since_s = math.inf
 
     def record_host_oom_kill(self) -> None:
         """Record that a job lost a process although it was within its own memory limit."""
@@ -114,13 +121,16 @@ class NodeChecks:
         ]
         return min([host_memory, *limits], key=lambda memory: memory.available_bytes)
 
-    async def watch_resources(self) -> None:
-        """Check disk and memory until cancelled."""
-        while True:
-            disk = os.statvfs(self._config.state_dir)
-            self._conditions.set("disk", disk_condition(self._config, disk, self._conditions.get("disk")))
-            self._check_memory()
-            await asyncio.sleep(clock.until_tick_s(RESOURCE_CHECK_INTERVAL_S))
+    def watch_resources(self, supervisor: Supervisor) -> None:
+        """Check disk and memory periodically."""
+        supervisor.loop("disk and memory check", self._check_resources)
+
+    async def _check_resources(self) -> float:
+        disk = os.statvfs(self._config.state_dir)
+        self._conditions.set("disk", disk_condition(self._config, disk, self._conditions.get("disk")))
+        self._check_memory()
+        is_memory_low = self._was_memory_low or self._conditions.has("memory")
+        return _RECHECK_DELAY_S if is_memory_low else clock.until_tick_s(RESOURCE_CHECK_INTERVAL_S)
 
     def _check_memory(self) -> None:
         match = re.search(r"^full avg10=([\d.]+)", read_file("/proc/pressure/memory"), re.MULTILINE)
@@ -135,23 +145,38 @@ class NodeChecks:
             self._conditions.set("memory", condition)
         self._was_memory_low = condition is not None
 
-    async def watch_store(self, registry_error: Callable[[], str]) -> None:
-        """Check access to the store until cancelled. `registry_error` returns the last lease renewal error, if any."""
-        node, failing_since_s = self._config.host_id, math.inf
-        async with Store(f"unix://{self._config.discovery_socket}", timeout_s=_STORE_TIMEOUT_S) as store:
-            while True:
-                started_at_s = clock.monotonic_s()
-                error = await self._probe_store(store) or registry_error()
-                if not error:
-                    failing_since_s = math.inf
-                    self._conditions.set("store", None)
-                elif started_at_s - failing_since_s >= STORE_GRACE_S - _STORE_TIMEOUT_S:
-                    message = f"Node {node} cannot use the store: {error}."
-                    hint = f"See {self._config.state_dir}/discovery.log on {node}."
-                    self._conditions.set("store", Condition("store", message, hint, blocks_placement=True))
-                else:
-                    failing_since_s = min(failing_since_s, clock.monotonic_s())
-                await asyncio.sleep(STORE_CHECK_INTERVAL_S / 3 if error else STORE_CHECK_INTERVAL_S)
+    def watch_store(self, supervisor: Supervisor, store: Store, registry_error: Callable[[], str]) -> None:
+        """Check the store and its background tasks. `registry_error` returns the problem with the lease, if any."""
+        supervisor.loop("store check", partial(self._check_store, store, registry_error))
+        supervisor.every(
+            "store task check", STORE_TASK_CHECK_INTERVAL_S, partial(self._check_store_tasks, store.address)
+        )
+
+    async def _check_store(self, store: Store, registry_error: Callable[[], str]) -> float:
+        started_at_s = clock.monotonic_s()
+        error = await self._probe_store(store) or registry_error()
+        if not error:
+            self._store_failing_since_s = math.inf
+            self._conditions.set("store", None)
+            return clock.until_tick_s(STORE_CHECK_INTERVAL_S)
+        self._store_failing_since_s = min(self._store_failing_since_s, started_at_s)
+        if clock.monotonic_s() - self._store_failing_since_s >= STORE_GRACE_S:
+            message = f"Node {self._config.host_id} cannot use the store: {error}."
+            self._conditions.set("store", Condition("store", message, self._store_hint(), blocks_placement=True))
+        return _RECHECK_DELAY_S
+
+    async def _check_store_tasks(self, address: str) -> None:
+        try:
+            async with HttpClient(address) as client:
+                status = await client.request("GET", "/status", into=StoreStatus)
+        except ServiceError:
+            return  # `_check_store` reports this.
+        daemon, hint = f"the store on node {self._config.host_id}", self._store_hint()
+        conditions = [task_condition(task, daemon, reason, hint) for task, reason in status.failing_tasks.items()]
+        self._conditions.set_failing_tasks("discovery", conditions)
+
+    def _store_hint(self) -> str:
+        return f"See {self._config.state_dir}/discovery.log on {self._config.host_id}."
 
     async def _probe_store(self, store: Store) -> str:
         """Return the error from accessing the store, or an empty string on success."""

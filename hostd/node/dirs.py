@@ -18,7 +18,7 @@ from rootfs.layers.removal import remove_tree
 
 log = logging.getLogger(__name__)
 
-_LOG_CHECK_INTERVAL_S = 600.0
+LOG_CHECK_INTERVAL_S = 600.0
 _LOG_MAX_BYTES = 16 * 1024 * 1024
 
 
@@ -80,11 +80,9 @@ def lock_state_dir(config: HostdConfig) -> Iterator[None]:
 
 
 async def rotate_logs(config: HostdConfig) -> None:
-    """Rotate the daemons' logs periodically until cancelled."""
-    while True:
-        await asyncio.sleep(_LOG_CHECK_INTERVAL_S)
-        for path in (log_path(config), config.daemon_log):
-            rotate_log(path)
+    """Rotate those of the daemons' logs that are too large."""
+    for path in (log_path(config), config.daemon_log):
+        await asyncio.to_thread(rotate_log, path)
 
 
 def rotate_log(path: Path) -> None:

@@ -11,13 +11,16 @@ import logging
 import os
 import signal
 import sys
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
-from discovery.wire import clock
-from discovery.wire.errors import ServiceError
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import ANY_ADDRESS, MALLOC_ENV, HostdConfig
 from hostd.errors import JobNotFound
-from hostd.node import self_update
+from hostd.node import priority, self_update
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid
 from hostd.runtime.spawner import adoption
@@ -27,7 +30,7 @@ from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnerLis
 log = logging.getLogger(__name__)
 
 PROCESS_ID = "discovery"
-_BACKOFF_MIN_S, _BACKOFF_MAX_S, _BACKOFF_RESET_S = 0.2, 5.0, 60.0
+_BACKOFF = Backoff(min_s=0.2, max_s=5.0)
 _STOP_TIMEOUT_S = 10.0
 
 
@@ -128,32 +131,40 @@ class DiscoveryProcess:
         if exited.id == PROCESS_ID:
             self._exited.set()
 
-    async def run(self) -> None:
+    def start(self, supervisor: Supervisor, on_started: Callable[[], None] = lambda: None) -> None:
         """Keep the daemon running until `stop` is called. A daemon with outdated settings is restarted."""
-        backoff_s = _BACKOFF_MIN_S
-        while self._should_run:
-            started_at_s = clock.monotonic_s()
+        supervisor.start("discovery daemon", partial(self._run_until_exit, on_started), backoff=_BACKOFF)
+
+    async def _run_until_exit(self, on_started: Callable[[], None]) -> None:
+        if not self._should_run:
+            return
+        if not self.pid:
+            await self._start()
+            on_started()
+        elif not self.has_current_settings():
+            log.info("discovery runs with outdated settings; restarting it")
             try:
-                if not self.pid:
-                    await self._start()
-                elif not self.has_current_settings():
-                    log.info("discovery runs with outdated settings; restarting it")
-                    await self._spawner.signal(PROCESS_ID, signal.SIGTERM)
-                await self._exited.wait()
-            except ServiceError as error:
-                log.error("cannot start discovery: %s", error.message)
-            self.pid = 0
-            if self._should_run:
-                was_stable = clock.monotonic_s() - started_at_s > _BACKOFF_RESET_S
-                backoff_s = _BACKOFF_MIN_S if was_stable else min(backoff_s * 2, _BACKOFF_MAX_S)
-                await asyncio.sleep(backoff_s)
+                await self._spawner.signal(PROCESS_ID, signal.SIGTERM)
+            except JobNotFound:
+                self._exited.set()
+        if not self._exited.is_set():
+            priority.raise_priority(self.pid)
+            await self._exited.wait()
+        self.pid = 0
+        if self._should_run:
+            raise Unavailable(f"the discovery daemon exited, see {log_path(self._config)}")
 
     async def _start(self) -> None:
-        await self._spawner.ack(PROCESS_ID)
+        try:
+            await self._spawner.ack(PROCESS_ID)
+        except Conflict:  # An earlier attempt timed out, but has started the daemon.
+            self.adopt(await self._spawner.listing())
+            raise
         self._exited.clear()
         if process := adoption.find_command(command_prefix(self._config), any_executable=True):  # an orphan
+            await self._spawner.adopt(process, PROCESS_ID, AdoptionInfo())
             self.pid = process.pid
-            return await self._spawner.adopt(process, PROCESS_ID, AdoptionInfo())
+            return
         self._config.discovery_state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
         spawned = await self._spawner.spawn(
             SpawnRequest(

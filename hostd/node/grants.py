@@ -9,15 +9,19 @@ later. Running jobs keep their access while hostd is down.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import re
 import secrets
 from collections.abc import Callable, Collection
+from functools import partial
 
 from discovery.client import Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
+from discovery.tables import GRANTS
 from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
-from discovery.wire.tls import identity as tls_identity
 from hostd.admission import STORE_FILES, user_of
 from hostd.config import HostdConfig
 from hostd.node.tls_listener import run_ca, split_address
@@ -27,9 +31,10 @@ log = logging.getLogger(__name__)
 
 READY_TIMEOUT_S = 20.0
 """The time that a job's start waits for the store, which starts together with hostd."""
-_REQUEST_TIMEOUT_S = 2.0
-_RETRY_DELAY_S = 0.25
-_SWEEP_INTERVAL_S, _SWEEP_RETRY_DELAY_S = 60.0, 1.0
+_REVOCATION_WAIT_S = 2.0
+"""How long the end of a job waits for its revocation, before it leaves that to the sweep."""
+_BACKOFF = Backoff(max_s=2.0)
+_SWEEP_INTERVAL_S = 60.0
 _PEM_BLOCK_PATTERN = re.compile(rb"-----BEGIN [A-Z ]+-----.*?-----END [A-Z ]+-----\n", re.DOTALL)
 
 
@@ -41,10 +46,10 @@ class StoreGrants:
         self._address = split_address(config.store_address)
         self._tls_dir = str(config.tls_dir)
         self._host_id = config.host_id
-        self._store = Store(f"unix://{config.discovery_socket}", timeout_s=_REQUEST_TIMEOUT_S)
+        self._store = Store(f"unix://{config.discovery_socket}")
         self._granted_ids: set[str] = set()
         self._pending_revocations: set[str] = set()
-        self._sweep_needed = asyncio.Event()
+        self._wake_sweep: Callable[[], None] = lambda: None
 
     async def close(self) -> None:
         """Close the connections. Existing grants stay valid."""
@@ -64,7 +69,7 @@ class StoreGrants:
         self._pending_revocations.discard(spec.id)
         self._granted_ids.add(spec.id)
         deadline_s = clock.monotonic_s() + READY_TIMEOUT_S
-        while True:
+        for attempt in itertools.count(1):
             try:
                 await self._store.put(self._grant_key(spec.id), f"{serial:X}".encode())
                 await self._check_listener()
@@ -72,7 +77,7 @@ class StoreGrants:
             except Unavailable:
                 if clock.monotonic_s() > deadline_s:
                     raise
-            await asyncio.sleep(_RETRY_DELAY_S)
+            await asyncio.sleep(_BACKOFF.delay_s(attempt))
         return secret_files(bundle, *user_of(spec))
 
     async def undo(self, job_id: str) -> None:
@@ -80,31 +85,19 @@ class StoreGrants:
         if job_id not in self._granted_ids:
             return  # if the first sweep has not run yet, it will revoke the grant
         try:
-            await self._store.delete(self._grant_key(job_id))
+            async with asyncio.timeout(_REVOCATION_WAIT_S):
+                await self._store.delete(self._grant_key(job_id))
             self._granted_ids.discard(job_id)
-        except ServiceError as error:
-            log.info("cannot revoke the grant of job %s, will retry: %s", job_id, error.message)
+        except (ServiceError, TimeoutError) as error:
+            log.info("cannot revoke the grant of job %s, will retry: %r", job_id, error)
             self._pending_revocations.add(job_id)
-            self._sweep_needed.set()
+            self._wake_sweep()
 
-    async def run(self, active_jobs: Callable[[], Collection[str]]) -> None:
-        """Revoke the grants of jobs that are no longer active, until cancelled."""
-        while True:
-            try:
-                await self._sweep(active_jobs)
-                delay_s = _SWEEP_INTERVAL_S
-            except ServiceError as error:
-                log.debug("cannot sweep grants: %s", error)
-                delay_s = _SWEEP_RETRY_DELAY_S
-            try:
-                async with asyncio.timeout(delay_s):
-                    await self._sweep_needed.wait()
-                await asyncio.sleep(_SWEEP_RETRY_DELAY_S)
-            except TimeoutError:
-                continue
+    def start(self, supervisor: Supervisor, active_jobs: Callable[[], Collection[str]]) -> None:
+        """Revoke the grants of jobs that are no longer active."""
+        self._wake_sweep = supervisor.loop("grant sweep", partial(self._sweep, active_jobs), backoff=_BACKOFF).wake
 
-    async def _sweep(self, active_jobs: Callable[[], Collection[str]]) -> None:
-        self._sweep_needed.clear()
+    async def _sweep(self, active_jobs: Callable[[], Collection[str]]) -> float:
         prefix = self._grant_key("")
         keys = [item.key for item in (await self._store.range(prefix)).items]
         for job_id in (key.removeprefix(prefix) for key in keys):
@@ -115,13 +108,14 @@ class StoreGrants:
             log.info("revoked the grant of job %s", job_id)
             self._granted_ids.discard(job_id)
             self._pending_revocations.discard(job_id)
+        return clock.until_tick_s(_SWEEP_INTERVAL_S)
 
     def _grant_key(self, job_id: str) -> str:
-        return f"{tls_identity.GRANTS_PREFIX}{self._host_id}/{job_id}"
+        return GRANTS.key(f"{self._host_id}/{job_id}")
 
     async def _check_listener(self) -> None:
         try:
-            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
+            async with asyncio.timeout(READY_TIMEOUT_S):
                 _, writer = await asyncio.open_connection(*self._address)
         except (OSError, TimeoutError) as error:
             raise Unavailable(f"the store is not listening at {self.url}", hint="see discovery.log") from error

@@ -46,7 +46,7 @@ def node_uuid(config: HostdConfig) -> str:
 
 
 def retire(config: HostdConfig, reason: str) -> None:
-    """Record that this node must stop serving. The daemon detects this within a second.
+    """Record that this node must stop serving. The daemon detects this within five seconds.
 
     `reason` is `removed`, `superseded`, `replaced` or `left`. Raises `OSError`.
     """

@@ -1,8 +1,11 @@
 """Keep this host's service instances registered in discovery, under one lease that hostd renews.
 
-`register` and `deregister` change the desired state. `run` reconciles discovery with it, also after a lost lease or an
+`register` and `deregister` change the desired state. A loop reconciles discovery with it, also after a lost lease or an
 outage. A restarted hostd takes a new lease, registers the running instances under it, and only then revokes the old
 lease. Running instances therefore never disappear from discovery, and dead ones do.
+
+Renewals have their own loop, which waits neither for a registration nor for the disk. A request may take as long as the
+lease lasts, because a busy store would have to serve both an abandoned request and its retry.
 
 Once the lease has expired, other hosts may start this host's singleton jobs. Singletons are therefore fenced: the
 spawner kills them shortly before the lease expires, unless hostd reports a renewal. This also works if hostd hangs or
@@ -18,6 +21,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
+from discovery.kit.backoff import Backoff
+from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.supervisor import Supervisor
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
@@ -28,17 +34,19 @@ LEASE_TTL_S = 10
 FENCE_AFTER_S = 8.0
 """The time from the last renewal until singletons are killed."""
 _RENEW_INTERVAL_S = 3.0
-_RETRY_DELAY_S = 0.25
-_REQUEST_TIMEOUT_S = 2.0
-_WARN_AFTER_S = 3.0
-"""A warning is logged once discovery has been unreachable for this long. Discovery starts in about a second."""
+_BACKOFF = Backoff(min_s=0.1, max_s=1.0)
 
 
 class Registry:
     """The registry interface. This base class serves hosts without discovery, where registration does nothing."""
 
-    last_error = ""
-    """The error from the latest attempt to renew the lease or to register an instance. Empty after a success."""
+    @property
+    def last_error(self) -> str:
+        """Why the lease is overdue or the latest registration failed. Empty if both are in order."""
+        return ""
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Renew the lease and reconcile the registrations."""
 
     def register_nowait(self, instance: Instance) -> None:
         """Request the registration of an instance without waiting for it."""
@@ -69,8 +77,8 @@ class DiscoveryRegistry(Registry):
         kill_after: Callable[[float], Awaitable[None]] | None = None,
     ) -> None:
         """Create a registry. `kill_after(delay_s)` sets or resets the timer that kills all singletons."""
-        self._store = Store(address, timeout_s=_REQUEST_TIMEOUT_S)
-        self._services = Services(address, timeout_s=_REQUEST_TIMEOUT_S)
+        self._store = Store(address, timeout_s=LEASE_TTL_S)
+        self._services = Services(address, timeout_s=LEASE_TTL_S)
         self._save_lease = save_lease
         self._old_lease = old_lease
         self._lease = 0
@@ -79,8 +87,11 @@ class DiscoveryRegistry(Registry):
         self._desired_instances: dict[tuple[str, str], Instance] = {}
         self._pending_deregistrations: dict[tuple[str, str], None] = {}
         self._registered_keys: set[tuple[str, str]] = set()
-        self._change_event = asyncio.Event()
-        self._progress_event = asyncio.Event()
+        self._saved_lease = old_lease
+        self._registration_error = ""
+        self._wake_renewal: Callable[[], None] = lambda: None
+        self._wake_registration: Callable[[], None] = lambda: None
+        self._progress = ChangeNotifier()
         self._is_leaving = False
 
     async def close(self) -> None:
@@ -94,15 +105,16 @@ class DiscoveryRegistry(Registry):
         self._desired_instances[key] = instance
         self._pending_deregistrations.pop(key, None)
         self._registered_keys.discard(key)
-        self._change_event.set()
+        self._wake_registration()
 
     async def register(self, instance: Instance) -> None:
         """Register an instance, and return once it can be looked up."""
         key = (instance.service, instance.id)
         if self._desired_instances.get(key) != instance:
             self.register_nowait(instance)
-        while key in self._desired_instances and key not in self._registered_keys:
-            await self._progress_event.wait()
+        await self._progress.wait_until(
+            lambda: key not in self._desired_instances or key in self._registered_keys, None
+        )
 
     async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
@@ -112,12 +124,8 @@ class DiscoveryRegistry(Registry):
             return
         self._registered_keys.discard(key)
         self._pending_deregistrations[key] = None
-        self._change_event.set()
-        try:
-            async with asyncio.timeout(timeout_s):
-                while key in self._pending_deregistrations:
-                    await self._progress_event.wait()
-        except TimeoutError:
+        self._wake_registration()
+        if not await self._progress.wait_until(lambda: key not in self._pending_deregistrations, timeout_s):
             log.warning("cannot deregister %s %s within %g s; still retrying", service, instance_id, timeout_s)
 
     async def instances(self, service: str) -> Sequence[Instance]:
@@ -135,83 +143,99 @@ class DiscoveryRegistry(Registry):
         if not remaining_s:
             raise Unavailable("this host cannot reach the cluster, so another host may be running this singleton job")
 
-    def _notify_waiters(self) -> None:
-        progress_event, self._progress_event = self._progress_event, asyncio.Event()
-        progress_event.set()
+    @property
+    def last_error(self) -> str:
+        """Why the lease is overdue or the latest registration failed. Empty if both are in order."""
+        return (
+            "its lease was not renewed in time" if clock.monotonic_s() > self._fence_at_s else self._registration_error
+        )
 
-    async def run(self) -> None:
-        """Renew the lease and reconcile the registrations until cancelled, or until `leave` is called."""
-        failing_since_s, has_warned = 0.0, False
-        while not self._is_leaving:
-            try:
-                await self._renew()
-                await self._reconcile()
-                if has_warned:
-                    log.info("discovery is reachable again")
-                failing_since_s, has_warned = 0.0, False
-                self.last_error = ""
-            except ServiceError as error:
-                self.last_error = error.message
-                failing_since_s = failing_since_s or clock.monotonic_s()
-                if not has_warned and clock.monotonic_s() - failing_since_s > _WARN_AFTER_S:
-                    log.warning("cannot update discovery: %s; retrying", error.message)
-                    has_warned = True
-            with contextlib.suppress(ServiceError):
-                await self.fence()  # on every iteration, because the spawner may have been replaced
-            self._notify_waiters()
-            try:
-                async with asyncio.timeout(_RETRY_DELAY_S if failing_since_s else _RENEW_INTERVAL_S):
-                    await self._change_event.wait()
-            except TimeoutError:
-                continue
-            self._change_event.clear()
-            if failing_since_s:
-                await asyncio.sleep(_RETRY_DELAY_S)
+    def start(self, supervisor: Supervisor) -> None:
+        """Renew the lease and reconcile the registrations, until `leave` is called."""
+        self._wake_renewal = supervisor.loop("lease renewal", self._maintain_lease, backoff=_BACKOFF).wake
+        self._wake_registration = supervisor.loop("service registration", self._reconcile, backoff=_BACKOFF).wake
+
+    async def _maintain_lease(self) -> float | None:
+        if self._is_leaving:
+            return None
+        started_at_s = clock.monotonic_s()
+        await self._renew()
+        with contextlib.suppress(ServiceError):  # The spawner keeps its earlier deadline.
+            await self.fence()
+        return max(0.0, started_at_s + _RENEW_INTERVAL_S - clock.monotonic_s())
 
     async def _renew(self) -> None:
         if self._old_lease:  # It must not expire before the instances have moved to the new lease.
             with contextlib.suppress(LeaseNotFound):
-                await self._store.lease_keep_alive(self._old_lease)
+                await self._keep_alive(self._old_lease)
         started_at_s = clock.monotonic_s()
         if self._lease:
             try:
-                await self._store.lease_keep_alive(self._lease)
-                self._fence_at_s = started_at_s + FENCE_AFTER_S
-                return
+                await self._keep_alive(self._lease)
             except LeaseNotFound:
+                if self._is_leaving:
+                    return
                 log.warning("this host's lease has expired; registering its instances again")
-                self._fence_at_s = started_at_s
+                self._lease, self._fence_at_s = 0, started_at_s
+                self._registered_keys.clear()
                 with contextlib.suppress(Unavailable):
                     await self.fence()
-                self._registered_keys.clear()
-                self._lease = 0
-        lease = await self._store.lease_grant(LEASE_TTL_S)
-        await self._save_lease(lease)
-        self._lease, self._fence_at_s = lease, started_at_s + FENCE_AFTER_S
+        if not self._lease:
+            self._lease = await self._store.lease_grant(LEASE_TTL_S)
+            self._wake_registration()
+        self._fence_at_s = started_at_s + FENCE_AFTER_S
+
+    async def _keep_alive(self, lease: int) -> None:
+        """Renew a lease. If the next renewal becomes due meanwhile, send it too, and take the first response.
+
+        The first request may be waiting for a store leader that has died, and a new one reaches its successor.
+        """
+        requests = [asyncio.ensure_future(self._store.lease_keep_alive(lease))]
+        try:
+            done, _ = await asyncio.wait(requests, timeout=_RENEW_INTERVAL_S)
+            if not done:
+                requests.append(asyncio.ensure_future(self._store.lease_keep_alive(lease)))
+                done, _ = await asyncio.wait(requests, return_when=asyncio.FIRST_COMPLETED)
+            done.pop().result()
+        finally:
+            for request in requests:
+                request.cancel()
+            await asyncio.gather(*requests, return_exceptions=True)
 
     async def _reconcile(self) -> None:
+        lease = self._lease
+        if not lease or self._is_leaving:
+            return
+        try:
+            if lease != self._saved_lease:
+                await self._save_lease(lease)
+                self._saved_lease = lease
+            await self._apply_changes(lease)
+            self._registration_error = ""
+        except LeaseNotFound:
+            self._wake_renewal()
+        except ServiceError as error:
+            self._registration_error = error.message
+            raise
+
+    async def _apply_changes(self, lease: int) -> None:
         for service, instance_id in list(self._pending_deregistrations):
             await self._services.deregister(service, instance_id)
             self._pending_deregistrations.pop((service, instance_id), None)
-            self._notify_waiters()
+            self._progress.notify()
         for key, instance in list(self._desired_instances.items()):
             if key in self._registered_keys or self._desired_instances.get(key) is not instance:
                 continue
             try:
-                await self._services.register(instance, lease=self._lease)
-            except LeaseNotFound:
-                self._lease = 0
-                self._registered_keys.clear()
-                self._change_event.set()
-                return
+                await self._services.register(instance, lease=lease)
             except Invalid as error:  # a retry cannot succeed, and must not block the other instances
                 log.error("discovery rejected instance %s %s: %s", instance.service, instance.id, error.message)
                 self._desired_instances.pop(key, None)
-                self._notify_waiters()
+                self._progress.notify()
                 continue
-            if self._desired_instances.get(key) is instance:
+            if self._desired_instances.get(key) is instance and lease == self._lease:
                 self._registered_keys.add(key)
-            self._notify_waiters()
+            self._progress.notify()
         if self._old_lease and self._registered_keys >= self._desired_instances.keys():
             with contextlib.suppress(LeaseNotFound):
                 await self._store.lease_revoke(self._old_lease)
@@ -223,6 +247,7 @@ class DiscoveryRegistry(Registry):
         self._is_leaving = True
         if self._lease:
             try:
-                await self._store.lease_revoke(self._lease)
-            except ServiceError as error:
-                log.info("cannot revoke this host's lease, so it will expire instead: %s", error.message)
+                async with asyncio.timeout(_RENEW_INTERVAL_S):
+                    await self._store.lease_revoke(self._lease)
+            except (ServiceError, TimeoutError) as error:
+                log.info("cannot revoke this host's lease, so it will expire instead: %r", error)

@@ -17,7 +17,9 @@ from pathlib import Path
 
 from starlette.requests import HTTPConnection
 
-from discovery.wire.errors import Conflict, Forbidden, ServiceError, Unavailable
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import Conflict, Forbidden, Unavailable
 from discovery.wire.http.server import Application, Authorize, listen_tcp, transport_of
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, reloading_server_context
@@ -123,16 +125,14 @@ async def ensure_certificate(config: HostdConfig) -> bool:
     return bool(stdout)
 
 
-async def maintain_certificates(config: HostdConfig) -> None:
+def maintain_certificates(config: HostdConfig, supervisor: Supervisor) -> None:
     """Reissue certificates that are missing or have the wrong names, immediately and then periodically."""
-    while True:
-        try:
-            await ensure_certificate(config)
-            delay_s = RENEWAL_INTERVAL_S
-        except (ServiceError, OSError) as error:
-            log.error("%s; retrying in a minute", error)
-            delay_s = 60.0
-        await asyncio.sleep(delay_s)
+
+    async def renew() -> float:
+        await ensure_certificate(config)
+        return RENEWAL_INTERVAL_S
+
+    supervisor.loop("certificate renewal", renew, backoff=Backoff(min_s=15.0, max_s=60.0))
 
 
 def server_pem(config: HostdConfig) -> Path:
@@ -158,7 +158,10 @@ async def load_server_context(config: HostdConfig) -> ReloadingContext:
 
 @contextlib.asynccontextmanager
 async def listen(
-    config: HostdConfig, create_app: Callable[[Authorize], Application], is_node: Callable[[asyncio.Transport], bool]
+    config: HostdConfig,
+    supervisor: Supervisor,
+    create_app: Callable[[Authorize], Application],
+    is_node: Callable[[asyncio.Transport], bool],
 ) -> AsyncIterator[int]:
     """Serve the API on `api_listen` and yield the port, or yield 0 if that setting is empty.
 
@@ -181,9 +184,5 @@ async def listen(
                     f"cannot listen on api_listen {config.api_listen}: {error.strerror or error}"
                 ) from error
             log.info("serving the API with mutual TLS on %s port %d", host, bound_port)
-        async with asyncio.TaskGroup() as group:
-            renewal_task = group.create_task(maintain_certificates(config))
-            try:
-                yield bound_port
-            finally:
-                renewal_task.cancel()
+        maintain_certificates(config, supervisor)
+        yield bound_port

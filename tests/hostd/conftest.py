@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 import pytest
 
 from tests.hostd.stand_in import StandInNode
+from tests.support.task_faults import forbid_task_bugs
 from tests.support.virtual_time import VirtualTimeLoop
 
 
@@ -25,3 +26,10 @@ async def stand_in(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixtur
             node = StandInNode(Path(name), stack, monkeypatch, capsys)
             await node.open()
             yield node
+
+
+@pytest.fixture(autouse=True)
+def task_bugs() -> Iterator[list[BaseException]]:
+    """Fail a test in which a supervised task raised unexpectedly. A test that provokes this clears the list."""
+    with forbid_task_bugs() as bugs:
+        yield bugs

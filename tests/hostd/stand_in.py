@@ -7,7 +7,7 @@ import inspect
 import io
 import os
 import sys
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, redirect_stdout
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar, cast
@@ -18,6 +18,7 @@ from starlette.requests import Request
 
 from discovery.client import Services, Store
 from discovery.daemon import Daemon
+from discovery.kit.supervisor import Supervisor
 from discovery.raft.member import Member
 from discovery.types import Instance, StoreMember, StoreStatus
 from discovery.wire.errors import NotFound, Unavailable
@@ -179,6 +180,10 @@ class StandInNode:
 
         self._stack.push_async_callback(stop)
         return task
+
+    def supervise(self, start: Callable[[Supervisor], object]) -> asyncio.Task[None]:
+        """Run a component's tasks until the test ends, or until the returned task is cancelled."""
+        return self.start(run_supervised(start))
 
     async def _serve(self, api: CannedApi, path: Path) -> None:
         await self.enter(listen_unix(application("stand-in", "0", api.endpoints(), api_version=API_VERSION), path))

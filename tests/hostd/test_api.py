@@ -32,7 +32,7 @@ from hostd.types import (
     VolumeSource,
 )
 from tests.hostd.stand_in import NEW, OLD, StandInNode, make_job
-from tests.hostd.test_daemon import open_group, open_host, open_jobs, write_cgroup
+from tests.hostd.test_daemon import open_host, open_jobs, open_supervisor, write_cgroup
 from tests.support.virtual_time import real_time, step_wall_clock
 
 
@@ -151,7 +151,7 @@ async def test_volume_is_pulled_from_a_member_or_imported(stand_in: StandInNode)
 async def test_query_options_select_what_the_host_does(stand_in: StandInNode, shutdown: str, stops_jobs: bool) -> None:
     stand_in.configure(cache_dir=stand_in.directory / "cache")
     context, path = await open_host(stand_in), stand_in.directory / "real.sock"
-    daemon = HostDaemon(context, await open_group(stand_in))
+    daemon = HostDaemon(context, await open_supervisor(stand_in))
     await stand_in.enter_closing(daemon.fence)
     await stand_in.enter(listen_unix(daemon.create_app(), path))
     client = await stand_in.enter(HttpClient(f"unix://{path}"))

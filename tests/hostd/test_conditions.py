@@ -13,7 +13,7 @@ from tests.hostd.stand_in import StandInNode
 async def test_only_changes_of_serious_conditions_are_published(stand_in: StandInNode) -> None:
     conditions, instances = Conditions("a"), list[Instance]()
     instance = Instance(service="hostd", id="a", host="192.0.2.1", port=1, meta={"cpus": "2"})
-    stand_in.start(conditions.publish(instance, instances.append))
+    conditions.publish(instance, instances.append)
     for kind, message, blocks_placement in (
         ("disk", "a warning", False),
         ("disk", "full", True),

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.http.client import HttpClient
@@ -84,22 +85,16 @@ def write_cgroup(node: StandInNode, path: str, files: dict[str, object]) -> None
         (directory / name).write_text(f"{value}\n")
 
 
-async def open_group(node: StandInNode) -> asyncio.TaskGroup:
-    """Return a task group that is cancelled when the test ends."""
-    group = asyncio.TaskGroup()
-
-    async def hold_open() -> None:
-        async with group:
-            await asyncio.Event().wait()
-
-    node.start(hold_open())
-    await asyncio.sleep(0)
-    return group
+async def open_supervisor(node: StandInNode) -> Supervisor:
+    """Return a supervisor that is cancelled when the test ends."""
+    opened = asyncio.Future[Supervisor]()
+    node.supervise(opened.set_result)
+    return await opened
 
 
 async def open_jobs(node: StandInNode, context: HostContext) -> JobManager:
-    group = await open_group(node)
-    jobs = JobManager(context, ExecManager(context, group), group)
+    supervisor = await open_supervisor(node)
+    jobs = JobManager(context, ExecManager(context, supervisor), supervisor)
     await jobs.open(SpawnerListing(children=(), netns=()), (), is_new_boot=False)
     return jobs
 
@@ -111,17 +106,17 @@ def pending_spec(job_id: str, **spec: Any) -> JobSpec:
 async def start_daemon(node: StandInNode, context: HostContext, patch: pytest.MonkeyPatch) -> daemon.HostDaemon:
     """Start the background tasks, except those that need the spawner or a network. Tests of real nodes cover those."""
     patch.setattr(Launcher, "undo", do_nothing)
-    group = await open_group(node)
+    supervisor = await open_supervisor(node)
     jobs = await open_jobs(node, context)
     patch.setattr(daemon, "JobManager", lambda *_: jobs)
     patch.setattr(JobRecovery, "open", do_nothing)
     for component in (JobRecovery, DiscoveryProcess, context.network, context.network.link_forwarder):
-        patch.setattr(component, "run", do_nothing)
+        patch.setattr(component, "start", lambda *_: None)
     patch.setattr(context.network, "install_isolation", do_nothing)
-    host_daemon = daemon.HostDaemon(context, group)
+    host_daemon = daemon.HostDaemon(context, supervisor)
     await node.enter_closing(host_daemon.fence)
     await host_daemon.open()
-    host_daemon.start(group)
+    host_daemon.start(supervisor)
     await asyncio.sleep(1)
     return host_daemon
 
@@ -188,7 +183,11 @@ async def test_daemon_follows_its_cluster_and_publishes_its_conditions(
     await async_wait_until("a new cluster gets a cluster version", lambda: CLUSTER_VERSION.get(store))
 
     await stand_in.records.add(Node(id="b", uuid="uuid-b", address="127.0.0.2"))
-    stand_in.start(PeerProber("b", ("127.0.0.2", api_port), "other", lambda: {"a": local_node}).run(Conditions("b")))
+    stand_in.supervise(
+        lambda supervisor: PeerProber("b", ("127.0.0.2", api_port), "other", lambda: {"a": local_node}).start(
+            supervisor, Conditions("b")
+        )
+    )
     await store.put(ROUTED_PORTS_PREFIX + config.host_ip, b"[25]")
     write_cgroup(stand_in, "jobs", {"memory.max": 100, "memory.current": 100})
     await async_wait_until("the other version is reported", lambda: context.conditions.has("version"))

@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import functools
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -284,5 +285,8 @@ def up_node(index: int = 0, *, has_discovery: bool = True) -> Iterator[LabNode]:
         yield lab_node
         lab_node.down()
         assert kernel_state(lab_node) == before
-        _, failure, traceback = (lab_node.state_dir / "hostd.log").read_text().partition("a component failed")
+        log_text = (lab_node.state_dir / "hostd.log").read_text()
+        _, failure, traceback = log_text.partition("a component failed")
         assert not failure, traceback[:8000]
+        task_bug = re.search(r"task '.*' failed.*: unexpected ", log_text)
+        assert task_bug is None, log_text[task_bug.start() :][:8000]

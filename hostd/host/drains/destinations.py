@@ -10,7 +10,7 @@ import asyncio
 import secrets
 import socket
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv4Network
 
 from discovery.wire.keepalive import enable_keepalive
@@ -20,22 +20,20 @@ from netns.nat import JOB_SOURCE_PORTS, METADATA_NETWORKS
 
 _ROUTER_PORTS = (80, 443)
 _SPECIAL_NETWORKS = ("0.0.0.0/8", "127.0.0.0/8", "224.0.0.0/3", *METADATA_NETWORKS)
-# A slow name server must not occupy the default executor, which starts jobs.
-_RESOLVER_THREADS = ThreadPoolExecutor(max_workers=4, thread_name_prefix="drain-dns")
 
 
 class DrainDialer:
-    """Opens checked TCP connections. Like jobs, it uses only IPv4."""
+    """Opens checked TCP connections for one drain. Like jobs, it uses only IPv4."""
 
     def __init__(self, config: HostdConfig, nodes: Callable[[], Iterable[Node]]) -> None:
         self._config = config
         self._nodes = nodes
+        self._lookups: dict[str, Future[tuple[str, list[str], list[str]]]] = {}
 
     async def connect(self, host: str, port: int) -> socket.socket:
         """Connect to a random address of `host`. Raises `PermissionError` if it is refused, or another `OSError`."""
         loop = asyncio.get_running_loop()
-        _, _, addresses = await loop.run_in_executor(_RESOLVER_THREADS, socket.gethostbyname_ex, host)
-        address = secrets.choice(addresses)
+        address = secrets.choice(await self._resolve(host))
         if reason := self._refusal(address, port):
             raise PermissionError(f"{address}:{port} is not allowed, because it is {reason}")
         sock = socket.socket()
@@ -50,6 +48,18 @@ class DrainDialer:
             sock.close()
             raise
         return sock
+
+    async def _resolve(self, host: str) -> list[str]:
+        """Resolve a name in a thread of its own, so that a slow name server delays no other drain and no job.
+
+        A lookup cannot be interrupted. If its caller gives up, the next attempt waits for the same one.
+        """
+        if host not in self._lookups or self._lookups[host].done():
+            thread = ThreadPoolExecutor(1, thread_name_prefix="drain-dns")
+            self._lookups[host] = thread.submit(socket.gethostbyname_ex, host)
+            thread.shutdown(wait=False)
+        _, _, addresses = await asyncio.wrap_future(self._lookups[host])
+        return addresses
 
     def _refusal(self, address: str, port: int) -> str:
         config = self._config

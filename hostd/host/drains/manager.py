@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import defaultdict
-from contextlib import suppress
+from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
-import msgspec
-
-from discovery.client import Store
+from discovery.kit.informer import Informer, Informers
+from discovery.kit.supervisor import Supervisor
 from hostd.jobs.context import HostContext
-from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogDrainProgress
+from hostd.tables import APP_LOG_DRAINS, CLUSTER_LOG_DRAINS
+from hostd.types import LogDrain, LogDrainProgress
 
 if TYPE_CHECKING:
     from hostd.host.drains.shipper import DrainShipper
-
-_log = logging.getLogger(__name__)
-
-_RESTART_DELAY_S = 10.0
 
 
 class LogDrainManager:
@@ -36,47 +32,38 @@ class LogDrainManager:
         """Return this node's progress by drain ID."""
         return {id: item.progress() for shippers in self._shippers_by_app.values() for id, item in shippers.items()}
 
-    async def run(self) -> None:
-        """Follow the drains until cancelled."""
-        drains_by_key: dict[str, list[LogDrain]] = {}
-        is_current = False
-        async with Store(f"unix://{self._context.config.discovery_socket}") as store, asyncio.TaskGroup() as group:
-            async for event in store.watch(LOG_DRAINS_PREFIX):
-                is_current |= event.is_current
-                drains_by_key.pop(event.key, None)
-                try:
-                    if event.value:
-                        drains_by_key[event.key] = msgspec.json.decode(event.value, type=list[LogDrain])
-                except (ValueError, msgspec.MsgspecError):
-                    _log.error("failed to decode the log drains in %s", event.key)
-                if is_current:
-                    await self._reconcile({d.id: d for drains in drains_by_key.values() for d in drains}, group)
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Follow the drains. Those of an unreadable record keep running, and keep their positions."""
+        informers.watch_together(APP_LOG_DRAINS, CLUSTER_LOG_DRAINS)
+        sources = [informers.of(APP_LOG_DRAINS), informers.of(CLUSTER_LOG_DRAINS)]
+        loop = supervisor.loop("log drain list", partial(self._reconcile, supervisor, sources))
+        for source in sources:
+            source.subscribe(loop.wake)
 
-    async def _reconcile(self, drains: dict[str, LogDrain], group: asyncio.TaskGroup) -> None:
+    async def _reconcile(self, supervisor: Supervisor, sources: Sequence[Informer[list[LogDrain]]]) -> None:
+        for source in sources:
+            await source.synced.wait()
+        drains = {drain.id: drain for source in sources for record in source.last_known.values() for drain in record}
+        is_complete = not any(source.unreadable for source in sources)
         for id in self._tasks.keys() - drains.keys():
             self._tasks[id].cancel()
             await asyncio.wait([self._tasks.pop(id)])
         for id in drains.keys() - self._tasks.keys():
-            self._tasks[id] = group.create_task(self._ship(drains[id]))
+            self._tasks[id] = supervisor.start("log drain", partial(self._ship, drains[id]), key=id)
         self._context.logs.on_output = self._notify if drains else None
-        with suppress(OSError):
-            for path in self._directory.glob("*.json"):
-                if path.stem not in drains:
-                    path.unlink()
+        for path in self._directory.glob("*.json"):
+            if is_complete and path.stem not in drains:
+                path.unlink()
 
     async def _ship(self, drain: LogDrain) -> None:
         from hostd.host.drains.shipper import DrainShipper  # A node without drains does not load it.
 
-        while True:
-            try:
-                shipper = DrainShipper(drain, self._context, self._directory / f"{drain.id}.json", self._cpu_lock)
-                self._shippers_by_app[drain.app_id][drain.id] = shipper
-                await shipper.run()
-            except Exception:  # noqa: BLE001 — one user's drain must not make hostd reopen
-                _log.exception("log drain %s failed; restarting it in %g s", drain.id, _RESTART_DELAY_S)
-            finally:
-                self._shippers_by_app[drain.app_id].pop(drain.id, None)
-            await asyncio.sleep(_RESTART_DELAY_S)
+        shipper = DrainShipper(drain, self._context, self._directory / f"{drain.id}.json", self._cpu_lock)
+        self._shippers_by_app[drain.app_id][drain.id] = shipper
+        try:
+            await shipper.run()
+        finally:
+            del self._shippers_by_app[drain.app_id][drain.id]
 
     def _notify(self, job_id: str, end: int) -> None:
         records = self._context.records

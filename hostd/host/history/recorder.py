@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import closing
 
 from msgspec.structs import replace
 
+from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.host.history.database import HistoryDatabase
@@ -36,6 +36,7 @@ class UsageRecorder:
         self._latest: dict[str, UsageSums] = {}
         self._totals: dict[str, UsageSums] = {}
         self._is_failing = False
+        self._has_baseline = False
 
     def report(self) -> UsageReport:
         """Return the latest sample and the running totals."""
@@ -53,20 +54,24 @@ class UsageRecorder:
         now_s = caller_now_s if abs(caller_now_s - clock.now_s()) < CLOCK_TOLERANCE_S else clock.now_s()
         return await asyncio.to_thread(self._database.read, series, step_s, count, now_s - HISTORY_DELAY_S)
 
-    async def run(self) -> None:
-        """Take a sample at the end of each period, until cancelled."""
-        with closing(self._database):
-            await self._sample()  # The baseline of all counters.
-            while True:
-                # Sleep for at least a second, because a rate over a shorter time is mostly noise.
-                await asyncio.sleep(1 + -(clock.now_s() + 1) % SAMPLE_INTERVAL_S)
-                timestamp = clock.now_s() - SAMPLE_INTERVAL_S / 2
-                self._latest = await self._sample()
-                self._totals = {
-                    series: self._totals.get(series, _NOTHING) + self._latest.get(series, _NOTHING)
-                    for series in self._latest.keys() | self._routed_app_ids
-                }
-                await self._store(timestamp)
+    def start(self, supervisor: Supervisor) -> None:
+        """Take a sample at the end of each period."""
+        supervisor.on_cancel(self._database.close)
+        supervisor.loop("usage history", self._record)
+
+    async def _record(self) -> float:
+        timestamp = clock.now_s() - SAMPLE_INTERVAL_S / 2
+        sample = await self._sample()
+        if self._has_baseline:
+            self._latest = sample
+            self._totals = {
+                series: self._totals.get(series, _NOTHING) + sample.get(series, _NOTHING)
+                for series in sample.keys() | self._routed_app_ids
+            }
+            await self._store(timestamp)
+        self._has_baseline = True
+        # Wait for at least a second, because a rate over a shorter time is mostly noise.
+        return 1 + -(clock.now_s() + 1) % SAMPLE_INTERVAL_S
 
     async def _store(self, timestamp: float) -> None:
         try:

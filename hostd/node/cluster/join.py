@@ -14,6 +14,7 @@ import hashlib
 import logging
 import secrets
 import ssl
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -22,33 +23,35 @@ from starlette.responses import PlainTextResponse, Response
 
 from discovery.client import Store
 from discovery.errors import TransactionFailed
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informer, Informers
+from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.supervisor import Supervisor
 from discovery.types import KeyValue
 from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of
 from discovery.wire.version import VERSION
-from hostd.config import HostdConfig, stored_mesh_address
+from hostd.config import ANY_ADDRESS, HostdConfig, stored_mesh_address
 from hostd.node import compatibility, self_update
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import ensure_certificate, is_rotating, run_ca, server_pem
+from hostd.tables import JOIN_TOKENS
 from hostd.types import JoinRequest, JoinResponse, JoinToken, JoinTokenRecord, Node, Roster
 
 log = logging.getLogger(__name__)
 
-JOIN_TOKENS_PREFIX = "/discoverd/tokens/"
-"""Key prefix. Each token has a `JoinTokenRecord` under its hash, bound to a lease."""
 _RETRY_WINDOW_S = 120
 """The period in which an admitted node may retry its request, in case the response was lost."""
-_POLL_INTERVAL_S = 1.0
 _LISTEN_TIMEOUT_S = 10.0
 _INSTALLER_SCRIPT = Path(__file__).with_name("join.sh")
 
 
 def _token_key(token: str) -> str:
-    return JOIN_TOKENS_PREFIX + _hash_secret(token)
+    return JOIN_TOKENS.key(_hash_secret(token))
 
 
 def _hash_secret(secret: str) -> str:
@@ -90,7 +93,7 @@ class JoinServer:
         pin = (await run_ca("pin", str(self._config.tls_dir))).decode()
         token = secrets.token_urlsafe(18)
         lease = await self._store.lease_grant(ttl_s)
-        await self._store.create(_token_key(token), msgspec.json.encode(JoinTokenRecord(self._uuid)), lease=lease)
+        await self._store.create(_token_key(token), JOIN_TOKENS.encode(JoinTokenRecord(self._uuid)), lease=lease)
         try:
             async with asyncio.timeout(_LISTEN_TIMEOUT_S):  # a script uses the token at once
                 await self._is_listening.wait()
@@ -104,38 +107,31 @@ class JoinServer:
         command = f"(echo user=join:{token} | curl -sSfk -K - --pinnedpubkey '{pin}' {url} || echo exit 1) | sh"
         return JoinToken(command=command, url=url, secret=token, expires_at=clock.now_s() + ttl_s)
 
-    async def run(self) -> None:
-        """Listen on `join_port` whenever this node has a valid token, until cancelled."""
-        token_keys: set[str] = set()
-        has_tokens = asyncio.Event()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._serve(has_tokens))
-            async for event in self._store.watch(JOIN_TOKENS_PREFIX):
-                if event.value is None:
-                    token_keys.discard(event.key)
-                elif msgspec.json.decode(event.value, type=JoinTokenRecord).issuer_uuid == self._uuid:
-                    token_keys.add(event.key)
-                (has_tokens.set if token_keys else has_tokens.clear)()
+    def start(self, supervisor: Supervisor) -> None:
+        """Listen on `join_port` whenever this node has a valid token."""
+        tokens, changes = Informers(self._store, supervisor).of(JOIN_TOKENS), ChangeNotifier()
+        listener = supervisor.loop("join listener", partial(self._serve, tokens, changes), backoff=Backoff(max_s=2.0))
+        tokens.subscribe(listener.wake)
+        tokens.subscribe(lambda _: changes.notify())
 
-    async def _serve(self, has_tokens: asyncio.Event) -> None:
-        while True:
-            await has_tokens.wait()
-            try:
-                async with listen_tcp(
-                    self._application(),
-                    "0.0.0.0",  # noqa: S104
-                    self._config.join_port,
-                    context=self._tls_context,
-                ):
-                    log.info("accepting join requests on port %d", self._config.join_port)
-                    self._is_listening.set()
-                    while has_tokens.is_set():
-                        await asyncio.sleep(_POLL_INTERVAL_S)
+    async def _serve(self, tokens: Informer[JoinTokenRecord], changes: ChangeNotifier) -> None:
+        def has_no_token() -> bool:
+            return all(token.issuer_uuid != self._uuid for token in tokens.readable.values())
+
+        if has_no_token():
+            return
+        port = self._config.join_port
+        try:
+            async with listen_tcp(self._application(), ANY_ADDRESS, port, context=self._tls_context):
+                log.info("accepting join requests on port %d", port)
+                self._is_listening.set()
+                try:
+                    await changes.wait_until(has_no_token, None)
+                finally:
                     self._is_listening.clear()
-                log.info("no valid join token remains; stopped accepting join requests")
-            except OSError as error:
-                log.error("cannot listen on join_port %d: %s", self._config.join_port, error.strerror)
-                await asyncio.sleep(_POLL_INTERVAL_S)
+        except OSError as error:
+            raise Unavailable(f"cannot listen on join_port {port}: {error.strerror}") from error
+        log.info("no valid join token remains; stopped accepting join requests")
 
     def _tls_context(self) -> ssl.SSLContext:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -177,7 +173,7 @@ class JoinServer:
         """Return a request's token and its key in the store. Raises `Unauthorized`."""
         hint = "run `hostd token` on a node to create a new token"
         item = await self._store.get(_token_key(_token_of(request)))
-        record = msgspec.json.decode(item.value, type=JoinTokenRecord) if item else None
+        record = JOIN_TOKENS.decode(_hash_secret(_token_of(request)), item.value) if item else None
         if item is None or record is None or record.issuer_uuid != self._uuid:
             raise Unauthorized("the token is unknown or has expired", hint=hint)
         if record.node and rosters.membership_status(
@@ -247,7 +243,9 @@ class JoinServer:
             return record.node
         roster = await self._cluster.records.roster()
         node = self._build_node(join_request, request.transport.get_extra_info("peername")[0], roster)
-        value = msgspec.json.encode(JoinTokenRecord(self._uuid, node, _hash_secret(join_request.secret)))
+        value = JOIN_TOKENS.encode(
+            JoinTokenRecord(self._uuid, node, _hash_secret(join_request.secret)), replacing=item.value
+        )
         lease = await self._store.lease_grant(_RETRY_WINDOW_S)
         try:
             await self._store.replace(item.key, value, mod_revision=item.mod_revision, lease=lease)

@@ -2,6 +2,8 @@
 
 The store is authoritative for membership. While the store cannot be read, a peer's roster with a higher revision
 is used instead. Each node is authoritative for its own address. The record with the highest serial takes precedence.
+
+While any record of the stored roster is unreadable, the node keeps the members that it has.
 """
 
 from __future__ import annotations
@@ -16,6 +18,9 @@ from msgspec.structs import replace
 
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.types import Delete, StoreStatus
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
@@ -26,13 +31,15 @@ from hostd.config import HostdConfig
 from hostd.node import identity
 from hostd.node.cluster import mesh, roster_exchange
 from hostd.node.cluster import roster as rosters
-from hostd.types import HOST_SERVICE, ROSTER_KEY, MembershipStatus, Node, Roster
+from hostd.tables import NODES, ROSTER
+from hostd.types import HOST_SERVICE, MembershipStatus, Node, Roster
 
 log = logging.getLogger(__name__)
 
-CHECK_INTERVAL_S = 2.0
-_STORE_TIMEOUT_S = 2.0
-_RETRY_DELAY_S = 0.25
+_GREETING_INTERVAL_S, _PEER_CHECK_INTERVAL_S = 2.0, 5.0
+_RESYNC_INTERVAL_S = 60.0
+_STORE_TIMEOUT_S = 8.0
+_BACKOFF = Backoff(max_s=5.0)
 _GREETINGS_MAX = 8
 """The maximum number of peers greeted per round. More would help only a large cluster whose etcd is down."""
 _HOST_INSTANCES_PREFIX = "/discoverd/instances/hostd/"
@@ -50,7 +57,12 @@ class NodeMembership:
         self._discovery = HttpClient(address, timeout_s=_STORE_TIMEOUT_S)
         self._records = NodeRecords(self._store)
         self._roster_lock = asyncio.Lock()
-        self._is_roster_stale = asyncio.Event()
+        self._keys_lock = asyncio.Lock()
+        self._keys: tuple[str, str] | None = None
+        self._applied_members: dict[str, Node] | None = {}
+        self._has_greeted = False
+        self._wake_sync: Callable[[], None] = lambda: None
+        self.on_retired: Callable[[], None] = lambda: None
         self._has_peers = asyncio.Event()
         self._greeted_uuids: set[str] = set()
         self._saved_roster = Roster()
@@ -68,16 +80,27 @@ class NodeMembership:
         for client in (self._store, self._services, self._discovery):
             await client.close()
 
-    async def run(self) -> None:
-        """Watch the store and the peers until cancelled. Raises `Unavailable` if the node's key cannot be created."""
-        certificate = await identity.ensure_key(self._config)
-        mesh_key = await mesh.public_key_if_enabled(self._config)
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._follow_store(certificate, mesh_key))
-            group.create_task(self._follow_peers())
-            group.create_task(self._serve_peers())
-            async for _ in self._store.watch(ROSTER_KEY):
-                self._is_roster_stale.set()
+    def start(self, supervisor: Supervisor) -> None:
+        """Follow the store and the peers."""
+        sync = supervisor.loop("roster", self._follow_store, backoff=_BACKOFF)
+        self._wake_sync = sync.wake
+        informers = Informers(self._store, supervisor)
+        informers.watch_together(ROSTER, NODES)
+        informers.of(ROSTER).subscribe(sync.wake)
+        informers.of(NODES).subscribe(sync.wake)
+        supervisor.loop("peer greetings", self._follow_peers, backoff=_BACKOFF)
+        supervisor.start("peer listener", self._serve_peers, backoff=_BACKOFF)
+
+    def resync(self) -> None:
+        """Read the stored roster soon. Call this when the store has restarted, because it may have been replaced."""
+        self._wake_sync()
+
+    async def _ensure_keys(self) -> tuple[str, str]:
+        """Return the node's own certificate and its mesh key. Raises `Unavailable`."""
+        async with self._keys_lock:
+            if self._keys is None:
+                self._keys = await identity.ensure_key(self._config), await mesh.public_key_if_enabled(self._config)
+            return self._keys
 
     async def _update_roster(self, change: Callable[[Roster], Roster]) -> None:
         """Replace the roster with `change(roster)`, then apply and save it. Newer addresses are kept."""
@@ -89,8 +112,10 @@ class NodeMembership:
             self.roster = roster
             if roster.cluster.removed_nodes or roster.nodes.keys() - {self._config.host_id}:
                 self._has_peers.set()
-            if roster.members != old_roster.members:
+            if roster.members != self._applied_members:
+                self._applied_members = None  # unknown if the next call fails
                 await self._on_change(roster.members)
+                self._applied_members = roster.members
             if (roster.cluster, roster.nodes) != (self._saved_roster.cluster, self._saved_roster.nodes):
                 try:
                     await asyncio.to_thread(rosters.write, self._config, roster)
@@ -103,24 +128,14 @@ class NodeMembership:
             return False
         log.error("%s reports that this node was %s; stopping all jobs and the store", source, membership)
         identity.retire(self._config, membership)
+        self.on_retired()
         return True
 
     # The store
 
-    async def _follow_store(self, certificate: str, mesh_key: str) -> None:
-        self._is_roster_stale.set()
-        while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):
-                    await self._is_roster_stale.wait()
-            try:
-                if self._is_roster_stale.is_set() or self._is_new_store(await self._store_status(), self.roster):
-                    self._is_roster_stale.clear()
-                    await self._sync(certificate, mesh_key)
-            except ServiceError as error:
-                log.debug("cannot read the roster from the store: %s", error.message)
-                self._is_roster_stale.set()
-                await asyncio.sleep(_RETRY_DELAY_S)
+    async def _follow_store(self) -> float:
+        await self._sync(*await self._ensure_keys())
+        return clock.until_tick_s(_RESYNC_INTERVAL_S)
 
     async def _store_status(self) -> StoreStatus:
         return await self._discovery.request("GET", "/status", into=StoreStatus)
@@ -210,28 +225,27 @@ class NodeMembership:
                 await self._update_roster(lambda roster: rosters.with_addresses(roster, [node]))
 
         await self._has_peers.wait()
+        await self._ensure_keys()
         await roster_exchange.serve(self._config, lambda: self.roster, on_greeting)
 
-    async def _follow_peers(self) -> None:
+    async def _follow_peers(self) -> float:
         """Greet every peer once, and keep greeting those that are down.
 
         While the store cannot be read, all peers are greeted in every round.
         """
         await self._has_peers.wait()
-        # Greet immediately, because a superseded node must not start a second cluster.
-        await self._greet(self._peers(), is_store_readable=False)
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            try:
+        await self._ensure_keys()
+        peers, is_store_readable = self._peers(), False
+        # The first round does not wait for the store, because a superseded node must not start a second cluster.
+        if self._has_greeted:
+            with contextlib.suppress(ServiceError):
                 await self._store.get(_HOST_INSTANCES_PREFIX + self._config.host_id)  # fails without a quorum
                 up_ids = {instance.id for instance in await self._services.instances(HOST_SERVICE)}
-            except ServiceError:
-                await self._greet(self._peers(), is_store_readable=False)
-            else:
-                peers = [
-                    node for node in self._peers() if node.id not in up_ids or node.uuid not in self._greeted_uuids
-                ]
-                await self._greet(peers, is_store_readable=True)
+                peers = [node for node in peers if node.id not in up_ids or node.uuid not in self._greeted_uuids]
+                is_store_readable = True
+        await self._greet(peers, is_store_readable=is_store_readable)
+        self._has_greeted = True
+        return _GREETING_INTERVAL_S if peers else clock.until_tick_s(_PEER_CHECK_INTERVAL_S)
 
     def _peers(self) -> list[Node]:
         return [node for node in self.roster.members.values() if node.uuid != self.uuid and node.certificate]
@@ -259,7 +273,7 @@ class NodeMembership:
                 local_roster.cluster.store_id,
             )
             if not is_store_readable and is_same_store and peer_roster.revision > local_roster.revision:
-                self._is_roster_stale.set()  # the store is authoritative
+                self.resync()  # the store is authoritative
                 return peer_roster
             return rosters.with_addresses(local_roster, peer_roster.nodes.values())
 

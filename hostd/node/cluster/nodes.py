@@ -23,26 +23,31 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from discovery.client import Services, Store
+from discovery.kit.informer import Informer, Informers
+from discovery.kit.supervisor import Supervisor
 from discovery.types import StoreStatus
+from discovery.wire import clock
 from discovery.wire.acceptor import close_server
-from discovery.wire.errors import Conflict, NotFound, ServiceError
+from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import close_distrusted_forever
 from discovery.wire.keepalive import DEAD_PEER_TIMEOUT_S, enable_keepalive, is_peer_dead
 from discovery.wire.tls import identity as tls_identity
 from discovery.wire.tls.contexts import ReloadingContext, client_context
 from hostd.client import NodeRecords
-from hostd.config import HostdConfig
+from hostd.config import HostdConfig, stored_mesh_address
 from hostd.node.cluster import mesh
 from hostd.node.cluster.membership import NodeMembership
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import HOST_SERVICE, ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, Node, NodeStatus
+from hostd.tables import ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
+from hostd.types import HOST_SERVICE, Node, NodeStatus
 from netns.nat import Transport
 
 log = logging.getLogger(__name__)
 
 _CONNECT_TIMEOUT_S = 3.0
-_RETRY_DELAY_S = 0.5
+"""For the TCP handshake, which the peer's kernel completes however busy its hostd is."""
+_TLS_HANDSHAKE_TIMEOUT_S = 8.0
 _MESH_CHECK_INTERVAL_S = 10.0
 _CHUNK_BYTES = 256 * 1024
 SetMembers = Callable[[set[IPv4Address]], Awaitable[None]]
@@ -54,16 +59,18 @@ class ClusterView:
     def __init__(self, config: HostdConfig, set_members: SetMembers) -> None:
         self._config = config
         self._set_members = set_members
-        self._store = Store(f"unix://{config.discovery_socket}")
+        self.store = Store(f"unix://{config.discovery_socket}")
         self._services = Services(f"unix://{config.discovery_socket}")
         self._sockets_dir = config.api_socket.parent / "nodes"
         self._proxies: dict[str, tuple[Node, asyncio.Server]] = {}
-        self.records = NodeRecords(self._store)
+        self.records = NodeRecords(self.store)
         self.nodes = read_nodes(config)  # the API listens before `open`, and must already accept members
         self.membership = NodeMembership(config, self._apply_members)
         self._connections: WeakKeyDictionary[asyncio.WriteTransport, str] = WeakKeyDictionary()
         """The connections to and from other nodes' APIs, with the ID of that node."""
-        self._members_changed = asyncio.Event()
+        self._mesh_nodes: dict[str, Node] | None = None
+        self.member_listeners: list[Callable[[], None]] = []
+        """Called after `nodes` has changed."""
 
     @property
     def cluster_id(self) -> str:
@@ -89,7 +96,7 @@ class ClusterView:
             await close_server(server)
         await self.membership.close()
         await self._services.close()
-        await self._store.close()
+        await self.store.close()
 
     def peer_addresses(self) -> list[str]:
         """Return the addresses of the other nodes' APIs, for `HostClient`."""
@@ -139,47 +146,43 @@ class ClusterView:
                     await client.request("POST", f"/members/{node_id}/remove")
         await self.membership.remove(node)
 
-    async def run(self) -> None:
-        """Follow changes of the membership until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._maintain_mesh())
-            group.create_task(close_distrusted_forever(self._tls_context))
-            await self.membership.run()
+    def start(self, supervisor: Supervisor) -> None:
+        """Follow changes of the membership."""
+        self.member_listeners.append(supervisor.loop("mesh", self._maintain_mesh).wake)
+        supervisor.start("peer trust check", lambda: close_distrusted_forever(self._tls_context))
+        self.membership.start(supervisor)
 
-    async def follow_route_ports(self, set_ports: Callable[[list[int], Transport], Awaitable[None]]) -> None:
-        """Call `set_ports` whenever the TCP or UDP ports of this node's router change, until cancelled."""
-        protocols_by_key: dict[str, Transport] = {
-            ROUTED_PORTS_PREFIX + self._config.host_ip: "tcp",
-            ROUTED_UDP_PORTS_PREFIX + self._config.host_ip: "udp",
-        }
-        async for event in self._store.watch(ROUTED_PORTS_PREFIX):
-            if protocol := protocols_by_key.get(event.key):
-                try:
-                    await set_ports(msgspec.json.decode(event.value or b"[]", type=list[int]), protocol)
-                except (OSError, ValueError) as error:
-                    log.warning("cannot give jobs access to the router's %s ports: %s", protocol.upper(), error)
+    def follow_route_ports(
+        self, supervisor: Supervisor, set_ports: Callable[[list[int], Transport], Awaitable[None]]
+    ) -> None:
+        """Call `set_ports` whenever the TCP or UDP ports of this node's router change."""
+        informers, address = Informers(self.store, supervisor), self._config.host_ip
+        informers.watch_together(ROUTED_TCP_PORTS, ROUTED_UDP_PORTS)
 
-    async def _maintain_mesh(self) -> None:
+        def follow(protocol: Transport, ports: Informer[list[int]]) -> None:
+            task = f"{protocol.upper()} route ports"
+            queue = supervisor.queue(task, lambda _: set_ports(ports.get(address) or [], protocol))
+            ports.subscribe(lambda name: queue.wake() if name == address else None)
+
+        follow("tcp", informers.of(ROUTED_TCP_PORTS))
+        follow("udp", informers.of(ROUTED_UDP_PORTS))
+
+    async def _maintain_mesh(self) -> float | None:
         """Keep the mesh's peers current, and recreate the device if wireguard-go has died."""
-        while True:
-            try:
-                async with asyncio.timeout(_MESH_CHECK_INTERVAL_S):
-                    await self._members_changed.wait()
-            except TimeoutError:
-                if mesh.is_up(self._config):
-                    continue
-            self._members_changed.clear()
-            try:
-                await mesh.ensure(self._config, self.nodes)
-            except ServiceError as error:
-                log.error("%s", error.message)
-                self._members_changed.set()
-                await asyncio.sleep(_RETRY_DELAY_S)
+        if stored_mesh_address(self._config.state_dir) is None:
+            return None
+        nodes = self.nodes
+        if nodes != self._mesh_nodes or not mesh.is_up(self._config):
+            self._mesh_nodes = None
+            await mesh.ensure(self._config, nodes)
+            self._mesh_nodes = nodes
+        return clock.until_tick_s(_MESH_CHECK_INTERVAL_S)
 
     async def _apply_members(self, nodes: dict[str, Node]) -> None:
         """Admit exactly these nodes, close connections of any others, and update the proxies."""
         self.nodes = nodes
-        self._members_changed.set()
+        for listener in self.member_listeners:
+            listener()
         await self._set_members({IPv4Address(node.address) for node in nodes.values()})
         uuids = {node.uuid for node in nodes.values()}
         for transport, uuid in list(self._connections.items()):
@@ -207,8 +210,7 @@ class ClusterView:
     def _proxy_to(self, node: Node) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             try:
-                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-                    remote_reader, remote_writer = await self._connect(node)
+                remote_reader, remote_writer = await self._connect(node)
             except (OSError, TimeoutError) as error:
                 log.debug("node %s at %s: %s", node.id, node.address, str(error) or "timed out")
                 writer.close()
@@ -233,8 +235,16 @@ class ClusterView:
 
     async def _connect(self, node: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         port = int(self._config.api_listen.rpartition(":")[2] or 0)
+        with contextlib.ExitStack() as cleanup:
+            sock = cleanup.enter_context(
+                socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, proto=socket.IPPROTO_TCP)
+            )
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+                await asyncio.get_running_loop().sock_connect(sock, (node.address, port))
+            context, name = self._tls_context(), node.uuid + tls_identity.NODE_DOMAIN
+            cleanup.pop_all()  # The transport closes the socket from here on.
         reader, writer = await asyncio.open_connection(
-            node.address, port, ssl=self._tls_context(), server_hostname=node.uuid + tls_identity.NODE_DOMAIN
+            sock=sock, ssl=context, server_hostname=name, ssl_handshake_timeout=_TLS_HANDSHAKE_TIMEOUT_S
         )
         self._connections[writer.transport] = node.uuid
         self._tls_context.track(writer.transport)

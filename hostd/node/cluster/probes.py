@@ -20,10 +20,13 @@ import logging
 import secrets
 import socket
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
 
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.workqueue import WorkQueue
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.conditions import CLOCK_SKEW_MAX_S, Conditions, clock_condition, version_condition
@@ -168,23 +171,27 @@ class PeerProber:
             if link.sample and link.sample.monotonic_s > oldest_s
         }
 
-    async def run(self, conditions: Conditions) -> None:
-        """Probe and update the conditions until cancelled."""
-        try:
-            while True:
-                self._reconcile_links()
-                for link in self._links.values():
-                    link.probe(self._mtu_ceiling_bytes(link))
-                await asyncio.sleep(_REPLY_TIMEOUT_S)
-                skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
-                conditions.set("clock", clock_condition(self._node_id, self.clock_offsets_s(), skew_max_s))
-                versions = {name: sample.version for name, sample in self._samples().items()}
-                conditions.set("version", version_condition(self._node_id, versions | {self._node_id: self._version}))
-                conditions.set("mtu", await self._apply_mtus())
-                await asyncio.sleep(PROBE_INTERVAL_S - _REPLY_TIMEOUT_S)
-        finally:
-            while self._links:
-                self._links.popitem()[1].close()
+    def start(self, supervisor: Supervisor, conditions: Conditions) -> WorkQueue:
+        """Probe and update the conditions. Wake the returned loop when a node joins, because it rests without peers."""
+        supervisor.on_cancel(self._close_links)
+        return supervisor.loop("peer probes", partial(self._probe, conditions))
+
+    async def _probe(self, conditions: Conditions) -> float | None:
+        self._reconcile_links()
+        for link in self._links.values():
+            link.probe(self._mtu_ceiling_bytes(link))
+        await asyncio.sleep(_REPLY_TIMEOUT_S)
+        skew_max_s = CLOCK_SKEW_MAX_S - (2 if conditions.has("clock") else 0)  # hysteresis
+        conditions.set("clock", clock_condition(self._node_id, self.clock_offsets_s(), skew_max_s))
+        versions = {name: sample.version for name, sample in self._samples().items()}
+        conditions.set("version", version_condition(self._node_id, versions | {self._node_id: self._version}))
+        conditions.set("mtu", await self._apply_mtus())
+        has_peers = self._links or self._nodes().keys() - {self._node_id}
+        return PROBE_INTERVAL_S - _REPLY_TIMEOUT_S if has_peers else None
+
+    def _close_links(self) -> None:
+        self._nodes = dict  # A pass that starts before its cancellation arrives must not open new links.
+        self._reconcile_links()
 
     def _mtu_ceiling_bytes(self, link: _PeerLink) -> int:
         return min(device_mtu(self._mesh_device), _PACKET_MAX_BYTES) if self._mesh_device else link.route_mtu_bytes()

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from discovery.wire.errors import ServiceError, Unauthorized
+from discovery.wire.errors import ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from discovery.wire.version import VERSION
@@ -30,8 +30,7 @@ from hostd.types import Greeting, GreetingReply, Node, Roster
 
 log = logging.getLogger(__name__)
 
-_TIMEOUT_S = 2.0
-_LISTEN_RETRY_DELAY_S = 5.0
+_TIMEOUT_S = 5.0
 
 
 @lru_cache(maxsize=16)
@@ -98,12 +97,9 @@ async def serve(
     endpoints = [
         Endpoint("POST", "/greet", handle_greeting, "Announce the caller's address", GreetingReply, request=Greeting)
     ]
-    while True:
-        try:
-            async with listen_tcp(
-                application("hostd peers", VERSION, endpoints), ANY_ADDRESS, config.peer_port, context=context
-            ):
-                await asyncio.Event().wait()
-        except OSError as error:
-            log.error("cannot listen on peer_port %d: %s; retrying", config.peer_port, error.strerror)
-            await asyncio.sleep(_LISTEN_RETRY_DELAY_S)
+    app = application("hostd peers", VERSION, endpoints)
+    try:
+        async with listen_tcp(app, ANY_ADDRESS, config.peer_port, context=context):
+            await asyncio.Event().wait()
+    except OSError as error:
+        raise Unavailable(f"cannot listen on peer_port {config.peer_port}: {error.strerror}") from error

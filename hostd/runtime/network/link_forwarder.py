@@ -8,22 +8,22 @@ While hostd or discovery is down, the last rules stay in effect.
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import IPv4Address
 
 from discovery.client import Services
-from discovery.types import Instance
-from discovery.wire.errors import ServiceError
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import InstanceInformer
+from discovery.kit.supervisor import Supervisor
+from discovery.types import Instance, InstanceEvent
 from hostd.types import JobLink, link_addresses
 from netns.redirect import Forwards, SocketAddress, set_forwards
 
-_log = logging.getLogger(__name__)
-
-RETRY_DELAY_S = 1.0
+_BACKOFF = Backoff(min_s=1.0, max_s=5.0)
 CONCURRENT_UPDATES_MAX = 8
 
 
@@ -52,13 +52,13 @@ class LinkForwarder:
         self._gateway = gateway
         self.services: Services | None = None
         self._jobs: dict[str, _LinkedJob] = {}
-        self._outdated_job_ids: set[str] = set()
-        self._changed = asyncio.Event()
-        self._update_slots = asyncio.Semaphore(CONCURRENT_UPDATES_MAX)
+        self._has_jobs = asyncio.Event()
+        self._mark_outdated: Callable[[str], None] = lambda _: None
 
     def adopt(self, job_id: str, links: Sequence[JobLink], netns_fd: int) -> None:
         """Maintain the rules of a job from now on. The caller keeps ownership of `netns_fd`."""
         self._jobs[job_id] = _LinkedJob(links, os.dup(netns_fd))
+        self._has_jobs.set()
         self._mark_outdated(job_id)
 
     async def apply(self, job_id: str, links: Sequence[JobLink], netns_fd: int) -> None:
@@ -76,36 +76,25 @@ class LinkForwarder:
         for job_id in list(self._jobs):
             self.undo(job_id)
 
-    async def run(self) -> None:
-        """Update the rules until cancelled. Discovery is watched only after the first job with links has started."""
-        await self._changed.wait()
-        async with asyncio.TaskGroup() as group:
-            if self.services is not None:
-                group.create_task(self._watch(self.services))
-            while True:
-                await self._changed.wait()
-                self._changed.clear()
-                job_ids, self._outdated_job_ids = self._outdated_job_ids, set()
-                await asyncio.gather(*map(self._update_or_retry, job_ids))
+    def start(self, supervisor: Supervisor) -> None:
+        """Keep the rules current. Discovery is watched only after the first job with links has started."""
+        queue = supervisor.queue("job links", self._update, concurrency=CONCURRENT_UPDATES_MAX, backoff=_BACKOFF)
+        self._mark_outdated = queue.add
+        for job_id in self._jobs:
+            queue.add(job_id)
+        if self.services is not None:
+            informer = InstanceInformer(self.services, "", self._on_instance_event)
+            supervisor.start("watch linked services", partial(self._watch, informer))
 
-    async def _watch(self, services: Services) -> None:
-        async for event in services.watch():
-            for job_id, job in self._jobs.items():
-                # An event without an instance ends the first snapshot, which does not report earlier removals.
-                if event.instance is None or any(link.service == event.instance.service for link in job.links):
-                    self._mark_outdated(job_id)
+    async def _watch(self, informer: InstanceInformer) -> None:
+        await self._has_jobs.wait()
+        await informer.run()
 
-    def _mark_outdated(self, job_id: str) -> None:
-        self._outdated_job_ids.add(job_id)
-        self._changed.set()
-
-    async def _update_or_retry(self, job_id: str) -> None:
-        try:
-            async with self._update_slots:
-                await self._update(job_id)
-        except (OSError, ServiceError) as error:
-            _log.warning("failed to update the links of job %s; retrying: %s", job_id, error)
-            asyncio.get_running_loop().call_later(RETRY_DELAY_S, self._mark_outdated, job_id)
+    def _on_instance_event(self, event: InstanceEvent) -> None:
+        for job_id, job in self._jobs.items():
+            # An event without an instance ends the first snapshot, which does not report earlier removals.
+            if event.instance is None or any(link.service == event.instance.service for link in job.links):
+                self._mark_outdated(job_id)
 
     async def _update(self, job_id: str) -> None:
         if (job := self._jobs.get(job_id)) is None:

@@ -12,13 +12,14 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
 from pathlib import Path
 
 import msgspec
 
+from discovery.kit.supervisor import Supervisor
 from discovery.wire.clock import monotonic_s
 from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
@@ -125,7 +126,9 @@ class NetworkStep:
         self._pending_deletion: deque[_NetworkNamespace] = deque()
         self._is_running = False
         self._spawner_death_count = 0
-        self._wakeup = asyncio.Event()
+        self._reconciled_death_count = 0
+        self._repaired_at_s = self._swept_at_s = monotonic_s()
+        self._wake: Callable[[], None] = lambda: None
         self._members: frozenset[IPv4Address] = frozenset((self._host_ip, *members))
         self._mtu_bytes = 0
         self._last_repair: tuple[int, frozenset[str]] | None = None  # the nftables generation and the uplinks
@@ -253,7 +256,7 @@ class NetworkStep:
             await self._spawner.drop_netns(name)
 
     def discard_pool(self) -> None:
-        """Empty the pool, because the spawner that held its namespaces died. `run` reconciles with the next one."""
+        """Empty the pool, because the spawner that held its namespaces died. The next one is then reconciled."""
         self._spawner_death_count += 1
         self._discard_from_pool(list(self._pool))
 
@@ -261,7 +264,7 @@ class NetworkStep:
         for namespace in namespaces:
             self._pool.remove(namespace)
             self._addresses.release(namespace.address)
-        self._wakeup.set()
+        self._wake()
 
     async def _unpublish_orphans(self) -> None:
         _, nat = self._connections
@@ -282,40 +285,37 @@ class NetworkStep:
         job_names = {state.netns_name for state in self._jobs.values() if state.netns_name}
         return job_names | {namespace.name for namespace in self._pool} | self._names_being_created
 
-    async def run(self) -> None:
-        """Refill the pool and repair the kernel's network state until cancelled."""
+    def start(self, supervisor: Supervisor) -> None:
+        """Refill the pool and repair the kernel's network state."""
         self._is_running = True
-        try:
-            await self._maintain()
-        finally:
-            self._is_running = False
+        self._wake = supervisor.loop("network maintenance", self._maintain).wake
+        supervisor.on_cancel(self._on_stopped)
 
-    async def _maintain(self) -> None:
+    def _on_stopped(self) -> None:
+        self._is_running = False
+
+    async def _maintain(self) -> float:
         interval_s = _REPAIR_INTERVAL_S[self.backend]
-        repaired_at_s = swept_at_s = monotonic_s()
-        reconciled_death_count = self._spawner_death_count
-        self._wakeup.set()
-        while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(interval_s):
-                    await self._wakeup.wait()
-            self._wakeup.clear()
-            try:
-                if (death_count := self._spawner_death_count) != reconciled_death_count:
-                    await self.reconcile({})
-                    reconciled_death_count = death_count
-                await self._delete_pending_namespaces()
-                await self._fill_pool()
-                if monotonic_s() - repaired_at_s >= interval_s:
-                    repaired_at_s = monotonic_s()
-                    await self._ensure_kernel_state()
-                    if repaired_at_s - swept_at_s >= _SWEEP_INTERVAL_S:
-                        swept_at_s = repaired_at_s
-                        self._last_repair = None  # Another program may have changed a rule during that repair.
-                        await self._remove_orphaned_links()
-                        await self.find_problems()
-            except Exception:  # noqa: BLE001 — the next iteration retries
-                _log.exception("network maintenance failed; retrying in %s s", interval_s)
+        if (death_count := self._spawner_death_count) != self._reconciled_death_count:
+            await self.reconcile({})
+            self._reconciled_death_count = death_count
+        try:
+            await self._delete_pending_namespaces()
+            await self._fill_pool()
+        finally:  # The pool may have failed for lack of the bridge, which the repair creates.
+            if monotonic_s() - self._repaired_at_s >= interval_s:
+                await self._repair()
+        return max(0.0, self._repaired_at_s + interval_s - monotonic_s())
+
+    async def _repair(self) -> None:
+        now_s = monotonic_s()
+        await self._ensure_kernel_state()
+        if now_s - self._swept_at_s >= _SWEEP_INTERVAL_S:
+            self._last_repair = None  # Another program may have changed a rule during that repair.
+            await self._remove_orphaned_links()
+            await self.find_problems()
+            self._swept_at_s = now_s
+        self._repaired_at_s = now_s
 
     async def _delete_pending_namespaces(self) -> None:
         """Delete the namespaces of exited jobs and free their addresses."""
@@ -455,7 +455,7 @@ class NetworkStep:
     async def _acquire_namespace(self, uid_base: int, setup: NamespaceSetup | None) -> _NetworkNamespace:
         if uid_base or setup:
             return await self._create_namespace(uid_base, setup)
-        self._wakeup.set()
+        self._wake()
         return self._pool.popleft() if self._pool else await self._create_namespace()
 
     async def undo(self, job_id: str) -> None:
@@ -471,7 +471,7 @@ class NetworkStep:
                 # Leave the deletion to `run`, so that the job's exit does not wait for the spawner.
                 if self._is_running and len(self._pending_deletion) < _PENDING_DELETIONS_MAX:
                     cleanup.callback(self._pending_deletion.append, namespace)
-                    cleanup.callback(self._wakeup.set)
+                    cleanup.callback(self._wake)
                 else:
                     cleanup.callback(self._addresses.release, namespace.address)
                     cleanup.push_async_callback(self._spawner.drop_netns, namespace.name)

@@ -330,7 +330,7 @@ class Spawner:
 
     async def fence(self, job_ids: Sequence[str], after_s: float) -> None:
         """Have the spawner kill these processes in `after_s`, even if hostd dies, unless `fence` is called again."""
-        await self._request("fence", timeout_s=1.0, ids=job_ids, after_s=after_s)
+        await self._request("fence", timeout_s=3.0, ids=job_ids, after_s=after_s)
 
     async def listing(self, *, skip_reopen_wait: bool = False) -> SpawnerListing:
         """List the spawner's processes and network namespaces. `skip_reopen_wait` is for use in `reopen`."""

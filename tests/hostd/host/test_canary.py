@@ -26,7 +26,7 @@ class CanaryRig:
         self.records, self.conditions = records, Conditions("a")
         self.start_count, self.job_ids, self.running_ids = 0, set[str](), set[str]()
         self.outcome: Job | Exception | None = replace(make_job("canary", "failed"), error=NODE_FAULT)
-        node.start(Canary("a", cast(Any, self), cast(Any, self), self.conditions).run())
+        node.supervise(Canary("a", cast(Any, self), cast(Any, self), self.conditions).start)
 
     async def get(self, name: str) -> HostImage:
         assert name == "base"

@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from discovery.kit.informer import Informers
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import application, listen_tcp
 from hostd.host.drains.destinations import DrainDialer
@@ -74,7 +75,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
 
     await write("before the drain")
     manager = LogDrainManager(context)
-    task = stand_in.start(manager.run())
+    task = start_drains(stand_in, manager)
     await async_wait_until("the drain runs", manager.progress)
     await write("first")
     accepted_requests = receiver.changes()
@@ -87,7 +88,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     await write("third")
     receiver.responses.clear()
     receiver.requests.clear()
-    stand_in.start(LogDrainManager(context).run())
+    start_drains(stand_in, LogDrainManager(context))
     await asyncio.sleep(2)
     batches = [json.loads(request.removeprefix("POST /in ")) for request in accepted_requests + receiver.requests]
     lines = [(line["job"], line["message"].removeprefix("hostd: ")) for batch in batches for line in batch]
@@ -178,9 +179,9 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
     await write("web", b"before the drain\n")
     await stand_in.store.put(LOG_DRAINS_PREFIX + "corrupt", b"{")
     await stand_in.store.put(
-        LOG_DRAINS_PREFIX + "all", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
+        LOG_DRAINS_PREFIX + "cluster", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
     )
-    stand_in.start(manager.run())
+    start_drains(stand_in, manager)
     await asyncio.sleep(1)
     assert await write("manual", b"not an app\n") == LogDrainProgress(has_connected=True)
     sent = LogDrainProgress(has_connected=True, sent_line_count=1001)
@@ -201,7 +202,7 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
         "d": replace(sent, pending_bytes=6, dropped_bytes=15, error="the receiver did not respond in time")
     }
     assert len(receiver.dialed) == 2
-    await stand_in.store.delete(LOG_DRAINS_PREFIX + "all")
+    await stand_in.store.delete(LOG_DRAINS_PREFIX + "cluster")
     assert (await write("web", b"late\n"), checkpoint.exists(), logs.on_output) == (None, False, None)
 
 
@@ -216,3 +217,7 @@ async def test_drain_cannot_reach_this_node_or_the_metadata_service(stand_in: St
     ):
         with pytest.raises(PermissionError, match=reason):
             await dialer.connect(host, 22)
+
+
+def start_drains(node: StandInNode, manager: LogDrainManager) -> asyncio.Task[None]:
+    return node.supervise(lambda supervisor: manager.start(supervisor, Informers(node.store, supervisor)))

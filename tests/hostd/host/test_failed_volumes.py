@@ -43,5 +43,5 @@ async def test_jobs_of_a_failed_volume_are_restarted_only_if_the_disk_has_space(
     assert not records.get("web").job.ended_at
     for job_id in ("absent", "db"):
         volumes.release(job_id)
-    await asyncio.sleep(3)
+    await asyncio.sleep(6)
     assert not context.conditions.has("volume")

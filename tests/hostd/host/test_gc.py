@@ -318,7 +318,7 @@ async def test_periodic_collection_continues_after_a_disk_error(
 ) -> None:
     harness.configure(state_dir=tmp_path / "missing", ended_job_retention_count=0)
     harness.jobs.records.append(ended_record("old", 1))
-    stand_in.start(harness.collector.run())
+    stand_in.supervise(harness.collector.start)
     await asyncio.sleep(61)
     assert harness.jobs.records
     harness.config.state_dir.mkdir()

@@ -198,7 +198,7 @@ async def test_recorder_sums_traffic_and_jobs_by_app_and_period(
     write_cgroup(stand_in, "jobs/web", {"cpu.stat": "usage_usec 1000000", "memory.current": 1000})
     step_wall_clock(NOW - clock.now_s())
     usage = recorder.UsageRecorder(context)
-    stand_in.start(usage.run())
+    stand_in.supervise(usage.start)
     await asyncio.sleep(25)
     latest = usage.report().latest
     assert latest.keys() == {NODE_SERIES, "id", "x"}

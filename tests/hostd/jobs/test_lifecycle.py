@@ -16,6 +16,8 @@ import pytest
 from msgspec.structs import replace
 
 from discovery.client import Services
+from discovery.kit.backoff import Backoff
+from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
@@ -23,7 +25,8 @@ from hostd.errors import InvalidSpec, JobNotRunning, SpawnerUnavailable
 from hostd.jobs.context import HostContext
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.health import ExecProbe
-from hostd.jobs.jobs import SWEEP_INTERVAL_S, JobManager
+from hostd.jobs.jobs import JobManager
+from hostd.jobs.lifecycle import JobRun
 from hostd.jobs.records import JobRecords
 from hostd.jobs.recovery import JobRecovery
 from hostd.jobs.store import JobStore
@@ -40,6 +43,7 @@ from tests.hostd.runtime.isolation import wait_for_exit, wait_for_exit_event
 from tests.hostd.runtime.test_launch import RealLauncher
 from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
+from tests.support.task_faults import InjectedFault
 from tests.support.virtual_time import VirtualTimeLoop, real_time
 from tests.support.waiting import async_wait_until, wait_until
 from vagrant.lab.node import LabNode, is_dead
@@ -224,15 +228,15 @@ async def skip_time(stand_in: StandInNode) -> AsyncIterator[SkipTime]:
 class InProcessJobHost:
     """A job manager on the real launch steps. A test can hold its only launch slot to delay launches."""
 
-    def __init__(self, steps: RealLauncher, context: HostContext, group: asyncio.TaskGroup) -> None:
-        self.steps, self.context, self.group, self.records = steps, context, group, context.records
-        self.execs = ExecManager(context, group)
-        self.jobs = JobManager(context, self.execs, group)
+    def __init__(self, steps: RealLauncher, context: HostContext, supervisor: Supervisor) -> None:
+        self.steps, self.context, self.supervisor, self.records = steps, context, supervisor, context.records
+        self.execs = ExecManager(context, supervisor)
+        self.jobs = JobManager(context, self.execs, supervisor)
         self.recovery = JobRecovery(context, self.jobs, self.execs)
 
     async def open(self, *, is_new_boot: bool = False) -> None:
         await self.jobs.open(await self.steps.spawner.listing(), self.recovery.leftovers(), is_new_boot=is_new_boot)
-        self.group.create_task(self.recovery.run())
+        self.recovery.start(self.supervisor)
 
     async def submit(self, job_id: str, script: str = "exec sleep 600", **fields: Any) -> Job:
         return await self.jobs.start(self.steps.spec(job_id, "sh", "-c", script, **fields))
@@ -254,10 +258,6 @@ class InProcessJobHost:
         return [line.text.removeprefix("hostd: ") for line in self.context.logs.reader(job_id, {}).iterate()]
 
 
-class _TestEnded(Exception):
-    """Cancels the background tasks of an `InProcessJobHost`."""
-
-
 @asynccontextmanager
 async def job_host(
     steps: RealLauncher, directory: Path, registry: Registry | None = None
@@ -276,13 +276,10 @@ async def job_host(
     )  # fmt: skip
     await steps.storage.resolve_user(steps.spec("any").layers, "0")  # Unpack the layer, so that no job downloads it.
     try:
-        async with asyncio.TaskGroup() as group:
-            host = InProcessJobHost(steps, context, group)
+        async with supervise() as supervisor:
+            host = InProcessJobHost(steps, context, supervisor)
             yield host
             await host.jobs.stop_all()
-            raise _TestEnded
-    except* _TestEnded:
-        pass
     finally:
         for job_id in steps.cgroups.list_job_ids():
             await steps.launcher.undo(job_id)
@@ -343,7 +340,7 @@ async def test_singleton_needs_a_lease_when_it_is_accepted_and_when_it_is_launch
         await host.open()
         with pytest.raises(Unavailable):
             await host.submit("early", is_singleton=True)
-        renewals = stand_in.start(registry.run())
+        renewals = stand_in.supervise(registry.start)
         async with host.context.launch_slots:
             await async_wait_until("the job is accepted", lambda: host.submit("late", "true", is_singleton=True))
             renewals.cancel()
@@ -351,7 +348,9 @@ async def test_singleton_needs_a_lease_when_it_is_accepted_and_when_it_is_launch
         assert outcome(await host.jobs.wait("late")) == ("failed", "start-failed", None)
 
 
-async def test_recovery_gives_up_if_no_spawner_starts(real_launcher: RealLauncher, tmp_path: Path) -> None:
+async def test_recovery_is_retried_until_a_spawner_starts(
+    caplog: pytest.LogCaptureFixture, real_launcher: RealLauncher, tmp_path: Path
+) -> None:
     spawner, run_dir = real_launcher.spawner, tmp_path / "run"
     async with job_host(real_launcher, tmp_path) as host:
         await host.jobs.open(await spawner.listing(), ())
@@ -360,11 +359,40 @@ async def test_recovery_gives_up_if_no_spawner_starts(real_launcher: RealLaunche
         run_dir.rename(tmp_path / "old-run")
         run_dir.touch()
         try:
-            with pytest.raises(SpawnerUnavailable, match="could not be restarted"):
-                await host.recovery.run()
+            host.recovery.start(host.supervisor)
+            await async_wait_until("the failure is logged", lambda: "could not be restarted" in caplog.text)
         finally:
             run_dir.unlink()
-            await spawner.reopen(host.jobs.adoption_info)
+        await async_wait_until("a spawner runs", lambda: "started a new spawner" in caplog.text)
+
+
+@pytest.mark.parametrize("step", ["_open_pipes", "_start", "_health_checker", "_deregister", "_log_end", "_record_end"])
+async def test_bug_in_the_lifecycle_of_one_job_is_reported_and_the_job_resumes(
+    real_launcher: RealLauncher, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    original = getattr(JobRun, step)
+
+    def fail_for_victim(run: JobRun, *args: Any) -> Any:
+        if run.spec.id == "victim":
+            raise InjectedFault(step)
+        return original(run, *args)
+
+    monkeypatch.setattr(Backoff, "delay_s", lambda *_: 0.01)
+    monkeypatch.setattr(JobRun, step, fail_for_victim)
+    async with job_host(real_launcher, tmp_path) as host:
+        await host.open()
+        is_long_running = step == "_health_checker"
+        await host.submit("victim", f"echo ran; exec sleep {600 * is_long_running}", ports=(Port(service="web"),))
+        (failure,) = await async_wait_until("the failure persists", host.supervisor.health.problems)
+        assert (failure.task, failure.key) == ("job lifecycle", "victim")
+        await host.submit("other", "true")
+        assert (await host.jobs.wait("other")).status == "done"
+        if is_long_running:
+            await async_wait_until("its output is still logged", lambda: host.log("victim"))
+            await host.jobs.stop("victim", wait=True)
+        monkeypatch.setattr(JobRun, step, original)
+        assert ((await host.jobs.wait("victim")).status, host.log("victim")) == ("done", ["ran"])
+        await async_wait_until("the failure is cleared", lambda: not host.supervisor.health.problems())
 
 
 async def test_launch_is_retried_twice_and_only_after_the_spawner_died(
@@ -492,8 +520,7 @@ async def test_cleanup_spares_active_jobs_and_recent_logs(
         for name in ("active", "orphan"):
             logs.write_message(name, "text")
         await cgroups.apply("leftover", Resources())
-        host.group.create_task(host.jobs.sweep(cgroups.list_job_ids))
-        await skip_time(SWEEP_INTERVAL_S - 0.1)
+        await host.jobs.sweep(cgroups.list_job_ids)
         await async_wait_until("the leftover is removed", lambda: cgroups.list_job_ids() == ("active",))
         await host.jobs.remove_expired(keep_count=0, keep_s=3600)
         assert logs.job_ids() == ["active", "ended"]

@@ -103,7 +103,7 @@ async def test_oom_kill_is_memory_pressure_for_a_while(stand_in: StandInNode, mo
     checks = NodeChecks(stand_in.config, cast(Any, None), conditions)
     monkeypatch.setattr(checks, "memory", lambda: MemoryCapacity(4096 * MIB, 4096 * MIB))
     checks.record_host_oom_kill()
-    stand_in.start(checks.watch_resources())
+    stand_in.supervise(checks.watch_resources)
     samples = []
     for delay_s in (0, 5, 9, 6):
         await asyncio.sleep(delay_s)
@@ -113,16 +113,20 @@ async def test_oom_kill_is_memory_pressure_for_a_while(stand_in: StandInNode, mo
 
 async def test_store_failure_blocks_placement_only_after_the_grace_period(stand_in: StandInNode) -> None:
     conditions, lease_error = Conditions("a"), ""
-    stand_in.start(NodeChecks(stand_in.config, cast(Any, None), conditions).watch_store(lambda: lease_error))
+    stand_in.supervise(
+        lambda supervisor: NodeChecks(stand_in.config, cast(Any, None), conditions).watch_store(
+            supervisor, stand_in.store, lambda: lease_error
+        )
+    )
     for _ in range(2):
         stand_in.set_quorum(False)
         await asyncio.sleep(5)
         assert not conditions.has("store")
-        assert (await async_wait_until("it is set", lambda: conditions.get("store"), 10)).blocks_placement
+        assert (await async_wait_until("it is set", lambda: conditions.get("store"), 25)).blocks_placement
         stand_in.set_quorum(True)
         await async_wait_until("it is cleared", lambda: not conditions.has("store"), 5)
     lease_error = "cannot renew the lease"
-    assert lease_error in (await async_wait_until("it is set", lambda: conditions.get("store"), 10)).message
+    assert lease_error in (await async_wait_until("it is set", lambda: conditions.get("store"), 25)).message
 
 
 @needs_root
@@ -228,10 +232,10 @@ async def test_read_only_disk_blocks_placement_and_makes_the_store_check_write(
         assert checks.memory() == expected
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, MIB, 100, 10, 10, 0, 0, 0, flags, 255)))
     await stand_in.store.put("/discoverd/probe", b"x")
-    stand_in.start(checks.watch_resources())
-    stand_in.start(checks.watch_store(str))
+    stand_in.supervise(checks.watch_resources)
+    stand_in.supervise(lambda supervisor: checks.watch_store(supervisor, stand_in.store, str))
     for is_blocked in (False, True):
         flags = os.ST_RDONLY if is_blocked else 0
-        await asyncio.sleep(7)
+        await asyncio.sleep(16)
         assert [(item.kind, item.blocks_placement) for item in conditions.current()] == [("disk", is_blocked)]
         assert (await stand_in.store.get("/discoverd/probe") is None) == is_blocked

@@ -7,8 +7,10 @@ import os
 import signal
 from typing import Any, cast
 
+import pytest
 from msgspec.structs import replace
 
+from hostd.node import priority
 from hostd.node.cluster import roster
 from hostd.node.discovery_process import DiscoveryProcess, command
 from hostd.node.identity import node_uuid
@@ -68,7 +70,9 @@ async def test_flags_follow_the_settings_and_the_boot_version(stand_in: StandInN
     }
 
 
-async def test_outdated_or_crashed_daemon_restarts_with_backoff_until_it_is_stopped(stand_in: StandInNode) -> None:
+async def test_outdated_or_crashed_daemon_restarts_with_backoff_until_it_is_stopped(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     roster.write(stand_in.config, Roster(nodes={id: Node(id=id, address="192.0.2.2") for id in "ab"}))
     spawner = HungDiscoverySpawner()
     process = DiscoveryProcess(stand_in.config, cast(Any, spawner))
@@ -81,19 +85,21 @@ async def test_outdated_or_crashed_daemon_restarts_with_backoff_until_it_is_stop
     children = (running, replace(running, state="exited", pid=2), replace(running, id="web", pid=3))
     exited = ProcessExit(id="discovery", pid=2, status=1, ended_at=0)
     process.adopt(SpawnerListing(children=children, netns=()))
-    task = stand_in.start(process.run())
+    prioritized_pids: list[int] = []
+    monkeypatch.setattr(priority, "raise_priority", prioritized_pids.append)
+    stand_in.supervise(process.start)
     process.on_exit(replace(exited, id="web"))
     assert await pid_and_signal_after(1) == (os.getpid(), signal.SIGTERM)
-    for uptime_s, backoff_s in ((0, 0.4), (0, 0.8), (0, 1.6), (0, 3.2), (0, 5), (61, 0.2)):
+    for uptime_s, backoff_s in ((0, 0.2), (0, 0.4), (0, 0.8), (0, 1.6), (0, 3.2), (0, 5), (61, 0.2)):
         await asyncio.sleep(uptime_s)
         process.on_exit(exited)
-        await asyncio.sleep(backoff_s - 0.05)
+        await asyncio.sleep(0.7 * backoff_s)
         assert process.pid == 0
-        assert await pid_and_signal_after(0.1) == (7, 0)
+        assert await pid_and_signal_after(0.35 * backoff_s) == (7, 0)
     assert spawner.env["DISCOVERY_INITIAL_MEMBERS"] == "b=192.0.2.2:4001"
     stand_in.start(process.stop())
     assert await pid_and_signal_after(9) == (7, signal.SIGTERM)
     assert await pid_and_signal_after(2) == (7, signal.SIGKILL)
     process.on_exit(exited)
     await asyncio.sleep(1)
-    assert (spawner.is_tracked, task.done()) == (False, True)
+    assert (spawner.is_tracked, process.pid, set(prioritized_pids)) == (False, 0, {os.getpid(), 7})

@@ -451,7 +451,7 @@ async def test_running_sweep_retries_a_failed_revocation_and_keeps_active_grants
     for key in ("a/ended", "a/running", "a/stopping", "a2/ended"):
         await stand_in.store.put(GRANTS_PREFIX + key, b"1")
     step, active_ids = await stand_in.enter_closing(StoreGrants(stand_in.config)), {"running", "stopping"}
-    stand_in.start(step.run(lambda: active_ids))
+    stand_in.supervise(lambda supervisor: step.start(supervisor, lambda: active_ids))
     await asyncio.sleep(1)
     stand_in.set_quorum(False)
     await step.undo("stopping")

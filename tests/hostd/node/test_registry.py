@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import signal
 import sys
 import tempfile
@@ -13,11 +14,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from hostd.node.registry import DiscoveryRegistry
 from tests.discovery.client import ExtendedServices, ExtendedStore
 from tests.hostd.stand_in import StandInNode
+from tests.support.supervised import run_supervised
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until
 
 TIMEOUT_S = 20.0 * TIMEOUT_MULTIPLIER
@@ -78,7 +81,7 @@ async def running_registry(
 
     registry = DiscoveryRegistry(discovery.address, old_lease=old_lease, save_lease=save)
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(registry.run())
+        task = group.create_task(run_supervised(registry.start))
         try:
             async with asyncio.timeout(TIMEOUT_S):
                 yield registry, leases
@@ -132,7 +135,7 @@ async def test_restarted_hostd_keeps_running_instances_and_drops_dead_ones(disco
     new_registry = DiscoveryRegistry(discovery.address, old_lease=leases[0], save_lease=_discard_lease)
     new_registry.register_nowait(instance(1))
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(new_registry.run())
+        task = group.create_task(run_supervised(new_registry.start))
 
         async def is_old_instance_deregistered() -> bool:
             observed_ids.append(await discovery.instance_ids())
@@ -156,7 +159,7 @@ async def test_restarted_hostd_waits_for_the_deregistration_of_a_stopping_job(di
         deregistration = group.create_task(new_registry.deregister("web", "h-1", timeout_s=TIMEOUT_S))
         assert await discovery.instance_ids() == {"h-1"}
         assert not deregistration.done()
-        task = group.create_task(new_registry.run())
+        task = group.create_task(run_supervised(new_registry.start))
         await deregistration
         assert await discovery.instance_ids() == set()
         task.cancel()
@@ -170,7 +173,7 @@ async def _discard_lease(_: int) -> None:
 async def test_deregister_times_out_without_discovery() -> None:
     registry = DiscoveryRegistry("unix:///nonexistent/d.sock", old_lease=0, save_lease=_discard_lease)
     async with asyncio.timeout(TIMEOUT_S), asyncio.TaskGroup() as group:
-        task = group.create_task(registry.run())
+        task = group.create_task(run_supervised(registry.start))
         registry.register_nowait(instance(1))
         await registry.deregister("web", "h-1", timeout_s=0.2)
         task.cancel()
@@ -191,7 +194,7 @@ async def test_fence_is_extended_only_by_renewals_and_fires_when_the_lease_is_lo
     with pytest.raises(Unavailable):
         await registry.fence()
     assert delays_s == [], "a restarted hostd must not kill the singletons that it adopts"
-    task = stand_in.start(registry.run())
+    stand_in.supervise(registry.start)
     await asyncio.sleep(4)
     await registry.fence()
     await stand_in.store.lease_revoke(leases.get_nowait())
@@ -206,14 +209,16 @@ async def test_fence_is_extended_only_by_renewals_and_fires_when_the_lease_is_lo
     await asyncio.sleep(4)
     assert (delays_s[-1], registry.last_error) == (8, "")
     await registry.leave()
-    await asyncio.wait_for(task, 4)
+    delays_s.clear()
+    await asyncio.sleep(10)
+    assert not delays_s, "no lease is renewed or created after leaving"
 
 
 async def test_latest_request_for_an_instance_applies_at_once_despite_a_rejected_one(stand_in: StandInNode) -> None:
     registry = await stand_in.enter_closing(
         DiscoveryRegistry(f"unix://{stand_in.config.discovery_socket}", old_lease=0, save_lease=_discard_lease)
     )
-    stand_in.start(registry.run())
+    stand_in.supervise(registry.start)
     async with asyncio.timeout(1):
         await registry.register(instance(9, "Not A Name"))
         for port in (1, 2):
@@ -222,3 +227,29 @@ async def test_latest_request_for_an_instance_applies_at_once_despite_a_rejected
         await asyncio.sleep(0.1)
         await registry.deregister("web", "h-1")
         assert not await registry.instances("web")
+
+
+@pytest.mark.parametrize("delays_s", [[4.0], [0.0, 60.0, 0.0]], ids=["slow store", "lost requests"])
+async def test_lease_survives_slow_renewals_and_stalled_registrations(
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, delays_s: list[float]
+) -> None:
+    keep_alive, next_delays_s, renewed_leases = Store.lease_keep_alive, itertools.cycle(delays_s), list[int]()
+
+    async def delayed_keep_alive(store: Store, lease: int) -> int:
+        renewed_leases.append(lease)
+        await asyncio.sleep(next(next_delays_s))
+        return await keep_alive(store, lease)
+
+    monkeypatch.setattr(Store, "lease_keep_alive", delayed_keep_alive)
+    registry = await stand_in.enter_closing(
+        DiscoveryRegistry(stand_in.store.address, old_lease=0, save_lease=_discard_lease)
+    )
+    stand_in.supervise(registry.start)
+    await registry.register(instance(1))
+    monkeypatch.setattr(Services, "register", lambda *_, **__: asyncio.sleep(600))
+    for number in range(2, 122):
+        registry.register_nowait(instance(number))
+        await asyncio.sleep(0.5)
+    assert [item.id for item in await registry.instances("web")] == ["h-1"]
+    assert len(set(renewed_leases)) == 1
+    assert len(renewed_leases) <= 30

@@ -7,6 +7,7 @@ import contextlib
 import json
 import ssl
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -16,6 +17,7 @@ from discovery.wire.tls.contexts import client_context, reloading_server_context
 from hostd.config import load
 from hostd.node import tls_listener
 from hostd.node.ca import CertificateAuthority
+from tests.support.supervised import run_supervised
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until, wait_until
 from vagrant.lab.node import LabNode
 from vagrant.lab.node import node as new_node
@@ -158,7 +160,7 @@ async def test_reissued_certificate_is_used_from_the_next_handshake(
     assert handshake(server(), client) == old_serial
     tls_listener.server_pem(config).unlink()
     async with asyncio.timeout(30 * TIMEOUT_MULTIPLIER), asyncio.TaskGroup() as group:
-        renewal_task = group.create_task(tls_listener.maintain_certificates(config))
+        renewal_task = group.create_task(run_supervised(partial(tls_listener.maintain_certificates, config)))
         await async_wait_until(
             "the server presents a new certificate", lambda: handshake(server(), client) != old_serial
         )

@@ -62,7 +62,7 @@ async def start_server(node: StandInNode, **settings: object) -> JoinRig:
     await node.records.add(NODE_A)
     view = await node.enter_closing(ClusterView(node.config, cast(Any, None)))
     server = await node.enter_closing(JoinServer(node.config, view))
-    node.start(server.run())
+    node.supervise(server.start)
     return JoinRig(node, server, await server.issue(10))
 
 

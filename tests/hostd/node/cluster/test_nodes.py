@@ -56,7 +56,7 @@ class ViewRig:
             await self.node.records.update(lambda _: stored_roster or saved_roster)
         view = await self.node.enter_closing(ClusterView(config, set_members))
         await view.open()
-        self.node.start(view.run())
+        self.node.supervise(view.start)
         await asyncio.sleep(1)
         return view
 
@@ -214,7 +214,9 @@ async def test_route_ports_of_this_node_are_followed(rig: ViewRig) -> None:
     view, store = await rig.start(roster_of(rig.local_node)), rig.node.store
     changes: asyncio.Queue[tuple[list[int], str]] = asyncio.Queue()
     await store.put(ROUTED_PORTS_PREFIX + "127.0.0.1", b"[80]")
-    rig.node.start(view.follow_route_ports(lambda ports, protocol: changes.put((ports, protocol))))
+    rig.node.supervise(
+        lambda supervisor: view.follow_route_ports(supervisor, lambda ports, protocol: changes.put((ports, protocol)))
+    )
     assert await changes.get() == ([80], "tcp")
     await store.put(ROUTED_PORTS_PREFIX + "192.0.2.2", b"[81]")
     await store.put(ROUTED_UDP_PORTS_PREFIX + "127.0.0.1", b"[53]")

@@ -19,6 +19,7 @@ from hostd.types import Node
 from tests.hostd.stand_in import StandInNode
 from tests.netns import topology
 from tests.support.ports import free_port
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 NODES = {name: Node(id=name, address=f"127.0.0.{number}") for number, name in enumerate("abc", 11)}
@@ -42,7 +43,8 @@ async def run_probers(port: int, **versions: str) -> AsyncIterator[dict[str, Con
 
     async def run(name: str) -> None:
         _current_node.set(name)
-        await PeerProber(name, (NODES[name].address, port), versions[name], lambda: NODES).run(conditions[name])
+        prober = PeerProber(name, (NODES[name].address, port), versions[name], lambda: NODES)
+        await run_supervised(lambda supervisor: prober.start(supervisor, conditions[name]))
 
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(run(name)) for name in versions]
@@ -130,7 +132,7 @@ async def test_clock_condition_has_hysteresis_and_silent_or_removed_peers_are_fo
     port, nodes, conditions, now_s, skews = free_port(), dict(NODES), Conditions("a"), clock.now_s, dict[str, float]()
     monkeypatch.setattr(clock, "now_s", lambda: now_s() + skews.get(_current_node.get(), 0))
     prober = PeerProber("a", (NODES["a"].address, port), "1", lambda: nodes)
-    stand_in.start(prober.run(conditions))
+    stand_in.supervise(lambda supervisor: prober.start(supervisor, conditions))
     async with run_probers(port, b="1", c="1"):
         for skew_s, is_set in ((4, False), (6, True), (4, True), (2, False)):
             skews.update(b=skew_s, c=skew_s)
@@ -152,7 +154,11 @@ async def test_mesh_route_follows_the_path_and_a_failure_to_set_it_is_reported(
     stand_in.add_program("ip", f'echo "$*" >{calls}')
     await mesh.set_route_mtu("wg", "127.0.0.12", 1300)
     assert calls.read_text() == "route replace 127.0.0.12 dev wg mtu 1300\n"
-    stand_in.start(PeerProber("a", (NODES["a"].address, port), "1", lambda: NODES, "wg").run(conditions))
+    stand_in.supervise(
+        lambda supervisor: PeerProber("a", (NODES["a"].address, port), "1", lambda: NODES, "wg").start(
+            supervisor, conditions
+        )
+    )
     async with run_probers(port, b="1"):
         await asyncio.sleep(8)
         assert (calls.read_text(), conditions.current()) == ("route replace 127.0.0.12 dev wg\n", ())

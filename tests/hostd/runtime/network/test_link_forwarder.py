@@ -39,7 +39,7 @@ async def test_rules_are_rewritten_after_each_change_and_failure_until_undo(stan
         forwarder.services = services
         await forwarder.apply("job", links, namespace.fileno())
         assert await new_targets() == ["10.0.0.1:15700"]
-        stand_in.start(forwarder.run())
+        stand_in.supervise(forwarder.start)
         assert await new_targets() == []
         await services.register(API, lease=lease)
         assert await new_targets() == ["192.0.2.1:7", "10.0.0.1:15700"]

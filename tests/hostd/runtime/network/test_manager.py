@@ -29,6 +29,7 @@ from tests.hostd.stand_in import StandInNode
 from tests.netns import namespaces, topology
 from tests.netns.firewalls import set_rules
 from tests.support import machine
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 pytestmark = pytest.mark.needs_root
@@ -199,7 +200,7 @@ async def test_the_pool_is_filled_in_the_background_and_used(
     step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     async with asyncio.TaskGroup() as group:
-        run_task = group.create_task(step.run())
+        run_task = group.create_task(run_supervised(step.start))
         await async_wait_until("the pool is full", lambda: spawner.created_count == 2)
         pooled_names = set(spawner.netns_fds)
         state = await step.apply("web-1", (), False)
@@ -228,7 +229,7 @@ async def test_namespace_and_address_are_released_in_the_background_after_undo(
     step: NetworkStep, spawner: topology.InProcessSpawner
 ) -> None:
     async with asyncio.TaskGroup() as group:
-        run_task = group.create_task(step.run())
+        run_task = group.create_task(run_supervised(step.start))
         await async_wait_until("the pool is full", lambda: spawner.created_count == 2)
         state = await step.apply("web-1", (), False)
         address = IPv4Address(state.ip)
@@ -293,7 +294,7 @@ async def test_flushed_rules_are_restored(
 @pytest.mark.parametrize("config", ["nft"], indirect=True)  # Legacy iptables has no generation counter.
 async def test_rules_are_rewritten_only_after_a_change(config: HostdConfig, step: NetworkStep) -> None:
     async with asyncio.TaskGroup() as group:
-        run_task = group.create_task(step.run())
+        run_task = group.create_task(run_supervised(step.start))
         await async_wait_until("the pool is full", lambda: step.pool_size == 2)
         await step.prepare()
         generation = await nat_nft.generation()
@@ -594,7 +595,7 @@ async def test_maintenance_removes_orphaned_links_and_replaces_a_lost_pool(
         await step.apply("app", (), False, app_id="shop")
     await step.apply("app", (), True, app_id="shop")
     async with asyncio.TaskGroup() as group:
-        task = group.create_task(step.run())
+        task = group.create_task(run_supervised(step.start))
         await asyncio.sleep(1)
         (lost_name,) = set(spawner.netns_fds) - {state.netns_name}
         step.discard_pool()
