@@ -5,6 +5,9 @@ from __future__ import annotations
 import subprocess
 from pathlib import Path
 
+LOW_PRIORITY = ("nice", "-n", "5")
+"""The command prefix for bulk work that someone waits for. It gets a third of the default CPU weight."""
+
 
 def run(*command: str | Path) -> subprocess.CompletedProcess[str]:
     """Run a command to completion in the C locale and capture its output. Blocks.

@@ -23,6 +23,7 @@ from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.storage.manager import StorageStep
 from hostd.runtime.storage.volumes import DATA_DIR, EXPORT_PREFIX, digest
 from hostd.types import Volume, VolumeSnapshot, parse_volume_name
+from rootfs.commands import LOW_PRIORITY
 from rootfs.files import sync_dir
 from rootfs.layers.removal import remove_tree
 
@@ -157,7 +158,7 @@ class VolumeService:
 async def _extract(name: str, content: AsyncIterator[bytes], staging_dir: Path) -> None:
     """Unpack a volume's tar into `staging_dir`. Raises `Invalid`."""
     tar = await asyncio.create_subprocess_exec(
-        "tar", "-C", str(staging_dir), *_TAR_OPTIONS, "-xpf", "-", DATA_DIR,
+        *LOW_PRIORITY, "tar", "-C", str(staging_dir), *_TAR_OPTIONS, "-xpf", "-", DATA_DIR,
         stdin=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     assert tar.stdin is not None

@@ -9,6 +9,7 @@ from pathlib import Path
 from starlette.responses import Response
 
 from discovery.wire.http.server import RequestContext, send_stream
+from rootfs.commands import LOW_PRIORITY
 
 _CHUNK_BYTES = 1024 * 1024
 
@@ -16,7 +17,7 @@ _CHUNK_BYTES = 1024 * 1024
 async def send(request: RequestContext, directory: Path, name: str, *options: str) -> Response:
     """Respond with a tar of the entry `name` in `directory`. The response is aborted if tar fails."""
     tar = await asyncio.create_subprocess_exec(
-        "tar", "-C", str(directory), *options, "-cf", "-", name, stdout=asyncio.subprocess.PIPE
+        *LOW_PRIORITY, "tar", "-C", str(directory), *options, "-cf", "-", name, stdout=asyncio.subprocess.PIPE
     )
 
     async def chunks() -> AsyncIterator[bytes]:

@@ -25,10 +25,13 @@ from rootfs.errors import BlobMissing
 from rootfs.layers.removal import remove_tree
 from rootfs.layers.stream import UnpackLimits
 from rootfs.layers.unpack import unpack
+from rootfs.layers.worker import unpack_in_subprocess
 from rootfs.types import digest_hex
 
 _SYNCED_MARKER = "synced"
 _TOUCH_INTERVAL_S = 3600.0
+_IN_PROCESS_MAX_BYTES = 256 * 1024
+"""A typical blob of this size is unpacked faster than a subprocess starts."""
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
 _log = logging.getLogger(__name__)
 
@@ -113,7 +116,8 @@ class LayerCache:
         staging_dir = Path(tempfile.mkdtemp(dir=self.path, prefix="new-"))
         try:
             staging_dir.chmod(0o755)
-            unpack(blob, staging_dir, digest=digest, limits=limits or self._limits)
+            extract = unpack if blob.stat().st_size <= _IN_PROCESS_MAX_BYTES else unpack_in_subprocess
+            extract(blob, staging_dir, digest=digest, limits=limits or self._limits)
             self._publish(staging_dir, digest_hex(digest))
         except BaseException:
             remove_tree(staging_dir, _log_removal_failure)

@@ -22,7 +22,7 @@ import secrets
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -234,11 +234,13 @@ class StorageStep:
     async def _fetch(self, layer: LayerRef, into: ImageStore) -> Path:
         for address in self._peer_addresses():
             try:
-                async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_TIMEOUT_S) as deadline:
-                    with into.new_blob(layer.digest, layer.size_bytes) as writer:
+                with ExitStack() as blob:
+                    writer = blob.enter_context(into.new_blob(layer.digest, layer.size_bytes))
+                    async with HostClient(address) as host, asyncio.timeout(FETCH_STALL_TIMEOUT_S) as deadline:
                         async for chunk in host.blob(layer.digest):
-                            writer.write(chunk)
+                            await asyncio.to_thread(writer.write, chunk)
                             deadline.reschedule(asyncio.get_running_loop().time() + FETCH_STALL_TIMEOUT_S)
+                    await asyncio.to_thread(blob.pop_all().close)  # The commit syncs the whole blob to disk.
                 return into.blob(layer.digest)
             except TimeoutError:
                 _log.warning("fetching layer %s from %s stalled for %g s", layer.digest, address, FETCH_STALL_TIMEOUT_S)
