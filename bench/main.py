@@ -57,6 +57,7 @@ BENCHMARKS = {
     "dns": Benchmark(4, ("dns_rps", "dns_p99")),
     "store": Benchmark(4, (*_STORE_ROWS, "store_watch_1000", "store_restart", "store_memory")),
     "idle": Benchmark(1, ("idle_pss", "idle_cpu")),
+    "idle_release": Benchmark(5, ("idle_cpu_release",)),
     "idle_apps": Benchmark(1, ("idle_apps_cpu",)),
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "push_to_200": Benchmark(6, ("push_to_200",)),

@@ -66,6 +66,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "noisy_neighbours_host_p99": RowSpec("the same, with the client on the host", 2.0),
         "idle_pss": RowSpec("memory of the whole platform with no apps", 1.0),
         "idle_cpu": RowSpec("CPU usage of the whole platform with no apps", 1.0),
+        "idle_cpu_release": RowSpec("CPU usage of an idle node beside one of release 0.3.0", 0.33),
     },
     "Store": {
         "store_put_1": RowSpec("put throughput, 1 client, 3 members, JSON over HTTP", 0.5, is_higher_better=True),

@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import TypeVar
 
 from discovery.wire.http.sync_client import SyncHttpClient
+from hostd.runtime.cgroup.detect import find_mounts
+from hostd.runtime.cgroup.tree import CPU_PERIOD_US, stat_value
 from vagrant.lab.sandbox import ROOT, ProcessResult, cgroups, proxy_environment, sh
 from vagrant.lab.timeouts import wait_until
 
@@ -135,6 +137,45 @@ class Machine:
             with suppress(OSError):
                 if (process / "cmdline").read_bytes().startswith(prefix):
                     os.kill(int(process.name), signal.SIGCONT)
+
+    def limit_cpu(self, cores: float) -> None:
+        """Limit the machine's running daemons and all its jobs together, until the next boot.
+
+        Later commands from `run` are not limited. On cgroup v1, a job with a larger CPU quota of its own cannot start.
+        """
+        cgroup, quota_us = self._cpu_cgroup(), round(cores * CPU_PERIOD_US)
+        if (cgroup / "cpu.cfs_quota_us").exists():
+            (cgroup / "cpu.cfs_quota_us").write_text(str(quota_us))
+        else:
+            (cgroup / "cpu.max").write_text(f"{quota_us} {CPU_PERIOD_US}")
+            cgroup /= "daemons"  # On v2, only a leaf holds processes.
+            cgroup.mkdir(exist_ok=True)
+        # Jobs have their own PID namespaces, and are already below the machine's cgroup.
+        moved_pids: set[str] = set()
+        while new_pids := self._host_pids() - moved_pids:
+            for pid in new_pids:
+                with suppress(ProcessLookupError):
+                    (cgroup / "cgroup.procs").write_text(pid)
+            moved_pids |= new_pids
+
+    def throttled_period_count(self) -> int:
+        """Return the number of periods of 100 ms in which the machine has reached the limit of `limit_cpu`."""
+        return stat_value((self._cpu_cgroup() / "cpu.stat").read_text(), "nr_throttled")
+
+    def _cpu_cgroup(self) -> Path:
+        mounts = find_mounts()
+        hierarchy = mounts.v1.get("cpu", mounts.v2)
+        assert hierarchy is not None, "the cpu controller is not mounted"
+        return hierarchy / self.link
+
+    def _host_pids(self) -> set[str]:
+        """Return the host PIDs of the processes in the machine's own PID namespace."""
+        namespace, pids = Path(f"/proc/{self.pid}/ns/pid").readlink(), set()
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if (process / "ns/pid").readlink() == namespace:
+                    pids.add(process.name)
+        return pids
 
     def fill_disk(self) -> None:
         """Allocate every free block. The disk image is sparse, so this takes no space outside the machine."""

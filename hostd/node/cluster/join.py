@@ -14,6 +14,7 @@ import hashlib
 import logging
 import secrets
 import ssl
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
@@ -24,7 +25,7 @@ from starlette.responses import PlainTextResponse, Response
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.kit.backoff import Backoff
-from discovery.kit.informer import Informer, Informers
+from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
 from discovery.types import KeyValue
@@ -110,23 +111,25 @@ class JoinServer:
     def start(self, supervisor: Supervisor) -> None:
         """Listen on `join_port` whenever this node has a valid token."""
         tokens, changes = Informers(self._store, supervisor).of(JOIN_TOKENS), ChangeNotifier()
-        listener = supervisor.loop("join listener", partial(self._serve, tokens, changes), backoff=Backoff(max_s=2.0))
-        tokens.subscribe(listener.wake)
         tokens.subscribe(lambda _: changes.notify())
 
-    async def _serve(self, tokens: Informer[JoinTokenRecord], changes: ChangeNotifier) -> None:
         def has_no_token() -> bool:
             return all(token.issuer_uuid != self._uuid for token in tokens.readable.values())
 
-        if has_no_token():
-            return
+        async def listen() -> None:
+            while await changes.wait_until(lambda: not has_no_token(), None):
+                await self._serve(until=partial(changes.wait_until, has_no_token, None))
+
+        supervisor.start("join listener", listen, backoff=Backoff(max_s=2.0))
+
+    async def _serve(self, until: Callable[[], Awaitable[object]]) -> None:
         port = self._config.join_port
         try:
             async with listen_tcp(self._application(), ANY_ADDRESS, port, context=self._tls_context):
                 log.info("accepting join requests on port %d", port)
                 self._is_listening.set()
                 try:
-                    await changes.wait_until(has_no_token, None)
+                    await until()
                 finally:
                     self._is_listening.clear()
         except OSError as error:

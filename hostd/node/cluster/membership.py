@@ -62,6 +62,7 @@ class NodeMembership:
         self._applied_members: dict[str, Node] | None = {}
         self._has_greeted = False
         self._wake_sync: Callable[[], None] = lambda: None
+        self._wake_greetings: Callable[[], None] = lambda: None
         self.on_retired: Callable[[], None] = lambda: None
         self._has_peers = asyncio.Event()
         self._greeted_uuids: set[str] = set()
@@ -88,7 +89,7 @@ class NodeMembership:
         informers.watch_together(ROSTER, NODES)
         informers.of(ROSTER).subscribe(sync.wake)
         informers.of(NODES).subscribe(sync.wake)
-        supervisor.loop("peer greetings", self._follow_peers, backoff=_BACKOFF)
+        self._wake_greetings = supervisor.loop("peer greetings", self._follow_peers, backoff=_BACKOFF).wake
         supervisor.start("peer listener", self._serve_peers, backoff=_BACKOFF)
 
     def resync(self) -> None:
@@ -110,8 +111,10 @@ class NodeMembership:
             if (local_node := roster.nodes.get(self._config.host_id)) and local_node.uuid == self.uuid:
                 roster = rosters.with_node(roster, rosters.with_new_address(local_node, self._config.host_ip))
             self.roster = roster
-            if roster.cluster.removed_nodes or roster.nodes.keys() - {self._config.host_id}:
+            has_peers = roster.cluster.removed_nodes or roster.nodes.keys() - {self._config.host_id}
+            if has_peers and not self._has_peers.is_set():
                 self._has_peers.set()
+                self._wake_greetings()
             if roster.members != self._applied_members:
                 self._applied_members = None  # unknown if the next call fails
                 await self._on_change(roster.members)
@@ -228,12 +231,13 @@ class NodeMembership:
         await self._ensure_keys()
         await roster_exchange.serve(self._config, lambda: self.roster, on_greeting)
 
-    async def _follow_peers(self) -> float:
+    async def _follow_peers(self) -> float | None:
         """Greet every peer once, and keep greeting those that are down.
 
         While the store cannot be read, all peers are greeted in every round.
         """
-        await self._has_peers.wait()
+        if not self._has_peers.is_set():
+            return None
         await self._ensure_keys()
         peers, is_store_readable = self._peers(), False
         # The first round does not wait for the store, because a superseded node must not start a second cluster.

@@ -7,6 +7,7 @@ import base64
 import json
 import re
 import socket
+import threading
 from contextlib import closing, suppress
 from types import SimpleNamespace
 from typing import Any, cast
@@ -66,7 +67,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
         await records.add(make_job(app, labels={"app": app}))
     context = cast(Any, SimpleNamespace(config=config, records=records, logs=logs, cluster=None))
     drain = LogDrain(id="d", app_id="shop", url="http://logs.test/in")
-    await stand_in.store.put(LOG_DRAINS_PREFIX + "shop", msgspec.json.encode([drain]))
+    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", msgspec.json.encode([drain]))
 
     async def write(text: str) -> None:
         for app in ("shop", "bank"):
@@ -77,6 +78,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     manager = LogDrainManager(context)
     task = start_drains(stand_in, manager)
     await async_wait_until("the drain runs", manager.progress)
+    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", b"[{")  # The drain must keep running.
     await write("first")
     accepted_requests = receiver.changes()
     receiver.responses["POST /in"] = Unavailable("overloaded")
@@ -89,6 +91,8 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     receiver.responses.clear()
     receiver.requests.clear()
     start_drains(stand_in, LogDrainManager(context))
+    await asyncio.sleep(2)  # Its position must survive a restart with the unreadable record.
+    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", msgspec.json.encode([drain]))
     await asyncio.sleep(2)
     batches = [json.loads(request.removeprefix("POST /in ")) for request in accepted_requests + receiver.requests]
     lines = [(line["job"], line["message"].removeprefix("hostd: ")) for batch in batches for line in batch]
@@ -221,3 +225,27 @@ async def test_drain_cannot_reach_this_node_or_the_metadata_service(stand_in: St
 
 def start_drains(node: StandInNode, manager: LogDrainManager) -> asyncio.Task[None]:
     return node.supervise(lambda supervisor: manager.start(supervisor, Informers(node.store, supervisor)))
+
+
+async def test_slow_name_server_delays_no_other_drain(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_answer, slow_lookups = threading.Event(), list[str]()
+
+    def resolve(host: str) -> tuple[str, list[str], list[str]]:
+        if host == "slow.test":
+            slow_lookups.append(host)
+            may_answer.wait()
+        return host, [], ["127.0.0.1"]
+
+    monkeypatch.setattr(socket, "gethostbyname_ex", resolve)
+    other_dialer, *slow_dialers = (
+        DrainDialer(cast(Any, SimpleNamespace(subnet="10.0.0.0/24")), tuple) for _ in range(9)
+    )
+    try:
+        for dialer in slow_dialers * 3:
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(dialer.connect("slow.test", 80), 0.005)
+        with pytest.raises(PermissionError, match="loopback"):
+            await asyncio.wait_for(other_dialer.connect("fast.test", 80), 30)
+        assert len(slow_lookups) <= len(slow_dialers), "a retry must not start another thread"
+    finally:
+        may_answer.set()

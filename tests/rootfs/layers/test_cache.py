@@ -209,3 +209,16 @@ def test_lower_directories_omit_duplicates_and_layers_below_an_opaque_root(tmp_p
         path.mkdir()
     os.setxattr(opaque, "trusted.overlay.opaque", b"y")
     assert lower_dirs([hidden, opaque, repeated, other, repeated]) == [opaque, other, repeated]
+
+
+async def test_large_layer_is_unpacked_outside_this_process_with_the_same_errors(
+    layers: LayerCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(cache_module, "unpack")
+    content = os.urandom(MIB)
+    path, digest = save_blob(tmp_path, tar_of(file("x", content)))
+    get_blob, _ = blob_getter(path)
+    with pytest.raises(LayerInvalid):
+        await layers.ensure(digest, get_blob, UnpackLimits(max_bytes=1000))
+    assert cache_entry_names(layers) == []
+    assert (await layers.ensure(digest, get_blob) / "x").read_bytes() == content

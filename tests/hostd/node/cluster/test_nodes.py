@@ -24,6 +24,7 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.cluster import roster_exchange
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import authorize_with
+from hostd.tables import NODES, ROSTER
 from hostd.types import ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, ClusterRecord, GreetingReply, Node, Roster
 from tests.hostd.stand_in import StandInNode, create_identity
 from tests.support.waiting import async_wait_until
@@ -297,3 +298,24 @@ async def test_roster_that_cannot_be_saved_is_still_applied(rig: ViewRig) -> Non
     rig.node.config.nodes_file.mkdir()
     await view.remove("b")
     assert rig.firewall == {"127.0.0.1"}
+
+
+@pytest.mark.parametrize("key", [ROSTER.key(), NODES.key("a"), NODES.key("b")])
+async def test_unreadable_roster_record_freezes_the_members_until_it_is_repaired(rig: ViewRig, key: str) -> None:
+    view, store = await rig.start(roster_of(rig.local_node, NODE_B)), rig.node.store
+    original, saved_roster = await store.get(key), rosters.read(rig.node.config)
+    assert original
+    revision = await store.put(key, original.value[:-3])
+    await asyncio.sleep(70)
+    assert (rig.firewall, rig.proxy_names(), rig.retirement_reason()) == ({"127.0.0.1", NODE_B.address}, {"a", "b"}, "")
+    assert (rosters.read(rig.node.config), (await store.range(key)).revision) == (saved_roster, revision)
+    await store.put(key, b'{"newer":1,' + original.value[1:])
+    await rig.node.records.add(NODE_C)
+    await async_wait_until("changes apply again", lambda: "c" in view.nodes)
+    await rig.node.records.new_generation()
+    await rig.node.records.update(
+        lambda roster: replace(roster, nodes={id: replace(node, is_draining=True) for id, node in roster.nodes.items()})
+    )
+    updated = await store.get(key)
+    assert updated
+    assert b'"newer":1' in updated.value

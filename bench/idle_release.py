@@ -1,0 +1,40 @@
+"""Compare the CPU usage of an idle node with that of release 0.3.0, whose loops polled. Both run at the same time."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import defaultdict
+from pathlib import Path
+
+from bench.idle import SETTLE_S, interruptible_sleep, measure_cpu_percent, platform_processes, running_platform
+from bench.measure import Row, row
+from vagrant.lab.releases import export_release
+
+BASELINE_RELEASE = "0.3.0"
+
+
+def measure(rounds: int) -> list[Row]:
+    """Print the mean usage per component, and return the row `idle_cpu_release`."""
+    with (
+        tempfile.TemporaryDirectory(prefix="hostd-release-") as directory,
+        running_platform(export_release(BASELINE_RELEASE, Path(directory)), "b") as baseline,
+        running_platform() as current,
+    ):
+        interruptible_sleep(2 * SETTLE_S)
+        current_processes = platform_processes(current)
+        processes = current_processes + platform_processes(baseline)
+        samples = [measure_cpu_percent(processes) for _ in range(rounds)]
+        if platform_processes(current) + platform_processes(baseline) != processes:
+            raise RuntimeError("a platform process started or exited during the measurement")
+    split = len(current_processes)
+    current_percent, baseline_percent = defaultdict[str, float](float), defaultdict[str, float](float)
+    for index, process in enumerate(processes):
+        by_component = current_percent if index < split else baseline_percent
+        by_component[process.name] += sum(sample[index] for sample in samples) / rounds
+    for name in sorted(current_percent | baseline_percent):
+        print(
+            f"idle_release: {name:<12} {current_percent[name]:>6.3f} % of a core, before {baseline_percent[name]:>6.3f}"
+        )
+    current_totals = [sum(sample[:split]) for sample in samples]
+    baseline_totals = [sum(sample[split:]) for sample in samples]
+    return [row("idle_cpu_release", current_totals, baseline_totals, f"release {BASELINE_RELEASE}", "% core")]
