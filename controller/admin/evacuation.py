@@ -27,7 +27,7 @@ async def evacuate(clients: RootClients, node_id: str) -> None:
         Conflict: it is the only node, or it is unreachable and may have the last copy of a required blob.
         Unavailable: the store or every blob store is down, or a blob could not be copied.
     """
-    node_ids = {node.id for node in await NodeRecords(clients.store).list()}
+    node_ids = {node.id for node in await NodeRecords(clients.store).list_complete()}
     if node_id not in node_ids:
         raise NotFound(f"node {node_id[:80]!r} not found", hint="`hostd nodes` lists the nodes")
     if len(node_ids) == 1:

@@ -37,7 +37,8 @@ UNKNOWN_HOST_TIMEOUT_S = 30.0
 """How long the leader waits for a registered host that does not report its jobs."""
 _REJECTED_JOBS_MAX = 100
 CONCURRENT_STARTS_MAX = 8
-FENCE_TIMEOUT_S = 2.0
+FENCE_TIMEOUT_S = 8.0
+"""How long a new leader waits for a slow host. It stops waiting as soon as the host is lost."""
 SINGLETON_GRACE_S = 4.0
 """How long a lost host may still run a singleton. hostd stops singletons shortly before its lease can expire."""
 
@@ -293,8 +294,21 @@ class HostTracker:
                 if job.spec.id not in host.jobs and self.by_id.get(host.id) is host:
                     self._record_job(host, job)
 
+        async def fence_unless_lost(host: TrackedHost) -> None:
+            def is_lost() -> bool:
+                return self.by_id.get(host.id) is not host or not host.is_current
+
+            async with asyncio.TaskGroup() as group:
+                tasks = [
+                    group.create_task(fence_host(host)),
+                    group.create_task(self.notifier.wait_until(is_lost, None)),
+                ]
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in tasks:
+                    task.cancel()
+
         self._last_loss_s = clock.monotonic_s()  # the list of hosts may also be stale, so singletons wait
-        await asyncio.gather(*(fence_host(host) for host in self.by_id.values() if host.is_current))
+        await asyncio.gather(*(fence_unless_lost(host) for host in self.by_id.values() if host.is_current))
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and record it immediately. Propagates hostd's errors."""

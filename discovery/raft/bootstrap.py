@@ -85,7 +85,8 @@ class MembershipManager:
         while True:
             self._wakeup.clear()
             is_idle = await self._reconcile()
-            is_alone = len(self._member.status().members) == 1
+            current_membership = self._member.core.membership
+            is_alone = current_membership is not None and len(current_membership.peers) == 1
             idle_delay_s = None if is_alone else _IDLE_POLL_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(idle_delay_s if is_idle else _POLL_INTERVAL_S):

@@ -34,6 +34,7 @@ LEASE_TTL_S = 10
 FENCE_AFTER_S = 8.0
 """The time from the last renewal until singletons are killed."""
 _RENEW_INTERVAL_S = 3.0
+_DEREGISTRATION_WAIT_MIN_S = 2.0
 _BACKOFF = Backoff(min_s=0.1, max_s=1.0)
 
 
@@ -54,7 +55,7 @@ class Registry:
     async def register(self, instance: Instance) -> None:
         """Register an instance, and return once it can be looked up."""
 
-    async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
+    async def deregister(self, service: str, instance_id: str, *, timeout_s: float | None = None) -> None:
         """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
 
     async def instances(self, service: str) -> Sequence[Instance]:
@@ -116,8 +117,13 @@ class DiscoveryRegistry(Registry):
             lambda: key not in self._desired_instances or key in self._registered_keys, None
         )
 
-    async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
-        """Deregister an instance. After `timeout_s`, return and keep retrying in the background."""
+    async def deregister(self, service: str, instance_id: str, *, timeout_s: float | None = None) -> None:
+        """Deregister an instance. After `timeout_s`, return and keep retrying in the background.
+
+        By default this waits as long as the lease allows, because routers send requests until the store has answered.
+        """
+        if timeout_s is None:
+            timeout_s = max(_DEREGISTRATION_WAIT_MIN_S, self._fence_at_s - clock.monotonic_s())
         key = (service, instance_id)
         # The old lease may still hold an instance that this process has not registered.
         if self._desired_instances.pop(key, None) is None and not self._old_lease:
@@ -126,7 +132,7 @@ class DiscoveryRegistry(Registry):
         self._pending_deregistrations[key] = None
         self._wake_registration()
         if not await self._progress.wait_until(lambda: key not in self._pending_deregistrations, timeout_s):
-            log.warning("cannot deregister %s %s within %g s; still retrying", service, instance_id, timeout_s)
+            log.warning("cannot deregister %s %s within %.1f s; still retrying", service, instance_id, timeout_s)
 
     async def instances(self, service: str) -> Sequence[Instance]:
         """Return the instances of a service on all hosts, or none if discovery is unreachable."""

@@ -26,8 +26,8 @@ import msgspec
 from discovery.client import Store
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from hostd.config import ANY_ADDRESS, HostdConfig
-from hostd.node.cluster.join import JOIN_TOKENS_PREFIX
 from hostd.node.tls_listener import certificate_names, run_ca, split_address
+from hostd.tables import JOIN_TOKENS
 from hostd.types import NewCa
 
 log = logging.getLogger(__name__)
@@ -63,7 +63,7 @@ async def run_step(config: HostdConfig, step: str, new_ca: NewCa) -> None:
 
 async def _revoke_tokens(config: HostdConfig) -> None:
     async with Store(f"unix://{config.discovery_socket}") as store:
-        for item in (await store.range(JOIN_TOKENS_PREFIX)).items:
+        for item in (await store.range(JOIN_TOKENS.prefix)).items:
             await store.delete(item.key)
 
 

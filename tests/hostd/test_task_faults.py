@@ -71,7 +71,7 @@ class TaskFaultRig:
         assert f'"{task}"' in condition.message
         assert "InjectedFault" in condition.message
         assert self.counts(daemon, "failures")[task] >= failure_count + 3
-        findings = diagnose(node.client().request("GET", "/cluster", into=ClusterReport))
+        findings = diagnose(node.client().request("GET", "/cluster/report", into=ClusterReport))
         assert [finding.subject for finding in findings if finding.kind == "task"] == [condition.subject]
         assert node.curl(f"http://{node.host_ip}:{self.web.ports[0]}") == "web\n"
         self.store.request("POST", "/v3/kv/put", body={"key": b"/test", "value": task.encode()})

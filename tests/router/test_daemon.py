@@ -268,9 +268,8 @@ async def test_pushes_avoid_unhealthy_nodes_but_app_requests_do_not(short_dir: P
             for host_instance, expected in zip(await services.instances("hostd"), (hosts[1:], hosts), strict=True):
                 published_instances: asyncio.Queue[Instance] = asyncio.Queue()
                 conditions.set("mtu", None)
-                publish_task = asyncio.ensure_future(conditions.publish(host_instance, published_instances.put_nowait))
+                conditions.publish(host_instance, published_instances.put_nowait)
                 await services.register(await published_instances.get())
-                publish_task.cancel()
                 await wait_for_server_hosts(router, [expected, hosts])
 
 

@@ -378,7 +378,7 @@ class AppRestore:
         registered_hosts = {instance.id: instance for instance in await self._clients.services.instances(HOST_SERVICE)}
         nodes = [
             node
-            for node in await NodeRecords(self._store).list()
+            for node in await NodeRecords(self._store).list_complete()
             if node.id in registered_hosts and not node.is_superseded
         ]
         current_volumes = [volume for volume in (await self._records.volumes(self._app.id)).values() if volume.has_data]

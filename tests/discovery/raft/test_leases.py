@@ -27,8 +27,9 @@ from tests.support.waiting import async_wait_until
 @asynccontextmanager
 async def cluster_with_leases(directory: Path) -> AsyncIterator[tuple[InProcessCluster, dict[str, Leases]]]:
     async with members(directory) as cluster:
-        leases = {id: Leases(member) for id, member in cluster.live.items()}
-        tasks = [cluster.tasks.create_task(manager.run()) for manager in leases.values()]
+        daemons = {id: Daemon.from_member(member) for id, member in cluster.live.items()}
+        leases = {id: daemon.leases for id, daemon in daemons.items()}
+        tasks = [cluster.tasks.create_task(run_supervised(daemon.start)) for daemon in daemons.values()]
         try:
             yield cluster, leases
         finally:
@@ -60,7 +61,7 @@ async def test_expiry_decided_by_a_deposed_leader_is_dropped(tmp_path: Path) -> 
         await old_leader.propose(PutRequest(key=b"held", lease=lease.id))
         cluster.partition(old_leader.member_id)
         leases[old_leader.member_id]._deadlines_s[lease.id] = 0.0
-        leases[old_leader.member_id]._changed.set()
+        leases[old_leader.member_id].on_new_deadline.notify(None)
         new_leader = await cluster.leader(exclude=(old_leader.member_id,))
         await cluster.wait_for_step_down(old_leader)
         assert await leases[new_leader.member_id].keep_alive(lease.id) == 5
@@ -128,7 +129,7 @@ async def test_lease_renewed_during_another_revocation_does_not_expire(tmp_path:
         first_lease, second_lease = await leases.grant(60), await leases.grant(60)
         with blocked_revocations(daemon.member) as (blocked, released):
             leases._deadlines_s.update({first_lease.id: 0.0, second_lease.id: 0.0})
-            leases._changed.set()
+            leases.on_new_deadline.notify(None)
             async with asyncio.timeout(TIMEOUT_S):
                 await blocked.wait()
             assert await leases.keep_alive(second_lease.id) == 60
@@ -152,7 +153,7 @@ async def test_keepalive_is_refused_while_the_revocation_is_being_committed(tmp_
                     group.create_task(leases.revoke(lease.id))
                 else:
                     leases._deadlines_s[lease.id] = 0.0
-                    leases._changed.set()
+                    leases.on_new_deadline.notify(None)
                 await blocked.wait()
                 ttl_s = await leases.keep_alive(lease.id)
                 released.set()

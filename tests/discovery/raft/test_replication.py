@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from discovery.daemon import Daemon
 from discovery.raft import rebuild
-from discovery.raft.leases import Leases
 from discovery.raft.member import Member
 from discovery.raft.snapshotter import SnapshotLimits
 from discovery.raft.storage.disk import DiskIO
@@ -20,6 +20,7 @@ from discovery.store.operations import PutRequest, RangeRequest, RequestRefused
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotLeader, Unavailable
 from tests.discovery.members import TIMEOUT_S, InProcessCluster, members
 from tests.support.ports import free_ports
+from tests.support.supervised import run_supervised
 from tests.support.waiting import async_wait_until
 
 
@@ -339,8 +340,9 @@ async def test_partitioned_follower_rejoins_without_an_election(tmp_path: Path) 
 
 async def test_leases_are_renewed_through_followers_and_reset_by_a_new_leader(tmp_path: Path) -> None:
     async with members(tmp_path) as cluster:
-        leases = {id: Leases(member) for id, member in cluster.live.items()}
-        lease_tasks = [cluster.tasks.create_task(manager.run()) for manager in leases.values()]
+        daemons = {id: Daemon.from_member(member) for id, member in cluster.live.items()}
+        leases = {id: daemon.leases for id, daemon in daemons.items()}
+        lease_tasks = [cluster.tasks.create_task(run_supervised(daemon.start)) for daemon in daemons.values()]
         leader = await cluster.wait_all_voting()
         follower = followers(cluster)[0].member_id
         short_lease, long_lease = await leases[follower].grant(1), await leases[follower].grant(3600)

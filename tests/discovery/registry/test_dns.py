@@ -355,7 +355,7 @@ async def test_failing_resolver_is_skipped_and_unresponsive_resolver_is_demoted(
 
 async def test_server_binds_an_address_that_does_not_exist_yet(tmp_path: Path) -> None:
     """hostd creates the bridge that has the address, and it may start after the discovery daemon."""
-    udp, tcp = await dns_server._bind("203.0.113.77", free_port())
+    udp, tcp = dns_server._bind("203.0.113.77", free_port())
     udp.close()
     tcp.close()
 

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery.kit.health import TaskHealth
 from discovery.types import Instance
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
@@ -78,7 +79,7 @@ async def test_cached_or_unreadable_store_is_reported_as_an_error(stand_in: Stan
 async def test_host_reports_nothing_until_it_is_ready(stand_in: StandInNode) -> None:
     stand_in.configure(has_discovery="false")
     context = await open_host(stand_in)
-    host = HostService(context, await open_jobs(stand_in, context))
+    host = HostService(context, await open_jobs(stand_in, context), TaskHealth())
     for request in (host.status, host.report, host.cluster_report):
         with pytest.raises(Unavailable, match="starting up"):
             await request()

@@ -37,7 +37,7 @@ class InMemoryRegistry(Registry):
     async def register(self, instance: Instance) -> None:
         self.registered_ids.add(instance.id)
 
-    async def deregister(self, service: str, instance_id: str, *, timeout_s: float = 2.0) -> None:
+    async def deregister(self, service: str, instance_id: str, *, timeout_s: float | None = None) -> None:
         self.registered_ids.discard(instance_id)
 
     async def instances(self, service: str) -> tuple[Instance, ...]:

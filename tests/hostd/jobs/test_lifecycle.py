@@ -482,7 +482,7 @@ async def test_restart_backs_off_follows_the_host_address_and_can_be_cancelled(
                 for record in host.records.active()
             }
             assert successors == {"a": (10, topology.NODE_IP), "b": (10, "own"), "c": (10, "old")}
-            shutdown = host.group.create_task(host.jobs.stop_all())
+            shutdown = asyncio.ensure_future(host.jobs.stop_all())
             await skip_time(1)
         await shutdown
         await skip_time(10)
@@ -573,7 +573,7 @@ async def test_terminated_exec_gets_sighup_unless_one_request_denied_it(
         with pytest.raises(InvalidSpec):
             await host.execs.start("a", ExecSpec(args=()))
         spec = ExecSpec(args=("sleep", "600"))
-        abandoned = host.group.create_task(host.execs.start("a", spec))
+        abandoned = asyncio.ensure_future(host.execs.start("a", spec))
         await asyncio.sleep(0)
         abandoned.cancel()
         graceful, forced = [await host.execs.start("a", spec) for _ in range(2)]

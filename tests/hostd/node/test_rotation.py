@@ -13,7 +13,7 @@ from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.server import application, listen_tcp
 from discovery.wire.tls.contexts import server_context
 from hostd.node import ca, rotation, tls_listener
-from hostd.node.cluster.join import JOIN_TOKENS_PREFIX
+from hostd.tables import JOIN_TOKENS
 from hostd.types import NewCa
 from tests.hostd.stand_in import StandInNode
 from tests.support.ports import free_port
@@ -33,14 +33,14 @@ async def test_node_trusts_the_new_ca_before_it_signs_with_it_and_drops_the_old_
         ("switch", old_pem + new_pem, new_pem),
         ("drop", new_pem, new_pem),
     ):
-        await stand_in.store.put(JOIN_TOKENS_PREFIX + "hash", b"{}")
+        await stand_in.store.put(JOIN_TOKENS.prefix + "hash", b"{}")
         for _ in range(2):
             await rotation.run_step(config, step, new_ca)
         authority = ca.CertificateAuthority.open(config.tls_dir)
         assert (authority.trusted_pem.decode(), authority.signer.certificate_pem.decode()) == (trusted_pem, signer_pem)
         assert not await tls_listener.ensure_certificate(config), "the step must reissue the node's certificates"
         assert {path.read_text() for path in config.tls_dir.rglob("ca.pem")} == {trusted_pem}
-        assert not (await stand_in.store.range(JOIN_TOKENS_PREFIX)).items
+        assert not (await stand_in.store.range(JOIN_TOKENS.prefix)).items
 
 
 async def test_step_out_of_order_or_with_the_wrong_key_is_refused(stand_in: StandInNode) -> None:

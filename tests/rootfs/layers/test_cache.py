@@ -214,7 +214,7 @@ def test_lower_directories_omit_duplicates_and_layers_below_an_opaque_root(tmp_p
 async def test_large_layer_is_unpacked_outside_this_process_with_the_same_errors(
     layers: LayerCache, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delattr(cache_module, "unpack")
+    monkeypatch.delattr("rootfs.layers.cache.unpack")
     content = os.urandom(MIB)
     path, digest = save_blob(tmp_path, tar_of(file("x", content)))
     get_blob, _ = blob_getter(path)

@@ -24,8 +24,9 @@ from hostd.config import load, stored_host_id, stored_mesh_address
 from hostd.node import ca, identity, self_update, state_format
 from hostd.node.cluster import mesh
 from hostd.node.cluster import roster as rosters
-from hostd.node.cluster.join import JOIN_TOKENS_PREFIX, JoinServer
+from hostd.node.cluster.join import JoinServer
 from hostd.node.cluster.nodes import ClusterView
+from hostd.tables import JOIN_TOKENS
 from hostd.types import JoinRequest, JoinResponse, JoinToken, Node
 from tests.hostd.stand_in import OLD, StandInNode, create_identity
 from tests.support.ports import free_port
@@ -175,7 +176,7 @@ async def test_retired_node_joins_with_a_new_identity_and_keeps_its_volumes(
 
 async def test_token_of_another_node_is_refused_and_does_not_keep_the_port_open(rig: JoinRig) -> None:
     assert round(rig.token.expires_at - clock.now_s()) == 10
-    await rig.node.store.put(JOIN_TOKENS_PREFIX + hashlib.sha256(b"other").hexdigest(), b'{"issuer_uuid": "other"}')
+    await rig.node.store.put(JOIN_TOKENS.prefix + hashlib.sha256(b"other").hexdigest(), b'{"issuer_uuid": "other"}')
     with pytest.raises(Unauthorized):
         await rig.join("other")
     await asyncio.sleep(13)
@@ -203,7 +204,7 @@ async def test_downloads_need_the_token_and_libraries_the_same_platform(rig: Joi
 async def test_used_token_expires_after_the_retry_window(rig: JoinRig) -> None:
     await rig.join()
     await asyncio.sleep(123)
-    assert not (await rig.node.store.range(JOIN_TOKENS_PREFIX)).items
+    assert not (await rig.node.store.range(JOIN_TOKENS.prefix)).items
 
 
 async def test_node_without_member_ports_issues_no_token(stand_in: StandInNode) -> None:

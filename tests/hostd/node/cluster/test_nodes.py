@@ -92,6 +92,7 @@ async def test_forced_recovery_supersedes_the_nodes_outside_the_new_store(rig: V
     view = await rig.start(roster_of(rig.local_node, NODE_B, NODE_C))
     assert (view.generation, rig.firewall) == ("1-x", {"127.0.0.1", "192.0.2.2", "192.0.2.3"})
     rig.node.set_store_status("ab", store_id="second")
+    view.membership.resync()  # A forced recovery restarts the store.
     await asyncio.sleep(7)
     assert (view.cluster_id, view.generation[:2], rig.firewall) == ("cluster", "2-", {"127.0.0.1", "192.0.2.2"})
     assert rosters.read(rig.node.config).nodes["c"] == replace(NODE_C, is_superseded=True)
