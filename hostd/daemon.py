@@ -49,7 +49,7 @@ from hostd.jobs.records import JobRecords
 from hostd.jobs.recovery import JobRecovery
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
-from hostd.node import dirs, identity, priority, self_update, state_format, systemd, tls_listener, updates
+from hostd.node import dirs, identity, self_update, state_format, systemd, tls_listener, updates
 from hostd.node.checks import NodeChecks
 from hostd.node.cluster import mesh
 from hostd.node.cluster.join import JoinServer
@@ -61,6 +61,7 @@ from hostd.node.discovery_process import DiscoveryProcess
 from hostd.node.grants import StoreGrants
 from hostd.node.registry import DiscoveryRegistry, Registry
 from hostd.problems import task_conditions
+from hostd.runtime import priority
 from hostd.runtime.cgroup.detect import find_disk, open_cgroups
 from hostd.runtime.cgroup.tree import CgroupStep
 from hostd.runtime.launch import Launcher, NullGrantIssuer, proxy_variables

@@ -98,7 +98,7 @@ class StateMachine:
         except Exception as error:
             if isinstance(error, MemoryError) or isinstance(command.operation, Compact):
                 raise  # A partial compaction has damaged the history that a rollback needs.
-            # A bug affects every member and every replay in the same way, so stopping would end the store for good.
+            # A bug recurs on every member and every replay. After an exit, the store could never start again.
             log.exception("failed to apply log entry %d (%s)", index, type(command.operation).__name__)
             self.state.discard_partial_change()
             hint = "see the discovery daemon's log"

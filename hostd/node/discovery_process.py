@@ -20,9 +20,10 @@ from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import ANY_ADDRESS, MALLOC_ENV, HostdConfig
 from hostd.errors import JobNotFound
-from hostd.node import priority, self_update
+from hostd.node import self_update
 from hostd.node.cluster.roster import read_nodes
 from hostd.node.identity import node_uuid
+from hostd.runtime import priority
 from hostd.runtime.spawner import adoption
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessExit, SpawnerListing, SpawnRequest

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from discovery.types import Instance
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.diagnosis import diagnose
-from hostd.node.priority import CONTROL_NICE
+from hostd.runtime.priority import CONTROL_NICE
 from hostd.tables import CLUSTER_LOG_DRAINS
 from hostd.types import ClusterReport, Condition, LogDrain
 from tests.hostd.task_fault_daemon import launcher_command

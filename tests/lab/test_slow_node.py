@@ -43,14 +43,16 @@ def test_slow_node_keeps_its_leases_and_serves_every_request(lab: Lab, node: Mac
     prefixes = [CONTROLLER_LEADER.key(), *(INSTANCES.key(f"{name}/") for name in ("hostd", "controller", "router"))]
     wait_until("the platform is up", lambda: all(leased_keys(node, prefix) for prefix in prefixes), 90)
     expected = {key: ids for prefix in prefixes for key, ids in leased_keys(node, prefix).items()}
-    newcomer = lab.add()
+    second_node = lab.add()
     node.limit_cpu(0.2)
     started_s = time.monotonic()
     with http_load("hello", [node.address], interval_s=0.2) as requests, ThreadPoolExecutor(1) as threads:
         join_command = json.loads(node.run("hostd", "token", "--json"))["command"]
         push = threads.submit(node.run, "bash", "-c", PUSH_SCRIPT, timeout_s=1200)
-        newcomer.run("sh", "-c", join_command, timeout_s=1200)
-        expected |= wait_until("it has joined", lambda: leased_keys(node, INSTANCES.key(f"hostd/{newcomer.name}")), 120)
+        second_node.run("sh", "-c", join_command, timeout_s=1200)
+        expected |= wait_until(
+            "it has joined", lambda: leased_keys(node, INSTANCES.key(f"hostd/{second_node.name}")), 120
+        )
         push.result()
         wait_until("both nodes run a router", lambda: len(leased_keys(node, INSTANCES.key("router/"))) == 2, 300)
         node.run("curl", "-fsS", "-H", "Host: second.flynn.test", f"http://{node.address}/")

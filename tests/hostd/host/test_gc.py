@@ -314,7 +314,7 @@ async def test_missing_platform_images_are_copied_from_a_peer_that_responds(
 
 
 async def test_periodic_collection_continues_after_a_disk_error(
-    harness: GcHarness, stand_in: StandInNode, tmp_path: Path
+    task_bugs: list[BaseException], harness: GcHarness, stand_in: StandInNode, tmp_path: Path
 ) -> None:
     harness.configure(state_dir=tmp_path / "missing", ended_job_retention_count=0)
     harness.jobs.records.append(ended_record("old", 1))
@@ -324,3 +324,5 @@ async def test_periodic_collection_continues_after_a_disk_error(
     harness.config.state_dir.mkdir()
     await asyncio.sleep(60)
     assert not harness.jobs.records
+    assert task_bugs, "the error reached the supervisor"
+    task_bugs.clear()

@@ -520,6 +520,7 @@ async def test_cleanup_spares_active_jobs_and_recent_logs(
         for name in ("active", "orphan"):
             logs.write_message(name, "text")
         await cgroups.apply("leftover", Resources())
+        await skip_time(60)
         await host.jobs.sweep(cgroups.list_job_ids)
         await async_wait_until("the leftover is removed", lambda: cgroups.list_job_ids() == ("active",))
         await host.jobs.remove_expired(keep_count=0, keep_s=3600)

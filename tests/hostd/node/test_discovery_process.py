@@ -10,10 +10,10 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from hostd.node import priority
 from hostd.node.cluster import roster
 from hostd.node.discovery_process import DiscoveryProcess, command
 from hostd.node.identity import node_uuid
+from hostd.runtime import priority
 from hostd.runtime.spawner.messages import ProcessEntry, ProcessExit, SpawnedProcess, SpawnerListing, SpawnRequest
 from hostd.types import Node, Roster
 from tests.hostd.stand_in import NEW, OLD, StandInNode

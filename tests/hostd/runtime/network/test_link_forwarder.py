@@ -23,7 +23,9 @@ def test_targets_are_the_distinct_tcp_instances_with_an_ipv4_address() -> None:
     assert tcp_addresses(instances) == [(IPv4Address(API.host), 7), (IPv4Address(API.host), 8)]
 
 
-async def test_rules_are_rewritten_after_each_change_and_failure_until_undo(stand_in: StandInNode) -> None:
+async def test_rules_are_rewritten_after_each_change_and_failure_until_undo(
+    task_bugs: list[BaseException], stand_in: StandInNode
+) -> None:
     rules_file, services = stand_in.directory / "rules", stand_in.services
     stand_in.add_program("nsenter", f"cat >>{rules_file}")
 
@@ -52,3 +54,5 @@ async def test_rules_are_rewritten_after_each_change_and_failure_until_undo(stan
         await services.register(API, lease=lease)
         assert await new_targets() == []
     assert str(rules_file) not in [os.path.realpath(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd")]
+    assert task_bugs, "the error reached the supervisor"
+    task_bugs.clear()
