@@ -27,6 +27,7 @@ from tests.controller.conftest import DOMAIN, KEY, run_signer_in_process
 from tests.controller.simulation.host import SimulatedHost
 from tests.controller.simulation.network import STORE_ADDRESS, SimulatedNetwork, SimulatedProcess
 from tests.support.memory_store import MemoryMember
+from tests.support.supervised import run_supervised
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -54,7 +55,7 @@ class SimulatedCluster:
         self.member.on_leader.notify(self.member.status())
         store = self.network.servers[STORE_ADDRESS] = SimulatedProcess("store")
         store.application = self._discovery.application()
-        store.create_task(self._discovery.leases.run())
+        store.create_task(run_supervised(self._discovery.start))
         for id in HOST_IDS:
             await self.write(NODES.key(id), NODES.encode(Node(id=id, uuid=id, address="127.0.0.1")))
             self.hosts[id] = SimulatedHost(id, self.hosts, on_job_event)
