@@ -44,47 +44,27 @@ RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 ROUTES_PREFIX = "/router/routes/"
 LAST_ADDED_KEY = "/router/last_added"
 """A key that changes with every new route, so that two conflicting routes cannot be added concurrently."""
-SETTINGS_KEY = "/router/settings"
 POLICIES_PREFIX = "/router/policies/"
 """Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
 SLEEP_PREFIX = "/controller/desired/sleep/"
 """Key prefix, followed by an app's ID, of its `SleepState`. It is part of the scheduler's desired state."""
-LOAD_PREFIX = "/router/load/"
-"""Each router with a `LoadReport` that is not empty has one leased key under this prefix. It is written on change."""
 LOAD_INTERVAL_S = 2.0
 """How often a router measures the load."""
 CERTIFICATES_PREFIX = "/router/certificates/"
 """Key prefix, followed by a host name, of its `CertificateRecord`."""
-ACME_STATUS_PREFIX = "/router/acme/status/"
-"""Key prefix, followed by a host name, of its `AcmeStatus`."""
-ACME_SETTINGS_KEY = "/router/acme/settings"
 ACME_WORK_PREFIX = "/router/acme/work/"
 """The only keys that the ACME job can access. It cannot read the routes or the keys of installed certificates."""
 ACME_JOB_KEY = ACME_WORK_PREFIX + "job"
 """The ID of the current ACME job. Every write of a job is conditional on it."""
-ACME_TASKS_PREFIX = ACME_WORK_PREFIX + "tasks/"
-"""Key prefix, followed by a host name, of an `AcmeTask`. The job replaces it with a result."""
-ACME_RESULTS_PREFIX = ACME_WORK_PREFIX + "results/"
-"""Key prefix, followed by a host name, of an `AcmeResult` that the controller has not processed yet."""
-ACME_ORDERS_PREFIX = ACME_WORK_PREFIX + "orders/"
-"""Key prefix, followed by a host name, of an unfinished order and its private key."""
 ACME_REQUEST_PATH = "/run/secrets/acme.json"
 """The file with the job's `AcmeJobRequest`."""
 CERTIFICATE_PEM_MAX_BYTES = 15_000
 """The limit for a chain and its key. A runtime API command must fit into HAProxy's buffer, 16 KiB by default."""
-PROBLEMS_PREFIX = "/router/problems/"
-"""Each router that cannot serve all routes has one leased key under this prefix. It maps route IDs to problems."""
 CERTIFICATE_PROBLEM_PREFIX = "certificate/"
 """Followed by a host name, this takes the place of a route ID for a problem with that name's certificate."""
-PORTS_REQUEST_KEY = "/router/ports_request"
-"""A random ID. When it changes, every router reports the ports of its backends."""
-PORTS_REPLIES_PREFIX = "/router/ports_replies/"
-"""One key per host address. Its value is a JSON pair of the request ID and the ports."""
 INTERNAL_PORTS = INTERNAL_ROUTER_PORTS
 """The ports of internal routes. An internal route forwards `router.internal:PORT` to the primary of a service."""
 INTERNAL_PREFIX = "/router/internal/"
-INTERNAL_ROUTES_PREFIX = INTERNAL_PREFIX + "routes/"
-"""Key prefix, followed by a port, of the name of the service (UTF-8) that the port forwards to."""
 UNKNOWN_OWNER = "?"
 """The owner of a `placeholder_route`."""
 NO_SERVICE = "?"
@@ -320,7 +300,7 @@ def with_placeholders(known: Mapping[str, Route], unreadable_names: Iterable[str
 
 def internal_route_key(port: int) -> str:
     """Return the store key of the internal route on a port of `INTERNAL_PORTS`."""
-    return f"{INTERNAL_ROUTES_PREFIX}{port}"
+    return f"{tables.INTERNAL_ROUTES.prefix}{port}"
 
 
 def primary_prefix(service: str) -> str:
@@ -796,7 +776,9 @@ async def lookup_name(name: str, resolver: tuple[str, int] | None) -> tuple[str,
 
 async def request_backend_ports(store: Store, request_id: str) -> None:
     """Ask every router for its backends' ports. `backend_ports` reads the replies. Raises `Unavailable`."""
-    await store.txn([], [Delete(PORTS_REPLIES_PREFIX, is_prefix=True), Put(PORTS_REQUEST_KEY, request_id.encode())])
+    await store.txn(
+        [], [Delete(tables.PORTS_REPLIES.prefix, is_prefix=True), Put(tables.PORTS_REQUEST.prefix, request_id.encode())]
+    )
 
 
 async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:

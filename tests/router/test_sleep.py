@@ -22,7 +22,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Instance
 from router import tables
-from router.client import LOAD_INTERVAL_S, LOAD_PREFIX, SLEEP_PREFIX, Routes, read_load, update_policy
+from router.client import LOAD_INTERVAL_S, SLEEP_PREFIX, Routes, read_load, update_policy
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
@@ -30,6 +30,7 @@ from router.sleep import holder, load
 from router.sleep.holder import STOP_TIMEOUT_S, RequestHolder
 from router.sleep.load import LoadReporter
 from router.table import BackendServer, RoutingTable, build_table
+from router.tables import LOAD_REPORTS
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
@@ -63,7 +64,7 @@ class SleepingApp:
         await self.services.register(msgspec.structs.replace(instance, meta={"app": "app"}))
 
     async def load(self) -> ServiceLoad | None:
-        items = (await self.store.range(LOAD_PREFIX)).items
+        items = (await self.store.range(LOAD_REPORTS.prefix)).items
         return msgspec.json.decode(items[0].value, type=LoadReport).services["web"] if items else None
 
     async def wait_for_load(self, expected: int | None) -> None:
@@ -255,9 +256,9 @@ async def test_request_in_progress_keeps_the_app_awake_until_it_ends(app: Sleepi
         may_respond.set()
         assert await response == [(200, "web http")]
         await app.wait_for_load(0)
-        revision = (await app.store.range(LOAD_PREFIX)).revision
+        revision = (await app.store.range(LOAD_REPORTS.prefix)).revision
         await asyncio.sleep(0.5)
-        assert (await app.store.range(LOAD_PREFIX)).revision == revision, "an unchanged report is not written"
+        assert (await app.store.range(LOAD_REPORTS.prefix)).revision == revision, "an unchanged report is not written"
         await app.set_phase("draining")
         await app.wait_for_load(None)
         assert not await app.is_awake()
@@ -463,7 +464,7 @@ async def reported_load(settings: HaproxySettings, proxy: SimpleNamespace) -> As
 def test_load_is_summed_by_service_and_rewritten_only_if_its_lease_is_lost(settings: HaproxySettings) -> None:
     async def scenario() -> None:
         async with reported_load(settings, SimpleNamespace(stats="BACKEND,1,5", instances=[])) as store:
-            (item,) = (await store.range(LOAD_PREFIX)).items
+            (item,) = (await store.range(LOAD_REPORTS.prefix)).items
             await asyncio.sleep(10 * LOAD_INTERVAL_S)
             assert await store.get(item.key) == item
             await store.lease_revoke(item.lease)

@@ -17,6 +17,7 @@ from discovery.client import Store
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.tls.certificates import create_self_signed
 from router import client
+from router.tables import ACME_STATUSES
 from router.types import AcmeCa, AcmeRegistration, AcmeSettings, AcmeStatus, DnsHook, Rfc2136Server, Route
 
 ENABLE = "enable --email ops@shop.org --accept-terms"
@@ -142,7 +143,7 @@ async def test_status_gives_the_state_of_every_routed_name(run: AcmeCommand) -> 
         AcmeStatus(name="failing.org", error="no DNS record", next_attempt_at=4102444800),
         AcmeStatus(name="valid.org", renew_at=86400),
     ):
-        await run.store.put(client.ACME_STATUS_PREFIX + status.name, encode(status))
+        await run.store.put(ACME_STATUSES.prefix + status.name, encode(status))
     assert [" ".join(line.split()) for line in (await run("")).splitlines()] == [
         "E-mail: ops@shop.org",
         "CA: https://ca.test/dir",

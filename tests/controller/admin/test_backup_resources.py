@@ -27,7 +27,8 @@ from discovery.client import Services, Store
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.types import REDUNDANT_VOLUMES_KEY
-from router.client import POLICIES_PREFIX, ROUTES_PREFIX, SETTINGS_KEY, internal_route_key
+from router.client import POLICIES_PREFIX, ROUTES_PREFIX, internal_route_key
+from router.tables import SETTINGS
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
 from tests.controller.client import FullControllerClient
 from tests.support.memory_store import MemoryDiscovery
@@ -144,7 +145,7 @@ async def test_restore_writes_sleep_states_last_and_leaves_the_platform_keys_alo
     keys = (
         sleep_key,
         policy_key,
-        SETTINGS_KEY,
+        SETTINGS.prefix,
         ROTATION_UNFINISHED_KEY,
         "/bootstrap/controller-key",
         keyspace.deployment_lock(APP_ID),

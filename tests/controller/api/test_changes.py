@@ -11,7 +11,7 @@ from controller.state import keyspace
 from controller.types import NewJob
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise
-from router.client import LOAD_PREFIX
+from router.tables import LOAD_REPORTS
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
@@ -29,7 +29,7 @@ async def test_change_of_an_app_reaches_only_its_clients(raw_store: Store, disco
 
     async def wakes_only_its_clients() -> bool:
         woken.clear()
-        await raw_store.put(LOAD_PREFIX + "one", b"{}")
+        await raw_store.put(LOAD_REPORTS.prefix + "one", b"{}")
         await raw_store.put(keyspace.formation("id-shop", "r"), b"{}")
         await async_wait_until("the clients are woken", lambda: {"", "id-shop"} <= set(woken))
         return "id-blog" not in woken

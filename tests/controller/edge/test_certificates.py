@@ -29,9 +29,9 @@ from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.tls import certificates
 from hostd.tables import PROBLEMS
-from router.client import ACME_STATUS_PREFIX, Certificates, Routes, update_acme_settings, update_settings
+from router.client import Certificates, Routes, update_acme_settings, update_settings
 from router.errors import CertificateNotFound, InvalidCertificate, InvalidRoute
-from router.tables import CERTIFICATES, ROUTES
+from router.tables import ACME_STATUSES, CERTIFICATES, ROUTES
 from router.types import AcmeCa, AcmeSettings, AcmeStatus, CertificateRecord, CertificateSource, EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
@@ -249,7 +249,7 @@ async def test_listing_shows_the_end_of_a_rate_limit_and_why_a_wildcard_is_not_o
         await client.add_route("shop", NewRoute(domain=name))
     end_s = clock.now_s() + DAY_S
     status = AcmeStatus(name="shop.org", error="rate limited", next_attempt_at=5, blocked_until={"https://ca": end_s})
-    await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
+    await raw_store.put(ACME_STATUSES.prefix + status.name, msgspec.json.encode(status))
     await update_acme_settings(raw_store, lambda _: AcmeSettings(cas=(AcmeCa(directory="https://ca"),)))
     infos = await client.certificates("shop")
     assert infos["shop.org"].next_attempt_at == end_s
@@ -260,7 +260,7 @@ async def test_listing_shows_the_last_acme_error(client: FullControllerClient, r
     await client.create_app(NewApp(name="shop"))
     await wait_for_names(raw_store, f"*.{DOMAIN}", "shop.localhost")
     status = AcmeStatus(name=f"*.{DOMAIN}", error="refused", error_kind="refused", next_attempt_at=5)
-    await raw_store.put(ACME_STATUS_PREFIX + status.name, msgspec.json.encode(status))
+    await raw_store.put(ACME_STATUSES.prefix + status.name, msgspec.json.encode(status))
     errors = {name: (info.error, info.next_attempt_at) for name, info in (await client.certificates("shop")).items()}
     assert errors == {f"shop.{DOMAIN}": ("refused", 5), "shop.localhost": ("", 0)}
 
@@ -306,7 +306,7 @@ async def test_shared_certificate_in_one_file_serves_apps_and_acme_records_canno
     await service.add(None, NewCertificate(certificate=new.certificate + new.private_key, names=("*.C.test.",)))
     await Certificates(raw_store).put(record("b.c.test", "acme"))
     for name in ("*.c.test", "b.c.test"):
-        await raw_store.put(ACME_STATUS_PREFIX + name, encode(AcmeStatus(name=name, error="x", renew_at=5)))
+        await raw_store.put(ACME_STATUSES.prefix + name, encode(AcmeStatus(name=name, error="x", renew_at=5)))
     infos = await service.describe([App(id=id, name=id) for id in "ab"], includes_shared=True)
     assert [(info.app, info.certificate_name, info.error, info.renew_at) for info in infos] == [
         ("", "*.c.test", "", 0),

@@ -41,7 +41,8 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import SUSPENSIONS
-from router.client import LOAD_PREFIX, POLICIES_PREFIX, ROUTES_PREFIX, Routes, read_policy, update_policy
+from router.client import POLICIES_PREFIX, ROUTES_PREFIX, Routes, read_policy, update_policy
+from router.tables import LOAD_REPORTS
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -60,7 +61,9 @@ async def set_sleep(client: FullControllerClient, app: App, after_s: float) -> S
 
 async def report(store: Store, app: App, host_ip: str = "10.0.0.1", concurrent_requests: int = 0) -> None:
     load = ServiceLoad(app_id=app.id, concurrent_requests=concurrent_requests)
-    await store.put(LOAD_PREFIX + host_ip, msgspec.json.encode(LoadReport(host_ip=host_ip, services={"web": load})))
+    await store.put(
+        LOAD_REPORTS.prefix + host_ip, msgspec.json.encode(LoadReport(host_ip=host_ip, services={"web": load}))
+    )
 
 
 async def phase(store: Store, app: App) -> str:
@@ -81,7 +84,7 @@ async def put_to_sleep(
     await set_sleep(client, app, 1)
     await report(store, app)
     await wait_for_phase(store, app, "draining")
-    await store.delete(LOAD_PREFIX + "10.0.0.1")
+    await store.delete(LOAD_REPORTS.prefix + "10.0.0.1")
     await wait_for_phase(store, app, "asleep")
     await async_wait_until("the web jobs have stopped", lambda: len(host.running_jobs()) == remaining_count)
 
@@ -294,7 +297,7 @@ async def test_app_fails_only_in_a_recent_crash_loop_and_short_requests_keep_it_
             assert await phase(store.raw, APP) == expected
         for count in range(3):
             loads = {"web": ServiceLoad(app_id=APP.id, request_count=count)}
-            await store.raw.put(LOAD_PREFIX + "a", encode(LoadReport(host_ip="10.0.0.1", services=loads)))
+            await store.raw.put(LOAD_REPORTS.prefix + "a", encode(LoadReport(host_ip="10.0.0.1", services=loads)))
             await asyncio.sleep(2)
             assert await phase(store.raw, APP) == "awake"
         await wait_for_phase(store.raw, APP, "draining")
@@ -330,7 +333,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
         await store.set_formation(APP.id, "r1", lambda counts: {**counts, "web": 2})
         await report_jobs(host, web_job("crashing", {"type": "admin-web"}, created_at=clock.now_s()))
         assert [await phase_after(4), await phase_after(4)] == ["awake", "draining"]
-        await store.raw.delete(LOAD_PREFIX + "10.0.0.1")
+        await store.raw.delete(LOAD_REPORTS.prefix + "10.0.0.1")
         assert await phase_after(2) == "asleep"
     assert [event.data for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.kind == "sleep"] == [
         {"phase": "asleep"}
@@ -344,7 +347,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
         SUSPENSIONS.key(APP.id),
         tables.APPS.key("may-link-to-it"),
         ROUTES_PREFIX + "tcp/3000",
-        LOAD_PREFIX + "other-router",
+        LOAD_REPORTS.prefix + "other-router",
     ],
 )
 async def test_app_stays_awake_while_it_is_held_or_may_have_unknown_clients(

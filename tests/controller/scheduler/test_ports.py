@@ -19,9 +19,9 @@ from discovery.errors import RecordUnreadable
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import JobSpec, Port
-from router.client import PORTS_REPLIES_PREFIX
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.tables import PORTS_REPLIES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -88,7 +88,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
 
         async def is_replied_or_released() -> bool:
             return not await raw_store.get(PORT_RESERVATIONS.prefix + "57000") or bool(
-                await raw_store.get(PORTS_REPLIES_PREFIX + "127.0.0.1")
+                await raw_store.get(PORTS_REPLIES.prefix + "127.0.0.1")
             )
 
         await async_wait_until("the router has replied or the block is released", is_replied_or_released, 20)
@@ -107,7 +107,7 @@ async def test_ports_of_a_deleted_app_are_reused_only_after_every_router_dropped
         router_task = group.create_task(router.run())
         assert not await is_block_reusable("127.0.0.1"), "the router still has an instance on a reserved port"
         await services.deregister("deleted-web", "one")
-        await async_wait_until("the router has removed the instance", lambda: not router._instances)
+        await async_wait_until("the router has removed the instance", lambda: not router._instances.known())
         assert not await is_block_reusable("127.0.0.1", "192.0.2.9"), "the router of another node has not replied"
         assert await is_block_reusable("127.0.0.1")
         router_task.cancel()

@@ -27,6 +27,7 @@ from router import client
 from router.certs.acme.renewal import certificate_id
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.tables import ACME_ORDERS, ACME_STATUSES
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
 from tests.controller.edge.acme.test_manager import manage_certificates
 from tests.router.helpers import route, running_discovery
@@ -362,7 +363,7 @@ async def test_order_with_an_expired_authorization_is_abandoned(cluster: AcmeClu
     await cluster.enable(ca)
     await cluster.add_route("shop.test")
     await cluster.failure("shop.test", "the authorization is expired")
-    assert await cluster.store.get(client.ACME_ORDERS_PREFIX + "shop.test") is None
+    assert await cluster.store.get(ACME_ORDERS.prefix + "shop.test") is None
 
 
 async def test_certificate_without_its_status_is_renewed_by_ari_despite_already_replaced(cluster: AcmeCluster) -> None:
@@ -380,7 +381,7 @@ async def test_certificate_without_its_status_is_renewed_by_ari_despite_already_
     await cluster.add_route(name)
     first, settings = await cluster.certificate(name), await client.read_acme_settings(cluster.store)
     await asyncio.to_thread(ca.revoke, first.certificate, settings.account_key, settings.cas[0].account_url)
-    await cluster.store.delete(client.ACME_STATUS_PREFIX + name)  # as after `hostd restore --app`
+    await cluster.store.delete(ACME_STATUSES.prefix + name)  # as after `hostd restore --app`
     await cluster.certificate(name, other_than=first)
     assert (len(refusals), ca.logged_order_count()) == (1, 2)
 

@@ -26,6 +26,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.tables import PROBLEMS
 from router import client, tables
+from router.tables import ACME_ORDERS, ACME_RESULTS, ACME_SETTINGS, ACME_STATUSES, ACME_TASKS
 from router.types import AcmeResult, AcmeSettings, AcmeStatus, AcmeTask, EdgeSettings
 from tests.controller.edge.acme.test_planning import PUBLIC, WITH_DNS, failed, record
 from tests.controller.resources.test_primary import in_background
@@ -63,12 +64,12 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
 
     async def tasks(delay_s: float) -> list[AcmeTask]:
         await asyncio.sleep(delay_s)
-        items = (await raw_store.range(client.ACME_TASKS_PREFIX)).items
+        items = (await raw_store.range(ACME_TASKS.prefix)).items
         return [msgspec.json.decode(item.value, type=AcmeTask) for item in items]
 
     async def answer(result: AcmeResult, name: str = name) -> None:
-        put = Put(client.ACME_RESULTS_PREFIX + name, encode(result))
-        await raw_store.txn([], [Delete(client.ACME_TASKS_PREFIX + name), put])
+        put = Put(ACME_RESULTS.prefix + name, encode(result))
+        await raw_store.txn([], [Delete(ACME_TASKS.prefix + name), put])
 
     async def problems() -> bytes:
         return b"".join(item.value for item in (await raw_store.range(PROBLEMS.key(PROBLEMS_SOURCE))).items)
@@ -77,7 +78,7 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
     await client.Routes(raw_store).add(route("web", name, owner="app"))
     async with in_background(manage_certificates(raw_store, runner)):
         assert (await tasks(1), runner.is_requested) == ([], False)
-        await raw_store.put(client.ACME_SETTINGS_KEY, encode(replace(PUBLIC, thumbprint="print")))
+        await raw_store.put(ACME_SETTINGS.prefix, encode(replace(PUBLIC, thumbprint="print")))
         assert (await tasks(2), runner.is_requested) == ([AcmeTask(name=name)], True)
         assert (await client.read_settings(raw_store)).acme_thumbprint == "print"
         assert b"most recently: no host" in await problems()
@@ -97,7 +98,7 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         await answer(failed("unavailable"))
         assert await tasks(12) == [replace(renewal, failure_count=1)]
 
-        await raw_store.put(client.ACME_SETTINGS_KEY, encode(AcmeSettings()))
+        await raw_store.put(ACME_SETTINGS.prefix, encode(AcmeSettings()))
         assert (await tasks(2), await problems(), (await client.read_settings(raw_store)).acme_thumbprint) == (
             [],
             b"",
@@ -118,11 +119,11 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
         AcmeStatus(name="gone.org"),
         AcmeStatus(name="limited.org", owner="app", error="refused", ordered_at=(now_s,) * ORDERS_PER_APP_MAX),
     ):
-        await raw_store.put(client.ACME_STATUS_PREFIX + status.name, encode(status))
-    await raw_store.put(client.ACME_ORDERS_PREFIX + "gone.org", b"{}")
-    await raw_store.put(client.ACME_SETTINGS_KEY, b"malformed")
+        await raw_store.put(ACME_STATUSES.prefix + status.name, encode(status))
+    await raw_store.put(ACME_ORDERS.prefix + "gone.org", b"{}")
+    await raw_store.put(ACME_SETTINGS.prefix, b"malformed")
     async with running_loop(manage_certificates(raw_store, runner)):
-        await raw_store.put(client.ACME_SETTINGS_KEY, encode(WITH_DNS))
+        await raw_store.put(ACME_SETTINGS.prefix, encode(WITH_DNS))
         await asyncio.sleep(5)
         revision = (await raw_store.range("/")).revision
         await asyncio.sleep(65)
@@ -134,7 +135,7 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
         "new.org": "postponed",
     }
     assert list(await client.Certificates(raw_store).list()) == ["*.a.org"]
-    assert not await raw_store.get(client.ACME_ORDERS_PREFIX + "gone.org")
+    assert not await raw_store.get(ACME_ORDERS.prefix + "gone.org")
     assert not runner.is_requested
     assert await PROBLEMS.get(raw_store, PROBLEMS_SOURCE) is None
 
@@ -145,11 +146,11 @@ async def test_first_order_names_blocked_cas_and_ignores_the_cluster_cas_certifi
     await client.update_settings(store.raw, lambda _: EdgeSettings(domain="new.org", previous_domains=("old.org",)))
     await client.Routes(store.raw).add(route("web", "a.org", owner="app"))
     await client.Certificates(store.raw).put(replace(record("a.org", "cluster_ca"), certificate="PEM"))
-    await store.raw.put(client.ACME_STATUS_PREFIX + "a.org", encode(status))
-    await store.raw.put(client.ACME_RESULTS_PREFIX + "b.org", encode(failed("refused")))
-    await store.raw.put(client.ACME_SETTINGS_KEY, encode(PUBLIC))
+    await store.raw.put(ACME_STATUSES.prefix + "a.org", encode(status))
+    await store.raw.put(ACME_RESULTS.prefix + "b.org", encode(failed("refused")))
+    await store.raw.put(ACME_SETTINGS.prefix, encode(PUBLIC))
     async with running_loop(manage_certificates(store.raw, runner)):
-        assert await store.list_of(client.ACME_TASKS_PREFIX, AcmeTask) == [
+        assert await store.list_of(ACME_TASKS.prefix, AcmeTask) == [
             AcmeTask(name="a.org", blocked_directories=("https://busy",), cluster_domains=("new.org", "old.org"))
         ]
         assert not runner.problem, "any result shows that the job works"
@@ -172,8 +173,8 @@ async def test_dns_lookups_are_limited_and_names_take_turns(
     due = AcmeStatus(name="", error_kind="precheck", ordered_at=(clock.now_s(),))
     statuses = [replace(due, name=f"due{index}.org", owner=str(index % app_count)) for index in range(expected + 1)]
     others = [replace(due, name="a.org", failure_count=9), replace(due, name="b.org", error_kind="refused")]
-    await raw_store.txn([], [Put(client.ACME_STATUS_PREFIX + item.name, encode(item)) for item in statuses + others])
-    await raw_store.put(client.ACME_SETTINGS_KEY, encode(PUBLIC))
+    await raw_store.txn([], [Put(ACME_STATUSES.prefix + item.name, encode(item)) for item in statuses + others])
+    await raw_store.put(ACME_SETTINGS.prefix, encode(PUBLIC))
     async with in_background(manage_certificates(raw_store, IdleRunner())):
         await async_wait_until("the first round has begun", lambda: names)
         await asyncio.sleep(0.1)

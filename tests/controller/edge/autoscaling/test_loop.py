@@ -37,7 +37,8 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.tables import SUSPENSIONS
 from hostd.types import VolumeMount
-from router.client import LOAD_PREFIX, POLICIES_PREFIX, Routes, read_policy
+from router.client import POLICIES_PREFIX, Routes, read_policy
+from router.tables import LOAD_REPORTS
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
@@ -69,7 +70,9 @@ async def web_status(http: HttpClient) -> AutoscaleStatus:
 
 async def report_requests(store: Store, app: App, count: int) -> None:
     services = {"example-web": ServiceLoad(app_id=app.id, concurrent_requests=count)}
-    await store.put(LOAD_PREFIX + "one", msgspec.json.encode(LoadReport(host_ip="127.0.0.1", services=services)))
+    await store.put(
+        LOAD_REPORTS.prefix + "one", msgspec.json.encode(LoadReport(host_ip="127.0.0.1", services=services))
+    )
 
 
 async def wait_for_jobs(host: FakeHost, count: int) -> None:

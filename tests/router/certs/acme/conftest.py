@@ -15,7 +15,8 @@ from discovery.wire.tls.certificates import create_key_pem
 from router.certs.acme.attempt import CertificateAttempt
 from router.certs.acme.dns01 import ChallengeRecords
 from router.certs.acme.work import NameWork
-from router.client import ACME_JOB_KEY, ACME_RESULTS_PREFIX, ACME_TASKS_PREFIX
+from router.client import ACME_JOB_KEY
+from router.tables import ACME_RESULTS, ACME_TASKS
 from router.types import AcmeJobRequest, AcmeResult, AcmeSettings, AcmeTask, PendingOrder
 from tests.router.certs.acme.stand_in_ca import NOW_S, StandInCa, running_ca
 from tests.support.acme import KnotServer, running_knot
@@ -49,7 +50,7 @@ class AcmeJobHarness:
 
     async def add_task(self, name: str = NAME, **fields: Any) -> AcmeTask:
         task = AcmeTask(name=name, **fields)
-        await self.store.put(ACME_TASKS_PREFIX + name, msgspec.json.encode(task))
+        await self.store.put(ACME_TASKS.prefix + name, msgspec.json.encode(task))
         return task
 
     async def attempt(self, name: str = NAME, **fields: Any) -> AcmeResult:
@@ -59,9 +60,9 @@ class AcmeJobHarness:
         return await self.result(name)
 
     async def result(self, name: str = NAME) -> AcmeResult:
-        item = await self.store.get(ACME_RESULTS_PREFIX + name)
+        item = await self.store.get(ACME_RESULTS.prefix + name)
         assert item is not None
-        assert await self.store.get(ACME_TASKS_PREFIX + name) is None
+        assert await self.store.get(ACME_TASKS.prefix + name) is None
         return msgspec.json.decode(item.value, type=AcmeResult)
 
     async def order(self) -> PendingOrder | None:

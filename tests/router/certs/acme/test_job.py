@@ -9,7 +9,8 @@ import pytest
 from discovery.wire import clock
 from router.certs.acme.job import LINGER_S, process_tasks
 from router.certs.acme.work import WorkLost
-from router.client import ACME_JOB_KEY, ACME_RESULTS_PREFIX, ACME_TASKS_PREFIX
+from router.client import ACME_JOB_KEY
+from router.tables import ACME_RESULTS, ACME_TASKS
 from router.types import AcmeResult
 from tests.router.certs.acme.conftest import NAME, AcmeJobHarness
 from tests.router.certs.acme.stand_in_ca import StandInCa
@@ -40,7 +41,7 @@ async def test_replaced_job_stops_and_leaves_its_order_to_its_successor(job: Acm
     await asyncio.wait_for(running, 1)
     order = await job.order()
     assert (order and order.url, len(ca.payloads["finalize"])) == (f"{ca.url}/order/0", 1)
-    assert await job.store.get(ACME_TASKS_PREFIX + NAME)
+    assert await job.store.get(ACME_TASKS.prefix + NAME)
 
 
 async def test_replaced_job_cannot_order(job: AcmeJobHarness, ca: StandInCa) -> None:
@@ -53,7 +54,7 @@ async def test_replaced_job_cannot_order(job: AcmeJobHarness, ca: StandInCa) -> 
 async def test_withdrawn_task_gets_no_result(job: AcmeJobHarness) -> None:
     with pytest.raises(WorkLost):
         await job.work().finish(AcmeResult(settings_serial=7), None)
-    assert await job.store.get(ACME_RESULTS_PREFIX + NAME) is None
+    assert await job.store.get(ACME_RESULTS.prefix + NAME) is None
 
 
 async def test_job_without_its_key_processes_nothing(job: AcmeJobHarness, ca: StandInCa) -> None:
