@@ -41,13 +41,14 @@ from controller.apps.jobs import AppJobs
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.ci.builds import BuildClient
 from controller.ci.runner import DeliveryRunner
-from controller.edge.acme.launcher import AcmeLauncher
+from controller.edge.acme.executor import AcmeJobs
 from controller.edge.acme.manager import AcmeManager
 from controller.edge.autoscaling.loop import Autoscaler
 from controller.edge.certificates.manager import CertificateManager
 from controller.edge.domains import AliasDomains
 from controller.edge.load import LoadTracker
 from controller.edge.sleep import SleepManager
+from controller.job_tasks import start_task_runner
 from controller.resources.manager import ResourceManager
 from controller.resources.network_policy import NetworkPolicyPublisher
 from controller.resources.volume_backups.manager import VolumeBackupManager
@@ -62,6 +63,7 @@ from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore
 from discovery.client import Services
 from discovery.kit.health import TaskHealth
 from discovery.kit.informer import Informers
+from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor, supervise
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import listen_tcp
@@ -133,6 +135,8 @@ class ControllerDaemon:
         self.hosts = HostTracker(services, store, socket_dir=settings.host_sockets_dir)
         self.desired: DesiredState
         """The desired state of the latest term. It does not exist before the first one."""
+        self.tasks: TaskRunner
+        """The stored tasks of the latest term."""
         self.jobs = AppJobs(self.store, self.hosts)
         self.backend = ApiBackend(
             self.store,
@@ -218,6 +222,7 @@ class ControllerDaemon:
             # Reload for each term, because a watch from before the election may lag behind the previous leader.
             informers = Informers(self.store.raw, supervisor)
             self.desired = DesiredState(informers)
+            self.tasks = start_task_runner(supervisor, self.store.raw, informers, self.desired, self.hosts)
             scheduler = self._start_scheduling(supervisor, informers)
             self._start_edge(supervisor, informers, scheduler)
             self._start_resources(supervisor, informers)
@@ -242,13 +247,15 @@ class ControllerDaemon:
         Autoscaler(self.store, self.desired, self.hosts, load).start(supervisor, informers)
         AliasDomains(self.store.raw, self._settings.domain).start(supervisor, informers)
         CertificateManager(self.store.raw, self.desired).start(supervisor, informers)
-        AcmeManager(self.store.raw, AcmeLauncher(self.store, self.hosts)).start(supervisor, informers)
+        AcmeManager(self.store.raw, AcmeJobs(self.store, self.hosts, self.jobs, self.tasks)).start(
+            supervisor, informers
+        )
 
     def _start_resources(self, supervisor: Supervisor, informers: Informers) -> None:
-        supervisor.start("cron", Cron(self.store, self.desired, self.hosts, self.jobs).run)
-        ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs).start(supervisor)
+        Cron(self.store, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor, informers)
+        ResourceManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
         NetworkPolicyPublisher(self.store, informers, self.desired, self.hosts).start(supervisor)
-        VolumeBackupManager(self.store, informers, self.desired, self.hosts).start(supervisor)
+        VolumeBackupManager(self.store, informers, self.desired, self.hosts, self.jobs, self.tasks).start(supervisor)
 
     def _start_reporting(self, supervisor: Supervisor, informers: Informers) -> None:
         monitor = ProblemMonitor(self.store, informers, self.hosts, self._settings.controller_id)

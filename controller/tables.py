@@ -48,6 +48,7 @@ from controller.types import (
     Schedule,
     SshKey,
 )
+from discovery.kit.stored_task import StoredTask
 from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 
 CATALOG = TableCatalog(router.tables.CATALOG)
@@ -98,6 +99,8 @@ EVENTS = CATALOG.add(Table("/controller/events/", Event, owner=Owner.CLUSTER, ba
 """By `MICROSECONDS-RANDOM`."""
 PARKED = CATALOG.add(Table("/controller/parked/", ParkedRecord, owner=Owner.APP, backup=INCLUDE))
 """A deleted app's routes and certificates, by the app's ID followed by their original key."""
+TASKS = CATALOG.add(Table("/controller/tasks/", StoredTask, owner=Owner.CLUSTER, backup=OMIT))
+"""By `KIND/ID`. A task outlives its app, so that its job is still stopped, and is removed after it has ended."""
 RESTORE_JOURNALS = CATALOG.add(Table("/controller/restoring/", RestoreJournal, owner=Owner.APP, backup=OMIT))
 WAITING_REASONS = CATALOG.add(
     Table("/controller/waiting/", dict[str, str], owner=Owner.APP, backup=OMIT, is_derived=True)

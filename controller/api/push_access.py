@@ -37,7 +37,7 @@ from controller.types import (
 from discovery.wire.errors import Forbidden
 from hostd.types import BUILD_CACHE_VOLUME, Port, VolumeMount
 
-_PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
+PUSH_JOB_PURPOSES = ("build", RELEASE_PROCESS, POSTDEPLOY_PURPOSE)
 """The values of the label `purpose` on the jobs of a push."""
 
 
@@ -101,7 +101,7 @@ async def _is_push_job(request: ApiRequest[None]) -> bool:
     if not job_id:
         return False
     job = await request.backend.jobs.find(request.app, job_id)
-    return job.spec.labels.get("purpose") in _PUSH_JOB_PURPOSES
+    return job.spec.labels.get("purpose") in PUSH_JOB_PURPOSES
 
 
 async def _starts_push_job(request: ApiRequest[NewJob]) -> bool:

@@ -4,16 +4,17 @@ A run starts once it is due, the previous run has ended, and a node is available
 next one is due counts as missed. After an outage, therefore, only the most recent due run starts.
 
 A run is recorded with compare-and-swap before its job starts, so it never starts twice, even if the leader changes.
+A stored task then enforces its timeout and determines its outcome.
 
 The syntax and the handling of daylight saving time follow Debian's crontab(5).
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -21,26 +22,29 @@ import msgspec
 from cronsim import CronSim, CronSimError
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admission import specs
-from controller.apps.jobs import HOSTS_TIMEOUT_S, AppJobs
+from controller.apps.jobs import AppJobs
 from controller.errors import ScheduleExists, ScheduleNotFound
+from controller.job_tasks import JobExecutor, JobResult
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace, validation
-from controller.state.store import ControllerStore, encode, event_put
+from controller.state import validation
+from controller.state.store import ControllerStore, event_put, require_app
 from controller.types import App, NewJob, NewSchedule, Schedule, ScheduleRun
-from discovery.client import compare_exists, compare_missing, compare_revision
-from discovery.types import Delete, Put
+from discovery.kit.informer import Informers
+from discovery.kit.stored_task import Attempt, StoredTask, TaskRunner
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Transaction, transact
+from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, ServiceError
-from hostd.types import TERMINAL_JOB_STATUSES
 
 log = logging.getLogger(__name__)
-POLL_INTERVAL_S = 1.0
-LOST_RUN_TIMEOUT_S = 60.0
-"""The time after which a run counts as lost if no node reports its job. It allows for a node restart."""
-RECHECK_INTERVAL_S = 10.0
-"""How often to check for due times that were computed while the clock was ahead."""
+TASK_KIND = "cron"
+START_RETRY_DELAY_S = 5.0
+CLOCK_CHECK_INTERVAL_S, CLOCK_TOLERANCE_S = 10.0, 1.0
+"""Timers use the monotonic clock. They are set again when the wall clock has moved against it by the tolerance."""
 CLOCK_JUMP_S, CLOCK_JUMP_PAUSE_S = 30.0, 15.0
 """The smallest clock jump that pauses cron, and the pause. It lets a leader with a wrong clock step down first."""
 NO_REPEAT_WINDOW_S = 3 * 3600.0
@@ -99,7 +103,7 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
     validation.check_job(NewJob(args=new.args), app)
     specs.check_one_off(app, None, NewJob(args=new.args))
-    if len(encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
+    if len(msgspec.json.encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
         raise Invalid(f"the command has more than {COMMAND_MAX_BYTES} bytes", hint="move it into a script in the app")
     if not new.timeout_s >= 1:
         raise Invalid(f"a timeout of {new.timeout_s:g} s is too short", hint="use at least 1 s")
@@ -140,7 +144,8 @@ class ScheduleStore:
         self._store = store
 
     async def list_schedules(self, app: App) -> list[Schedule]:
-        return await self._store.list_of(keyspace.schedules(app.id), Schedule)
+        """Return an app's schedules. Raises `RecordUnreadable`."""
+        return list((await tables.SCHEDULES.list(self._store.raw, f"{app.id}/")).complete().values())
 
     async def add(self, app: App, new: NewSchedule) -> Schedule:
         """Add a schedule. Raises `Invalid` or `ScheduleExists`."""
@@ -149,34 +154,38 @@ class ScheduleStore:
             raise Invalid(
                 f"{app.name} already has {SCHEDULES_MAX} schedules", hint="remove one with `flynn cron remove NAME`"
             )
-        key = keyspace.schedule(app.id, new.name)
-        result = await self._store.raw.txn(
-            [compare_missing(key), compare_exists(keyspace.app(app.id))],
-            [Put(key, encode(schedule)), event_put("schedule", app.id, new.name)],
-        )
-        if not result.succeeded:
-            await self._store.app(app.id)  # Raises AppNotFound if the app was deleted.
-            raise ScheduleExists(
-                f"{app.name} already has a schedule named {new.name}",
-                hint=f"remove it first with `flynn cron remove {new.name}`",
-            )
+
+        async def create(transaction: Transaction) -> None:
+            await require_app(transaction, app.id)
+            if await transaction.exists(tables.SCHEDULES, _record_name(schedule)):
+                raise ScheduleExists(
+                    f"{app.name} already has a schedule named {new.name}",
+                    hint=f"remove it first with `flynn cron remove {new.name}`",
+                )
+            await transaction.put(tables.SCHEDULES, _record_name(schedule), schedule)
+            transaction.add(event_put("schedule", app.id, new.name))
+
+        await transact(self._store.raw, create)
         return schedule
 
     async def remove(self, app: App, name: str) -> None:
         """Remove a schedule and its history, without stopping a running job. Raises `ScheduleNotFound`."""
-        key = keyspace.schedule(app.id, name)
-        event = event_put("schedule_deleted", app.id, name)
-        if not (await self._store.raw.txn([compare_exists(key)], [Delete(key), event])).succeeded:
-            raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
+
+        async def delete(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.SCHEDULES, f"{app.id}/{name}"):
+                raise _not_found(app, name)
+            transaction.delete(tables.SCHEDULES, f"{app.id}/{name}")
+            transaction.add(event_put("schedule_deleted", app.id, name))
+
+        await transact(self._store.raw, delete)
 
     async def run_now(self, app: App, name: str, jobs: AppJobs) -> ScheduleRun:
         """Start an additional run, which `Cron` then tracks like any other. The next due time stays the same.
 
         Raises `ScheduleNotFound`, `Conflict` while another run is active, and the errors of `AppJobs.place`.
         """
-        if (stored := await self._store.get(keyspace.schedule(app.id, name), Schedule)) is None:
-            raise ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
-        schedule = stored[0]
+        if (schedule := await tables.SCHEDULES.get(self._store.raw, f"{app.id}/{name}")) is None:
+            raise _not_found(app, name)
         if active_run := _active_run(schedule):
             hint = f"wait for it, or stop it with `flynn kill {active_run.job_id}`"
             raise Conflict(f"the previous run of {name} has not ended", hint=hint)
@@ -201,100 +210,112 @@ class ScheduleStore:
 
     async def compare_and_swap(self, before: Schedule, after: Schedule, *events: Put) -> None:
         """Replace a stored schedule. Raises `Conflict` if it no longer equals `before`."""
-        key = keyspace.schedule(before.app_id, before.name)
-        stored, revision = await self._store.get(key, Schedule) or (None, 0)
-        writes = [Put(key, encode(after)), *events]
-        if stored != before or not (await self._store.raw.txn([compare_revision(key, revision)], writes)).succeeded:
-            raise Conflict("the schedule was modified concurrently", hint="try again")
+
+        async def swap(transaction: Transaction) -> None:
+            if await transaction.get(tables.SCHEDULES, _record_name(before)) != before:
+                raise Conflict("the schedule was modified concurrently", hint="try again")
+            await transaction.put(tables.SCHEDULES, _record_name(before), after)
+            transaction.add(*events)
+
+        await transact(self._store.raw, swap)
 
 
 class Cron:
-    """Start runs when they are due, and track them until they end."""
+    """Start runs when they are due, and record their outcomes, for one leader term."""
 
-    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs) -> None:
+    def __init__(
+        self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, jobs: AppJobs, tasks: TaskRunner
+    ) -> None:
         self._store = store
         self._schedules = ScheduleStore(store)
         self._desired = desired
         self._hosts = hosts
         self._jobs = jobs
-        self._reconciling_ids: set[str] = set()
-        self._missing_since_s: dict[str, float] = {}
-        self._running_since_s: dict[str, float] = {}
+        self._tasks = tasks
+        self._clock_offset_s = clock.now_s() - clock.monotonic_s()
+        self._paused_until_s = 0.0
+        self._skipped_app_ids: set[str] = set()
 
-    async def run(self) -> None:
-        """Check the schedules every second until cancelled. Each has its own task, so a slow node blocks no others."""
-        clock_offset_s, paused_until_s, next_recheck_s = clock.now_s() - clock.monotonic_s(), 0.0, 0.0
-        async with asyncio.TaskGroup() as group:
-            while True:
-                await asyncio.sleep(POLL_INTERVAL_S)
-                now_s = clock.monotonic_s()
-                previous_clock_offset_s, clock_offset_s = clock_offset_s, clock.now_s() - now_s
-                if abs(clock_offset_s - previous_clock_offset_s) > CLOCK_JUMP_S:
-                    paused_until_s = now_s + CLOCK_JUMP_PAUSE_S
-                if now_s < paused_until_s:
-                    continue
-                if not (self._desired.is_current and self._hosts.have_all_hosts_reported(HOSTS_TIMEOUT_S)):
-                    continue
-                if is_recheck := now_s >= next_recheck_s:
-                    next_recheck_s = now_s + RECHECK_INTERVAL_S
-                for id, schedule in self._desired.schedules.items():
-                    if schedule.app_id in self._desired.trashed_apps:
-                        continue
-                    if id not in self._reconciling_ids and (
-                        is_recheck or schedule.due_at <= clock.now_s() or _active_run(schedule)
-                    ):
-                        self._reconciling_ids.add(id)
-                        group.create_task(self._reconcile(id, schedule), name="cron")
+    def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        """Start a queue of schedules. It has many workers, so that a slow node or one app blocks no others."""
+        self._informer = informers.of(tables.SCHEDULES)
+        self._queue = supervisor.queue("cron", self._reconcile, concurrency=4 * SCHEDULES_MAX)
+        self._informer.subscribe(self._queue.add)
+        self._desired.subscribe(self._resume_app)
+        self._informer.subscribe(supervisor.loop("cron clock", self._check_clock).wake)
+        self._tasks.register(TASK_KIND, JobExecutor(self._hosts), lambda task: self._queue.add(task.inputs["schedule"]))
 
-    async def _reconcile(self, id: str, schedule: Schedule) -> None:
-        try:
-            if (run := _active_run(schedule)) and (ended_run := await self._check_run(run, schedule.timeout_s)):
-                schedule = await self._schedules.record(
-                    schedule, ended_run, due_at=self._due_at_after_run(schedule, ended_run)
-                )
-                self._running_since_s.pop(run.job_id, None)
-            if (due_s := corrected_due_at(schedule, clock.now_s())) < schedule.due_at:
+    def _resume_app(self, app_id: str) -> None:
+        if app_id in self._skipped_app_ids:
+            self._skipped_app_ids.remove(app_id)
+            for name in self._informer.names_of(app_id):
+                self._queue.add(name)
+
+    async def _check_clock(self) -> float | None:
+        offset_s = clock.now_s() - clock.monotonic_s()
+        step_s = abs(offset_s - self._clock_offset_s)
+        if step_s > CLOCK_JUMP_S:
+            self._paused_until_s = clock.monotonic_s() + CLOCK_JUMP_PAUSE_S
+        if step_s > CLOCK_TOLERANCE_S:
+            self._clock_offset_s = offset_s
+            for name in self._informer.readable:
+                self._queue.add(name)
+        return clock.until_tick_s(CLOCK_CHECK_INTERVAL_S) if self._informer.readable else None
+
+    async def _reconcile(self, name: str) -> float | None:
+        await self._hosts.wait_reported()
+        await self._desired.wait_synced()
+        await self._check_clock()
+        schedule = self._informer.get(name)
+        if schedule is None:
+            return None
+        if schedule.app_id in self._desired.trashed_apps or self._desired.is_held(schedule.app_id):
+            self._skipped_app_ids.add(schedule.app_id)
+            return None
+        if (pause_s := self._paused_until_s - clock.monotonic_s()) > 0:
+            return max(pause_s, 0.01)
+        with suppress(Conflict):  # The cache was behind the store, and its next change causes another pass.
+            if run := _active_run(schedule):
+                schedule = await self._record_outcome(schedule, run)
+            now_s = clock.now_s()
+            if (due_s := corrected_due_at(schedule, now_s)) < schedule.due_at:
                 await self._schedules.compare_and_swap(schedule, replace(schedule, due_at=due_s))
-            elif schedule.due_at <= clock.now_s():
+            elif schedule.due_at > now_s:
+                return max(schedule.due_at - now_s, 0.01)
+            else:
                 await self._start(await self._skip_missed(schedule))
-        except ServiceError as error:
-            log.warning("failed to process schedule %s, will retry: %s", id, error.message)
-        except Exception:
-            log.exception("unexpected error while processing schedule %s", id)
-        finally:
-            self._reconciling_ids.discard(id)
+                if _active_run(schedule):
+                    return next_due_at(schedule, now_s) - now_s
+        return START_RETRY_DELAY_S
 
-    def _due_at_after_run(self, schedule: Schedule, run: ScheduleRun) -> float:
-        """Return the next due time, which is the run's own time if a failed start can be retried on another node."""
-        job, failures = self._hosts.job(run.job_id), self._hosts.failures((schedule.app_id, ""))
+    async def _record_outcome(self, schedule: Schedule, run: ScheduleRun) -> Schedule:
+        """Have a task track the run, whichever controller started it. Record the outcome if the task has ended."""
+        name = f"{TASK_KIND}/{run.job_id}"
+        new = StoredTask(
+            inputs={"schedule": _record_name(schedule)},
+            owner=schedule.app_id,
+            timeout_s=schedule.timeout_s,
+            state="running",
+            attempt=Attempt(run.job_id),
+        )
+        task = await self._tasks.submit(name, new)
+        if not task.has_ended:
+            return schedule
+        result = task.result_as(JobResult)
+        reason = f"stopped after its timeout of {task.timeout_s:g} s" if task.state == "timed_out" else task.error
+        run = replace(
+            run, state="done" if task.state == "succeeded" else "failed", ended_at=result.ended_at, reason=reason
+        )
+        due_at = run.due_at if result.has_failed_launch and self._has_other_node(schedule, run) else schedule.due_at
+        schedule = await self._schedules.record(schedule, run, due_at=due_at)
+        await self._tasks.remove(name)
+        return schedule
+
+    def _has_other_node(self, schedule: Schedule, run: ScheduleRun) -> bool:
+        """Return whether a run that failed to launch can be repeated. Each attempt is a run in the history."""
+        untried_ids = self._hosts.by_id.keys() - self._hosts.failures((schedule.app_id, "")).keys()
         attempt_count = sum(entry.due_at == run.due_at for entry in schedule.runs)
-        should_retry = job is not None and job.status == "failed" and self._hosts.by_id.keys() - failures.keys()
-        return run.due_at if should_retry and attempt_count < len(self._hosts.by_id) else schedule.due_at
-
-    async def _check_run(self, run: ScheduleRun, timeout_s: float) -> ScheduleRun | None:
-        """Return the finished run, or `None` while its job is still active. Stop a job that exceeds the timeout."""
-        job = self._hosts.job(run.job_id)
-        missing_since_s = self._missing_since_s.pop(run.job_id, clock.monotonic_s())
-        if job is None:
-            if clock.monotonic_s() - missing_since_s > LOST_RUN_TIMEOUT_S:
-                return replace(run, state="failed", reason="no node reports its job; it may have run partially")
-            self._missing_since_s[run.job_id] = missing_since_s
-            return None
-        # A new leader restarts the timeout, because `started_at` comes from another node's clock.
-        is_overdue = clock.monotonic_s() - self._running_since_s.setdefault(run.job_id, clock.monotonic_s()) > timeout_s
-        if job.status not in TERMINAL_JOB_STATUSES:
-            if is_overdue and job.status != "stopping":
-                await self._hosts.stop(run.job_id)
-            return None
-        if job.is_stop_requested:
-            reason = f"stopped after its timeout of {timeout_s:g} s" if is_overdue else "it was stopped"
-        elif job.error is not None:
-            reason = job.error.message
-        elif job.exit_status is None:
-            reason = "its node went down"
-        else:
-            reason = f"exit status {job.exit_status}" if job.exit_status else ""
-        return replace(run, state="failed" if reason else "done", ended_at=job.ended_at, reason=reason)
+        return bool(untried_ids) and attempt_count < len(self._hosts.by_id)
 
     async def _skip_missed(self, schedule: Schedule) -> Schedule:
         """Advance to the most recent due time, and record all earlier ones as a single missed run."""
@@ -333,9 +354,17 @@ class Cron:
         try:
             await self._jobs.start(host_id, spec)
         except ServiceError as error:
-            # After a retryable error the job may have started anyway. `_check_run` resolves that case.
+            # After a retryable error the job may have started anyway. Its task resolves that case.
             if not error.retry:
                 await self._schedules.record(schedule, replace(run, state="failed", reason=error.message))
+
+
+def _record_name(schedule: Schedule) -> str:
+    return f"{schedule.app_id}/{schedule.name}"
+
+
+def _not_found(app: App, name: str) -> ScheduleNotFound:
+    return ScheduleNotFound(f"{app.name} has no schedule {name[:60]!r}", hint="run `flynn cron` to list them")
 
 
 def _new_job(schedule: Schedule) -> NewJob:

@@ -20,6 +20,7 @@ from controller.admission import specs
 from controller.admission.service import AppAdmission
 from controller.apps import builds
 from controller.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
+from controller.job_tasks import ONE_OFF_KIND
 from controller.scheduler import translate
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of
@@ -28,6 +29,7 @@ from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from controller.types import BUILD_COMMAND, REVIEW_PARENT_META_KEY, App, AppJob, NewJob, Release
+from discovery.kit.stored_task import Attempt, StoredTask
 from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
@@ -36,6 +38,8 @@ from hostd.errors import HostFull
 from hostd.types import BUILD_CACHE_VOLUME, MIB, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
 
 HOSTS_TIMEOUT_S = 10.0
+CALLER_GRACE_S = 30.0
+"""How long a task leaves an overdue job to its caller, which can tell the user why the job was stopped."""
 _POLL_INTERVAL_S = 30.0
 _START_RETRY_DELAY_S = 0.25
 _DISCONNECT_POLL_INTERVAL_S = 1.0
@@ -110,8 +114,10 @@ class AppJobs:
                 return await host.client.job(job_id)
         return None
 
-    async def run(self, app: App, new: NewJob, files: tuple[SecretFile, ...] = ()) -> AppJob:
+    async def run(self, app: App, new: NewJob, files: tuple[SecretFile, ...] = (), *, timeout_s: float = 0) -> AppJob:
         """Start a one-off job. Unless it specifies artifacts or volumes, it mounts the app's shared volumes.
+
+        `timeout_s` is for a caller that stops the job after that time. A stored task then does so if the caller dies.
 
         Raises:
             NoRelease: The app has no release, and the request names no artifacts.
@@ -122,6 +128,10 @@ class AppJobs:
         async def place_and_start() -> AppJob:
             host_id, spec = await self.place(app, new)
             spec = msgspec.structs.replace(spec, secrets=spec.secrets + files)
+            if timeout_s:
+                attempt, limit_s = Attempt(spec.id, host_id), timeout_s + CALLER_GRACE_S
+                task = StoredTask(owner=app.id, timeout_s=limit_s, state="running", attempt=attempt)
+                await tables.TASKS.put(self._store.raw, f"{ONE_OFF_KIND}/{spec.id}", task)
             return translate.app_job_of(await self.start(host_id, spec))
 
         for _ in range(len(self._hosts.by_id) - 1):

@@ -65,7 +65,7 @@ async def check_login(store: ControllerStore, hosts: HostTracker, jobs: AppJobs,
     app = await store.app("gitreceive")
     build_artifact = (await store.release(app.id, app.release_id)).env["BUILD_ARTIFACT"]
     new = replace(_PULL_JOB, artifact_ids=(build_artifact,), env={"PULL_LOGIN": registry.host})
-    job = await jobs.run(app, new, (_settings_file([registry]),))
+    job = await jobs.run(app, new, (_settings_file([registry]),), timeout_s=REGISTRY_LOGIN_TIMEOUT_S)
     try:
         async with asyncio.timeout(REGISTRY_LOGIN_TIMEOUT_S):
             job = [state async for state in jobs.wait(app, job.id)][-1]

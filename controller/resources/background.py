@@ -23,13 +23,14 @@ from controller.resources import planning
 from controller.resources.configs import repository_bucket, restore_config
 from controller.resources.images import ApplianceImages
 from controller.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, is_applied, resource_url
+from controller.resources.operations import DatabaseTasks, DatabaseWork
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import current_history, is_verification_due, repository_for
-from controller.resources.tasks import TaskJobs
 from controller.scheduler.hosts import HostTracker
 from controller.state.store import ControllerStore
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
+from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from hostd.errors import ImageNotFound
@@ -38,6 +39,7 @@ from hostd.types import MIB, Job
 log = logging.getLogger(__name__)
 CONCURRENT_COPIES_MAX = 256
 _BACKOFF = Backoff(min_s=2.0, max_s=15.0)
+START_RETRY_DELAY_S = 10.0
 BUILD_RETRY_DELAY_S = 60.0
 VERIFICATION_TIMEOUT_MIN_S, VERIFICATION_MIN_BYTES_PER_S = 3600.0, MIB
 """A test restore fails after this time, plus the time that its data takes at this rate. Loading SQL is slowest."""
@@ -61,13 +63,16 @@ def _needs_copy(resource: Resource, status: ApplianceStatus) -> bool:
 class BackgroundWork:
     """Each pass confirms in the store that its work is due, and stores the outcome. A new leader resumes the rest."""
 
-    def __init__(self, store: ControllerStore, informers: Informers, hosts: HostTracker, jobs: AppJobs) -> None:
+    def __init__(
+        self, store: ControllerStore, informers: Informers, hosts: HostTracker, jobs: AppJobs, tasks: TaskRunner
+    ) -> None:
         self._store = store
         self._informers = informers
         self._hosts = hosts
         self._inventory = InventoryStore(store.raw)
         self._images = ApplianceImages(store)
-        self._task_jobs = TaskJobs(store, hosts, jobs)
+        self._verify_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="verify", due_work=self._due_verification)
+        self._copy_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="copy", due_work=self._due_copy)
         self._failed_build_count = 0
         self._next_build_s: dict[str, float] = {}
         self._started_s = clock.monotonic_s()
@@ -133,23 +138,30 @@ class BackgroundWork:
         self._next_build_s[image] = clock.monotonic_s() + BUILD_RETRY_DELAY_S
         return BUILD_RETRY_DELAY_S
 
-    async def _verify(self, name: str) -> None:
+    async def _due_verification(self, name: str) -> DatabaseWork | None:
         inventory = await self._inventory.read()
         if (appliance := inventory.appliances.get(name)) is None:
-            return
+            return None
         status = await self._inventory.status(appliance.id)
         if not _needs_verification(inventory, appliance, status):
-            return
+            return None
         backup, bucket = status.history.backups[-1], await self._inventory.bucket()
         config = restore_config(inventory, appliance, bucket)
         request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
         task_id = f"verify/{backup.id}/{appliance.verification_request}"
         timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S
-        report = partial(self._report_verification_start, appliance.name)
-        error = await self._task_jobs.run(appliance, request, task_id, report_start=report, timeout_s=timeout_s)
-        log.info("test restore of backup %s of %s: %s", backup.id, appliance.name, error or "succeeded")
+        return DatabaseWork(task_id, appliance, request, timeout_s, backup.id)
+
+    async def _verify(self, name: str) -> float | None:
+        if (work := await self._due_verification(name)) is None:
+            return None
+        appliance = work.appliance
+        error = await self._verify_tasks.run(name, work, partial(self._report_verification_start, name))
+        if error is None:
+            return START_RETRY_DELAY_S
+        log.info("test restore of backup %s of %s: %s", work.backup_id, name, error or "succeeded")
         verification = Verification(
-            backup_id=backup.id,
+            backup_id=work.backup_id,
             request=appliance.verification_request,
             error=error,
             verified_at=appliance.verification.verified_at if error else clock.now_s(),
@@ -162,6 +174,7 @@ class BackgroundWork:
                 )
 
         await self._inventory.update(record)
+        return None
 
     async def _report_verification_start(self, name: str, error: str) -> None:
         def record(current: Inventory) -> None:
@@ -177,33 +190,47 @@ class BackgroundWork:
 
         await self._inventory.update(record)
 
-    async def _copy_if_due(self, name: str) -> None:
-        inventory = await self._inventory.read()
+    async def _copy_target(self, inventory: Inventory, name: str) -> Resource | None:
         target = inventory.resource(name)
         if target and _needs_copy(target, await self._inventory.status(inventory.appliances[target.appliance].id)):
-            await self._copy(inventory, target)
+            return target
+        return None
 
-    async def _copy(self, inventory: Inventory, target: Resource) -> None:
+    async def _due_copy(self, name: str) -> DatabaseWork | None:
+        inventory = await self._inventory.read()
+        target = await self._copy_target(inventory, name)
+        return await self._copy_work(inventory, target) if target else None
+
+    async def _copy_work(self, inventory: Inventory, target: Resource) -> DatabaseWork | None:
+        """Return the work that fills a resource, or `None` if its source no longer exists."""
         assert target.source is not None
-        source, error = inventory.resource(target.source.resource), "its source no longer exists"
-        if source is not None:
-            url = resource_url(inventory, target)
-            request = TaskRequest(
-                provider=target.provider, operation="load", url=url, replaces_data=True, is_initial_copy=True
-            )
-            if target.source.is_from_backup:
-                appliance = inventory.appliances[source.appliance]
-                reported = await tables.BACKUP_HISTORIES.get(self._store.raw, f"{appliance.id}/backups")
-                history = current_history(appliance, ApplianceStatus(history=reported or BackupHistory()))
-                bucket = await self._inventory.bucket()
-                repository = repository_for(appliance, history, target.source.target_at)
-                config = restore_config(inventory, replace(appliance, repository=repository), bucket)
-                request = replace(request, operation="restore", appliance=config, database=source.database.name)
-                request = replace(request, target_at=target.source.target_at)
-            else:
-                request = replace(request, source_url=resource_url(inventory, source))
-            server, report = inventory.appliances[target.appliance], partial(self._report_copy_start, target)
-            error = await self._task_jobs.run(server, request, target.database.name, report_start=report)
+        if (source := inventory.resource(target.source.resource)) is None:
+            return None
+        url = resource_url(inventory, target)
+        request = TaskRequest(
+            provider=target.provider, operation="load", url=url, replaces_data=True, is_initial_copy=True
+        )
+        if target.source.is_from_backup:
+            appliance = inventory.appliances[source.appliance]
+            reported = await tables.BACKUP_HISTORIES.get(self._store.raw, f"{appliance.id}/backups")
+            history = current_history(appliance, ApplianceStatus(history=reported or BackupHistory()))
+            bucket = await self._inventory.bucket()
+            repository = repository_for(appliance, history, target.source.target_at)
+            config = restore_config(inventory, replace(appliance, repository=repository), bucket)
+            request = replace(request, operation="restore", appliance=config, database=source.database.name)
+            request = replace(request, target_at=target.source.target_at)
+        else:
+            request = replace(request, source_url=resource_url(inventory, source))
+        return DatabaseWork(target.database.name, inventory.appliances[target.appliance], request)
+
+    async def _copy_if_due(self, name: str) -> float | None:
+        inventory = await self._inventory.read()
+        if (target := await self._copy_target(inventory, name)) is None:
+            return None
+        work, report = await self._copy_work(inventory, target), partial(self._report_copy_start, target)
+        error = await self._copy_tasks.run(name, work, report) if work else "its source no longer exists"
+        if error is None:
+            return START_RETRY_DELAY_S
 
         def record(current: Inventory) -> None:
             resource = current.resource(target.name)
@@ -216,6 +243,7 @@ class BackgroundWork:
                     current.appliances[server.name] = replace(server, backup_request=resource.database.name)
 
         await self._inventory.update(record)
+        return None
 
     async def _delete_from_bucket(self, name: str) -> None:
         repository = self._informers.of(tables.RESOURCES).readable.get(name)

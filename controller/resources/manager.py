@@ -39,6 +39,7 @@ from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
+from discovery.kit.stored_task import TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd import cluster_version
@@ -73,7 +74,13 @@ class ResourceManager:
     """A work queue of appliance names. Start it before any other user of the inventory's informers."""
 
     def __init__(
-        self, store: ControllerStore, informers: Informers, desired: DesiredState, hosts: HostTracker, jobs: AppJobs
+        self,
+        store: ControllerStore,
+        informers: Informers,
+        desired: DesiredState,
+        hosts: HostTracker,
+        jobs: AppJobs,
+        tasks: TaskRunner,
     ) -> None:
         self._store = store.raw
         self._informers = informers
@@ -83,7 +90,7 @@ class ResourceManager:
         self._images = ApplianceImages(store)
         self._deployer = MemberDeployer(store, desired, hosts)
         self._planner = ResourcePlanner(store, informers, desired, hosts)
-        self._background = BackgroundWork(store, informers, hosts, jobs)
+        self._background = BackgroundWork(store, informers, hosts, jobs, tasks)
         self._grace_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
         self._no_primary_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
         self._names_by_id: dict[str, str] = {}

@@ -36,11 +36,11 @@ from controller.resources import planning, records, reports
 from controller.resources.configs import backup_keys
 from controller.resources.inventory import InventoryStore, app_variables, resource_url
 from controller.resources.observed import ObservedMember, observe_members
+from controller.resources.operations import DatabaseJobs
 from controller.resources.providers.base import Provider
 from controller.resources.providers.registry import find_provider
 from controller.resources.records import find_resource
 from controller.resources.store_keys import appliance_prefix, config_key
-from controller.resources.tasks import TaskJobs
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of
 from controller.state.store import ControllerStore, event_put
@@ -65,7 +65,7 @@ class ResourceService:
         self._hosts = hosts
         self._jobs = jobs
         self.inventory = InventoryStore(store.raw)
-        self._task_jobs = TaskJobs(store, hosts, jobs)
+        self._database_jobs = DatabaseJobs(store, jobs)
 
     # Queries
 
@@ -432,7 +432,7 @@ class ResourceService:
         )
         env = {"TERM": new.term} if new.term else {}
         job = NewJob(args=(), env=env, has_tty=new.has_tty, rows=new.rows, columns=new.columns, has_log=False)
-        return app_job_of(await self._task_jobs.start(app, inventory.appliances[resource.appliance], request, job))
+        return app_job_of(await self._database_jobs.start(app, inventory.appliances[resource.appliance], request, job))
 
     async def request_image_update(self, provider_name: str) -> ImageStatus:
         """Request a rebuild of a provider's image with the newest packages. Raises `Conflict` if it is not in use."""

@@ -1,4 +1,8 @@
-"""Run the jobs of a deploy through the controller, and relay their output."""
+"""Run the jobs of a deploy through the controller, and relay their output.
+
+The controller tracks each of them as a stored task, which ends it at its deadline even if this process has died. This
+client has the same deadline, because a controller of version 0.3.0 has none.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from buildpack.types import BuildResult
 from controller.types import (
+    DEPLOY_JOB_TIMEOUT_S,
     App,
     Artifact,
 )
@@ -29,7 +30,7 @@ class BuildSettings:
     layer_cache_bytes: int = 30720 * MIB
     slug_unpacked_max_bytes: int = 4096 * MIB
     image_unpacked_max_bytes: int = 20480 * MIB
-    timeout_s: float = 1800.0
+    timeout_s: float = DEPLOY_JOB_TIMEOUT_S
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from controller.api.push_access import PUSH_JOB_PURPOSES
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.apps.execs import relay_exec
 from controller.apps.pulls import registry_files
 from controller.auth.permissions import Permission
 from controller.scheduler.translate import app_job_of
 from controller.types import (
+    DEPLOY_JOB_TIMEOUT_S,
     AppJob,
     NewJob,
 )
@@ -31,7 +33,8 @@ async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
 async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     """Start a one-off job."""
     files = await registry_files(request.backend.store, request.body)
-    return await request.backend.jobs.run(request.app, request.body, files)
+    timeout_s = DEPLOY_JOB_TIMEOUT_S if request.body.labels.get("purpose") in PUSH_JOB_PURPOSES else 0
+    return await request.backend.jobs.run(request.app, request.body, files, timeout_s=timeout_s)
 
 
 @endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)

@@ -48,7 +48,7 @@ _INPUT_TABLES: Sequence[Table[Any]] = (*_ACME_TABLES, tables.ROUTES, tables.CERT
 
 
 class AcmeJobRunner(Protocol):
-    """Runs the job. See `controller.edge.acme.launcher.AcmeLauncher`."""
+    """Runs the job. See `controller.edge.acme.executor.AcmeJobs`."""
 
     @property
     def problem(self) -> str: ...

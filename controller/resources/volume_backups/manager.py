@@ -3,7 +3,7 @@
 A run has four steps. Each is idempotent, so a new leader continues where the old one stopped.
 
 1. Record: the run is stored with its job ID and the names of the volumes that it will create.
-2. Start: the new volumes are reserved and the job is started. No app can mount them, as no record has their IDs.
+2. Start: a stored task reserves the new volumes and runs the job. No app can mount them, as no record has their IDs.
 3. Commit: one transaction ends the run. After a successful restore, it also switches the volume records to the new
    IDs and records the replaced copies. Otherwise it lists the new volumes as garbage.
 4. Clean up: garbage is deleted as soon as its host is reachable.
@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
+from controller.apps.jobs import AppJobs
 from controller.errors import ResourceNotReady
 from controller.model.volume_backups import (
     VolumeBackupState,
@@ -30,29 +31,32 @@ from controller.model.volume_backups import (
     VolumeRun,
 )
 from controller.resources.volume_backups import planning, reports
+from controller.resources.volume_backups.executor import HOST_TIMEOUT_S, VolumeRuns
 from controller.resources.volume_backups.planning import VolumePlanningInput
-from controller.resources.volume_backups.runs import HOST_TIMEOUT_S, VolumeRuns
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore, event_put
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
+from discovery.kit.stored_task import StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 from hostd.problems import publish_problems
 from hostd.tables import PROBLEMS, VOLUMES
-from hostd.types import TERMINAL_JOB_STATUSES, Job, VolumeRecord, parse_volume_name
+from hostd.types import MIB, VolumeRecord, parse_volume_name
 
 log = logging.getLogger(__name__)
 RESYNC_INTERVAL_S = 60.0
 """A pass notices a step of the wall clock, and a replaced copy that an operator has deleted."""
 RETRY_DELAY_S = 1.0
 CLEANUP_INTERVAL_S = 5.0
-LOST_RUN_TIMEOUT_S = 30.0
-"""A run fails if no reachable node reports its job for this long. The delay allows for a restart of hostd."""
+TASK_KIND = "volume"
+RUN_TIMEOUT_MIN_S, RUN_MIN_BYTES_PER_S = 86400.0, MIB
+"""A run fails after this time, plus the time that its volumes take at this rate."""
+_START_ATTEMPTS_MAX = 3
 WAITING_GRACE_S = 900.0
 _PROBLEM_SOURCE = "volume-backups"
 
@@ -60,18 +64,26 @@ _PROBLEM_SOURCE = "volume-backups"
 class VolumeBackupManager:
     """A work queue of the apps that have volume backups, for one leader term."""
 
-    def __init__(self, store: ControllerStore, informers: Informers, desired: DesiredState, hosts: HostTracker) -> None:
+    def __init__(
+        self,
+        store: ControllerStore,
+        informers: Informers,
+        desired: DesiredState,
+        hosts: HostTracker,
+        jobs: AppJobs,
+        tasks: TaskRunner,
+    ) -> None:
         self._store = store
         self._desired = desired
         self._hosts = hosts
-        self._runs = VolumeRuns(store, hosts)
+        self._runs = VolumeRuns(store, hosts, jobs)
+        self._tasks = tasks
         self._policies = informers.of(tables.VOLUME_POLICIES)
         self._states = informers.of(tables.VOLUME_BACKUPS)
         self._images = informers.of(tables.APPLIANCE_IMAGES)
-        self._run_job_ids: dict[str, str] = {}
-        """For each app that has volume backups, the job of its run or an empty string."""
+        self._app_ids: set[str] = set()
+        """The apps that have volume backups."""
         self._lost_since_s: dict[str, float] = {}
-        self._missing_since_s: dict[str, float] = {}
         self._waiting_since_s: dict[str, float] = {}
 
     def start(self, supervisor: Supervisor) -> None:
@@ -82,24 +94,18 @@ class VolumeBackupManager:
         self._images.subscribe(self._add_all)
         self._desired.subscribe(self._on_app_change)
         self._hosts.subscribe_hosts(supervisor, self._add_all)
-        self._hosts.subscribe_jobs(supervisor, self._on_job_change)
+        self._tasks.register(TASK_KIND, self._runs, lambda task: self._queue.add(task.owner))
         # Version 0.3.0 stores the problems of all apps in one record.
         supervisor.loop("old volume backup problems", lambda: publish_problems(self._store.raw, _PROBLEM_SOURCE, []))
 
     def _add_all(self, _: str) -> None:
         self._track_lost_nodes()
-        for app_id in self._run_job_ids:
+        for app_id in sorted(self._app_ids):
             self._queue.add(app_id)
 
     def _on_app_change(self, app_id: str) -> None:
-        if app_id in self._run_job_ids:
+        if app_id in self._app_ids:
             self._queue.add(app_id)
-
-    def _on_job_change(self, _: Job | None, job: Job) -> None:
-        if "app" not in job.spec.labels:
-            for app_id, job_id in self._run_job_ids.items():
-                if job_id == job.spec.id:
-                    self._queue.add(app_id)
 
     def _track_lost_nodes(self) -> None:
         now_s = clock.monotonic_s()
@@ -128,25 +134,22 @@ class VolumeBackupManager:
         await self._desired.wait_synced()
         await self._policies.synced.wait()
         state = await tables.VOLUME_BACKUPS.get(self._store.raw, app_id) or VolumeBackupState()
-        self._run_job_ids[app_id] = state.run.job_id if state.run else ""
+        self._app_ids.add(app_id)
         if self._desired.is_held(app_id):
             return None
         await self._report_problems(app_id, state)
         observed = await self._observe(app_id)
         if state.run is not None:
-            await self._advance(app_id, observed, state, state.run)
+            await self._advance(app_id, state, state.run)
         elif app_id in self._desired.trashed_apps:
             return None
         elif not self._policies.owned_by(app_id) and state == VolumeBackupState():
-            del self._run_job_ids[app_id]
-            self._missing_since_s.pop(app_id, None)
+            self._app_ids.remove(app_id)
             return None
         elif (cleaned := await self._clean_up(app_id, observed, state)) != state:
             await self._commit(app_id, state, cleaned)
         else:
             await self._begin(app_id, observed, state)
-        if state.run is not None and app_id in self._missing_since_s:
-            return RETRY_DELAY_S
         interval_s = CLEANUP_INTERVAL_S if state.garbage or state.waiting_reason else RESYNC_INTERVAL_S
         return max(RETRY_DELAY_S, min([interval_s, *planning.schedule_delays_s(observed, state)]))
 
@@ -180,7 +183,7 @@ class VolumeBackupManager:
         for due in planning.due_runs(observed, state):
             attempt = planning.with_attempt(state, *due, observed.now_s)
             try:
-                after = replace(attempt, run=await self._runs.prepare(observed, state, *due))
+                after = replace(attempt, run=await self._runs.plan(observed, state, *due))
             except (ResourceNotReady, RecordUnreadable) as error:
                 after = replace(state, waiting_reason=error.message)
                 if due[0] == "backup":
@@ -190,54 +193,36 @@ class VolumeBackupManager:
             break
         if after != state:
             await self._commit(app_id, state, after)
-            self._missing_since_s.pop(app_id, None)
 
-    async def _advance(
-        self, app_id: str, observed: VolumePlanningInput, state: VolumeBackupState, run: VolumeRun
-    ) -> None:
+    async def _advance(self, app_id: str, state: VolumeBackupState, run: VolumeRun) -> None:
         """Start, abort or commit the recorded run."""
+        name = f"{TASK_KIND}/{run.job_id}"
+        timeout_s = RUN_TIMEOUT_MIN_S + sum(item.size_bytes for item in run.items) / RUN_MIN_BYTES_PER_S
+        new = StoredTask(
+            inputs={"job": run.job_id}, owner=app_id, timeout_s=timeout_s, attempts_max=_START_ATTEMPTS_MAX
+        )
+        task = await self._tasks.submit(name, new)
+        observed = await self._observe(app_id)  # Observe last, because a lost node may return at any time.
         reason = planning.abort_reason(observed, run)
-        if reason or planning.should_preempt(observed, state):
-            await self._stop(run)
-            await self._commit(app_id, state, planning.with_abort(state, reason, observed.now_s))
-        elif result := await self._poll(app_id, run):
-            if result.error:
+        if reason or planning.should_preempt(observed, state) or task.state == "cancelled":
+            await self._cancel(name, run)
+            await self._commit(app_id, state, planning.with_abort(state, reason or "it was cancelled", observed.now_s))
+        elif task.has_ended:
+            result = task.result_as(VolumeJobResult)
+            if task.state != "succeeded":
+                overdue = f"job {run.job_id} did not finish within {timeout_s / 3600:.0f} hours and was stopped"
+                result = replace(result, error=overdue if task.state == "timed_out" else task.error or "it failed")
                 log.warning("%s failed: %s", run.job_id, result.error)
-            observed = await self._observe(app_id)  # The lost node may have returned while the result was read.
-            if not planning.abort_reason(observed, run):
-                await self._commit(
-                    app_id, state, *planning.with_result(state, result, observed.volumes, observed.now_s)
-                )
+            await self._commit(app_id, state, *planning.with_result(state, result, observed.volumes, observed.now_s))
+            await self._tasks.remove(name)
 
-    async def _poll(self, app_id: str, run: VolumeRun) -> VolumeJobResult | None:
-        """Start the run's job if its host does not have it. Return the result once there is one."""
-        is_up = self._hosts.node_state(run.host_id) == "up"
-        job = self._hosts.job(run.job_id) if is_up else None
-        if job is not None and job.status not in TERMINAL_JOB_STATUSES:
-            self._missing_since_s.pop(app_id, None)
-            return None
-        missing_since_s = self._missing_since_s.setdefault(app_id, clock.monotonic_s())
-        error, may_retry = f"node {run.host_id} stopped responding", True
-        try:
-            async with asyncio.timeout(LOST_RUN_TIMEOUT_S):
-                if job is not None:
-                    return await self._runs.result(job)
-                if is_up:
-                    await self._runs.start(run)
-                    return None
-        except ServiceError as failure:
-            error, may_retry = failure.message, failure.retry
-        except TimeoutError:
-            pass
-        if may_retry and clock.monotonic_s() - missing_since_s < LOST_RUN_TIMEOUT_S:
-            return None
-        return VolumeJobResult(error=error)
-
-    async def _stop(self, run: VolumeRun) -> None:
-        """Stop a run's job if it is reachable. A job that keeps running only delays the removal of its volumes."""
-        with suppress(ServiceError, TimeoutError):
-            async with asyncio.timeout(HOST_TIMEOUT_S):
-                await self._hosts.stop(run.job_id)
+    async def _cancel(self, name: str, run: VolumeRun) -> None:
+        """Cancel a run's task, and wait briefly. A job that keeps running only delays the removal of its volumes."""
+        await self._tasks.cancel(name)
+        if self._hosts.node_state(run.host_id) == "up":
+            with suppress(TimeoutError):
+                async with asyncio.timeout(HOST_TIMEOUT_S):
+                    await self._tasks.wait(name)
 
     # Cleanup
 

@@ -3,28 +3,32 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from datetime import datetime
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps import cron
 from controller.apps.cron import Cron, ScheduleStore, build_schedule, next_due_at, with_run
 from controller.apps.jobs import AppJobs
 from controller.daemon import ControllerDaemon
 from controller.errors import ScheduleExists, ScheduleNotFound
+from controller.job_tasks import LOST_JOB_TIMEOUT_S, start_task_runner
 from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
+from discovery.kit.stored_task import RESYNC_INTERVAL_S
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from tests.controller.apps.test_jobs import app_with_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, running_loop, tracking
+from tests.controller.scheduler.test_hosts import leader_term, report_jobs, tracking
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
@@ -45,8 +49,17 @@ async def advance_hours() -> AdvanceClock:
     return lambda hours: step_wall_clock(hours * 3600)
 
 
+@asynccontextmanager
+async def running_cron(store: ControllerStore, host: FakeHost) -> AsyncIterator[None]:
+    async with leader_term(store, host) as term:
+        tasks = start_task_runner(term.supervisor, store.raw, term.informers, term.desired, term.hosts)
+        Cron(store, term.desired, term.hosts, AppJobs(store, term.hosts), tasks).start(term.supervisor, term.informers)
+        yield
+
+
 async def wait_for_runs(controller: ControllerDaemon, *states: str, wait_reason: str = "") -> Schedule:
     """Wait until the runs of the only schedule, newest first, have these states."""
+    await async_wait_until("the controller leads", lambda: hasattr(controller, "desired"))
     schedules = controller.desired.schedules.values()
     await async_wait_until(
         f"the runs have the states {states}",
@@ -106,14 +119,10 @@ async def test_each_run_starts_once_even_with_two_leaders(
     advance_hours: AdvanceClock, controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
 ) -> None:
     await ScheduleStore(controller.store).add(await running_app(client, host, 0), HOURLY_SCHEDULE)
-    async with asyncio.TaskGroup() as group:
-        second_leader = group.create_task(
-            Cron(controller.store, controller.desired, controller.hosts, controller.jobs).run()
-        )
+    async with running_cron(controller.store, host):
         for count in range(1, 9):
             advance_hours(1)
             schedule = await wait_for_runs(controller, *["done"] * count)
-        second_leader.cancel()
     assert {run.job_id for run in schedule.runs} == host.jobs.keys()
 
 
@@ -169,7 +178,7 @@ async def test_run_whose_job_is_lost_fails_and_is_not_repeated(
     advance_hours(1)
     await async_wait_until("the job is up", host.up_jobs)
     host.emit("removed", host.up_jobs()[0])
-    await asyncio.sleep(cron.LOST_RUN_TIMEOUT_S)
+    await asyncio.sleep(RESYNC_INTERVAL_S + LOST_JOB_TIMEOUT_S)
     assert "no node reports" in (await wait_for_runs(controller, "failed")).runs[0].reason
     assert len(host.jobs) == 1
 
@@ -278,12 +287,7 @@ async def test_only_a_failed_launch_is_repeated_on_another_node(
     await schedules.add(app, replace(HOURLY_SCHEDULE, args=(command,)))
     advance_hours(1)
     other_host = FakeHost("two", host.run_dir / "two", host.discoverd)
-    async with (
-        other_host.serve(),
-        other_host.register(),
-        tracking(store, host) as (desired, hosts),
-        running_loop(Cron(store, desired, hosts, AppJobs(store, hosts)).run()),
-    ):
+    async with other_host.serve(), other_host.register(), running_cron(store, host):
         await asyncio.sleep(2)
         await report_jobs(host, *(replace(job, **end) for job in host.up_jobs()))
         await asyncio.sleep(5)
@@ -295,10 +299,7 @@ async def test_cron_pauses_after_a_clock_jump(
     advance_hours: AdvanceClock, store: ControllerStore, host: FakeHost
 ) -> None:
     await ScheduleStore(store).add(await app_with_code(store), HOURLY_SCHEDULE)
-    async with (
-        tracking(store, host) as (desired, hosts),
-        running_loop(Cron(store, desired, hosts, AppJobs(store, hosts)).run()),
-    ):
+    async with running_cron(store, host):
         advance_hours(1)
         await asyncio.sleep(cron.CLOCK_JUMP_PAUSE_S - 2)
         assert not host.starts
@@ -313,3 +314,36 @@ async def test_refused_manual_run_is_recorded_as_failed(store: ControllerStore, 
         with pytest.raises(Invalid):
             await schedules.run_now(app, "cleanup", AppJobs(store, hosts))
     assert [run.state for run in (await schedules.list_schedules(app))[0].runs] == ["failed"]
+
+
+async def test_run_without_a_task_keeps_its_deadline_across_leaders(
+    advance_hours: AdvanceClock, discovery: MemoryDiscovery, store: ControllerStore, host: FakeHost
+) -> None:
+    """A manual run without a leader leaves the same records as a run that version 0.3.0 started."""
+    app, schedules = await app_with_code(store), ScheduleStore(store)
+    await schedules.add(app, replace(HOURLY_SCHEDULE, args=("serve",), timeout_s=100))
+    async with tracking(store, host) as (_, hosts):
+        await schedules.run_now(app, "cleanup", AppJobs(store, hosts))
+    for number in range(3):
+        assert not host.stops
+        async with running_controller(discovery, f"leader-{number}"):
+            await asyncio.sleep(40)
+    (schedule,) = await schedules.list_schedules(app)
+    assert [run.reason for run in schedule.runs] == ["stopped after its timeout of 100 s"]
+    assert (len(host.starts), (await tables.TASKS.list(store.raw)).complete()) == (1, {})
+
+
+async def test_run_starts_on_time_unless_its_app_is_held(
+    advance_hours: AdvanceClock, store: ControllerStore, host: FakeHost
+) -> None:
+    app = await app_with_code(store)
+    schedule = await ScheduleStore(store).add(app, replace(HOURLY_SCHEDULE, cron_expression="*/4 * * * *"))
+    async with running_cron(store, host):
+        await asyncio.sleep(schedule.due_at - clock.now_s() + 0.5)
+        assert [job.created_at >= schedule.due_at for job in host.jobs.values()] == [True]
+        await store.raw.put(tables.FORMATIONS.key(f"{app.id}/broken"), b"{")
+        await asyncio.sleep(300)
+        assert len(host.starts) == 1
+        await tables.FORMATIONS.delete(store.raw, f"{app.id}/broken")
+        await asyncio.sleep(1)
+        assert len(host.starts) == 2

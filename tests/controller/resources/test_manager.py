@@ -475,7 +475,10 @@ async def test_client_job_gets_its_request_and_terminal_but_no_log_or_app_variab
     assert (limits.memory_bytes, limits.temp_disk_bytes, limits.cpu_weight) == (2**31, 2**34, 1000)
 
 
-async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(servers: ManagedServers) -> None:
+@pytest.mark.parametrize("has_task", [True, False])
+async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(
+    servers: ManagedServers, has_task: bool
+) -> None:
     appliance = await servers.add("db")
     history = BackupHistory(
         backups=(StoredBackup(id="1", kind="full", finished_at=1),), repository=appliance.repository
@@ -484,6 +487,9 @@ async def test_new_leader_adopts_a_test_restore_and_reports_its_last_error_line(
     await servers.report(appliance, 1, role="primary")
     await asyncio.sleep(1)
     await servers.leader.aclose()
+    if not has_task:  # as after a leader of version 0.3.0
+        (name,) = (await tables.TASKS.list(servers.store.raw)).complete()
+        await tables.TASKS.delete(servers.store.raw, name)
     await servers.start_leader()
     await servers.finish_pass()
     (spec,) = [spec for spec in servers.host.starts if "task" in spec.labels]

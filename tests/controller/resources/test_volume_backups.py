@@ -169,10 +169,15 @@ async def test_volume_that_was_never_mounted_does_not_block_the_backups_of_other
     assert (await shop.finish("backup")).volumes[0].name == data.name_on_host
 
 
-async def test_new_leader_finishes_a_restore(shop: BackedUpShop) -> None:
+@pytest.mark.parametrize("has_task", [True, False])
+async def test_new_leader_finishes_a_restore(shop: BackedUpShop, has_task: bool) -> None:
     await shop.service.restore(shop.app, "data", NewVolumeRestore())
     _, spec = await shop.job("restore")
     await shop.leader.aclose()
+    assert "hidden" not in repr(await tables.TASKS.list(shop.store.raw))
+    if not has_task:  # as after a leader of version 0.3.0
+        (name,) = (await tables.TASKS.list(shop.store.raw)).complete()
+        await tables.TASKS.delete(shop.store.raw, name)
     await shop.start_leader()
     assert await shop.finish("restore") == spec
     assert (await shop.client.volumes("shop"))[0].id in spec.volumes[0].name

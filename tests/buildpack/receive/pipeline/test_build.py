@@ -20,9 +20,13 @@ from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import Repositories
+from controller import tables
+from controller.api.endpoints import jobs as job_endpoints
+from controller.apps.jobs import CALLER_GRACE_S
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
+from controller.daemon import ControllerDaemon
 from controller.model.apps import BundleChain
 from controller.types import (
     BUILD_COMMAND,
@@ -173,6 +177,28 @@ async def test_job_is_stopped_at_its_timeout_and_its_output_is_relayed_once(
     with pytest.raises(AppBuildFailed, match="timed out after 5 s"):
         await runner.run(app, request, report)
     assert (round(clock.monotonic_s() - started_s), host.stops) == (5, [host.starts[1].id])
+
+
+async def test_controller_stops_the_job_of_a_dead_git_receive_at_its_deadline(
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: FakeHost,
+    app: App,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(job_endpoints, "DEPLOY_JOB_TIMEOUT_S", 20)
+    release = await new_release(client, app)
+    job, _ = [
+        await client.run_job(
+            app.id, NewJob(args=("serve",), env={"A": "hidden"}, release_id=release.id, is_detached=True, labels=labels)
+        )
+        for labels in ({"purpose": "build"}, {})
+    ]
+    await asyncio.sleep(CALLER_GRACE_S + 19)
+    assert not host.stops
+    await asyncio.sleep(2)
+    (task,) = (await tables.TASKS.list(controller.store.raw)).complete().values()
+    assert (host.stops, task.state, "hidden" in repr(task)) == ([job.id], "timed_out", False)
 
 
 async def test_only_jobs_of_an_undeployed_release_are_stopped_as_orphans(

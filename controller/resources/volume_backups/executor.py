@@ -1,4 +1,4 @@
-"""Prepare runs, start their jobs and read their results.
+"""Plan runs, and execute each as a stored task.
 
 The jobs have no `app` label, so they belong to no app. The controller's API can therefore neither list them, attach to
 them nor read their logs, and the scheduler ignores them. Credentials are passed in a secret file.
@@ -6,12 +6,16 @@ them nor read their logs, and the scheduler ignores them. Credentials are passed
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Sequence
 
 import msgspec
 
+from controller import tables
+from controller.apps.jobs import AppJobs
 from controller.errors import EngineFailed, NoHosts, ResourceNotReady, VolumeUnavailable
+from controller.job_tasks import JobExecutor, raise_if_refused
 from controller.model.resources import StoredBackup
 from controller.model.volume_backups import (
     MOUNTS_DIR,
@@ -35,47 +39,51 @@ from controller.scheduler.hosts import HostTracker
 from controller.scheduler.observed import claim_of
 from controller.scheduler.placement import PlacementConstraints, explain_unplaceable, place, rejection_reason
 from controller.scheduler.volumes import new_volume_id
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import ProcessType
-from discovery.wire.errors import NotFound, Unavailable
+from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
+from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient
 from hostd.errors import HostFull
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile, VolumeMount, VolumeName
 
 IMAGE = "restic"
 HOST_TIMEOUT_S = 10.0
+LOST_RUN_TIMEOUT_S = 30.0
+"""A run fails if its node does not report its job for this long. The delay allows for a restart of hostd."""
 DISK_RESERVE_FRACTION = 0.1
 """The fraction of a node's disk that a test restore must leave free."""
 _JOB_ARGS = ("python3", "-m", "controller.resources.volume_backups.job")
 
 
-class VolumeRuns:
+class VolumeRuns(JobExecutor):
     """The runs of all apps. `ResourceNotReady` means that a run must wait for its image, repository or volume."""
 
-    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker, jobs: AppJobs) -> None:
+        super().__init__(hosts)
         self._store = store
-        self._hosts = hosts
+        self._jobs = jobs
         self._inventory = InventoryStore(store.raw)
         self._images = ApplianceImages(store)
 
-    async def prepare(
+    async def plan(
         self, observed: VolumePlanningInput, state: VolumeBackupState, kind: VolumeRunKind, name: str
     ) -> VolumeRun:
         """Choose the node, volumes and backups of a run, without changing anything. Raises `ServiceError`."""
         if kind == "backup":
-            host_id, items = await self._prepare_backup(observed, state, name)
+            host_id, items = await self._plan_backup(observed, state, name)
         elif name not in observed.volumes or not state.status(name).backups:
             raise NotFound(f"volume {name} has no backup")
         elif kind == "verify":
             items = [_restore_item(observed, state, name, state.status(name).backups[-1])]
             host_id = await self._place_test_restore(state.status(name).backups[-1])
         else:
-            host_id, items = await self._prepare_restore(observed, state, kind, name)
+            host_id, items = await self._plan_restore(observed, state, kind, name)
         await self._artifact_ids()
         job_id = translate.job_id(observed.volumes[name].app_name, f"volume-{kind}", secrets.token_hex(5))
         return VolumeRun(kind=kind, job_id=job_id, host_id=host_id, items=tuple(items))
 
-    async def _prepare_backup(
+    async def _plan_backup(
         self, observed: VolumePlanningInput, state: VolumeBackupState, name: str
     ) -> tuple[str, list[VolumeRunItem]]:
         if reason := planning.backup_blocked_reason(observed, name):
@@ -100,7 +108,7 @@ class VolumeRuns:
         )
         return volume.host_id, [item]
 
-    async def _prepare_restore(
+    async def _plan_restore(
         self, observed: VolumePlanningInput, state: VolumeBackupState, kind: VolumeRunKind, name: str
     ) -> tuple[str, list[VolumeRunItem]]:
         if kind == "restore":
@@ -150,8 +158,28 @@ class VolumeRuns:
             raise EngineFailed(image.error)
         raise ResourceNotReady(f"the {IMAGE} image is being built")
 
-    async def start(self, run: VolumeRun) -> None:
-        """Create the run's new volumes and start its job. The call is idempotent. Raises `ServiceError`."""
+    def find(self, task: StoredTask) -> Attempt | None:
+        job = self._hosts.job(task.inputs["job"])
+        return Attempt(job.spec.id, job.host_id) if job else None
+
+    async def prepare(self, task: StoredTask) -> PreparedAttempt | None:
+        """Return the attempt of the recorded run. All attempts have its job ID, which is unique on its node."""
+        state = await tables.VOLUME_BACKUPS.get(self._store.raw, task.owner)
+        run = state.run if state else None
+        if run is None or run.job_id != task.inputs["job"]:
+            return None
+
+        async def start() -> AttemptEnded | None:
+            try:
+                await raise_if_refused(self._start(run))
+            except ServiceError as error:
+                return AttemptEnded(error.message)
+            return None
+
+        return PreparedAttempt(Attempt(run.job_id, run.host_id), start)
+
+    async def _start(self, run: VolumeRun) -> None:
+        """Create the run's new volumes and start its job. Raises `ServiceError`."""
         client, is_backup = self._client(run.host_id), run.kind == "backup"
         artifacts = await self._store.artifacts(await self._artifact_ids())
         spec = JobSpec(
@@ -172,7 +200,7 @@ class VolumeRuns:
                 )
                 for item in run.items
             ),
-            secrets=(SecretFile(path=REQUEST_PATH, content=encode(await self._request(run)).decode()),),
+            secrets=(SecretFile(path=REQUEST_PATH, content=msgspec.json.encode(await self._request(run)).decode()),),
             read_only_paths=("/",),
             resources=Resources(cpu_weight=100 if run.kind in ("backup", "verify") else 1000),
             is_singleton=True,  # A node that loses contact with the cluster must stop writing to the repository.
@@ -180,7 +208,7 @@ class VolumeRuns:
         )
         for item in () if is_backup else run.items:
             await client.reserve_volume(item.name_on_host)
-        await self._hosts.start(run.host_id, spec)
+        await self._jobs.start(run.host_id, spec)
 
     async def _request(self, run: VolumeRun) -> VolumeJobRequest:
         inventory, bucket = await self._inventory.read(), await self._inventory.bucket()
@@ -194,16 +222,31 @@ class VolumeRuns:
             )
         return VolumeJobRequest(kind=run.kind, items=tuple(items))
 
-    async def result(self, job: Job) -> VolumeJobResult:
-        """Return the result of a job that has ended. Raises `ServiceError` if its host does not respond."""
+    async def observe(self, task: StoredTask) -> AttemptRunning | AttemptEnded | AttemptMissing:
+        host_id = task.attempt.location
+        if self._hosts.node_state(host_id) != "up":
+            return AttemptMissing(AttemptEnded(f"node {host_id} stopped responding"), LOST_RUN_TIMEOUT_S)
+        try:
+            async with asyncio.timeout(LOST_RUN_TIMEOUT_S):
+                return await super().observe(task)
+        except (ServiceError, TimeoutError) as error:
+            outcome = AttemptEnded(f"node {host_id} did not return the result: {str(error) or 'timed out'}")
+            return AttemptMissing(outcome, LOST_RUN_TIMEOUT_S)
+
+    def missing(self, attempt: Attempt) -> AttemptMissing:
+        outcome = AttemptEnded(f"node {attempt.location} did not start job {attempt.id}", is_retryable=True)
+        return AttemptMissing(outcome, HOST_TIMEOUT_S)
+
+    async def outcome(self, job: Job) -> AttemptEnded:
         if job.error is not None:
-            return VolumeJobResult(error=f"its job could not start on node {job.host_id}: {job.error.message}")
+            return AttemptEnded(f"its job could not start on node {job.host_id}: {job.error.message}")
         lines = [line async for line in self._client(job.host_id).log(job.spec.id)]
         try:
-            return msgspec.json.decode("".join(line.text for line in lines if line.stream == 1), type=VolumeJobResult)
+            result = msgspec.json.decode("".join(line.text for line in lines if line.stream == 1), type=VolumeJobResult)
         except msgspec.MsgspecError:
             ending = f"{job.end_reason or 'exited'}, status {job.exit_status}"
-            return VolumeJobResult(error=f"job {job.spec.id} on node {job.host_id} ended without a result ({ending})")
+            return AttemptEnded(f"job {job.spec.id} on node {job.host_id} ended without a result ({ending})")
+        return AttemptEnded(result.error or None, result)
 
 
 def _restore_item(

@@ -6,19 +6,23 @@ import asyncio
 
 from msgspec.structs import replace
 
-from controller.edge.acme import launcher
+from controller import tables
+from controller.apps.jobs import AppJobs
+from controller.edge.acme import executor
 from controller.edge.acme.manager import PROBLEMS_SOURCE
+from controller.job_tasks import start_task_runner
 from controller.state.store import ControllerStore
 from controller.types import NewApp
 from hostd.tables import PROBLEMS
 from hostd.types import JobSpec
 from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
-from router.types import AcmeCa, AcmeSettings
+from router.tables import ACME_TASKS
+from router.types import AcmeCa, AcmeSettings, AcmeTask
 from tests.controller.apps.test_jobs import app_with_code
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, tracking, web_job
+from tests.controller.scheduler.test_hosts import leader_term, report_jobs, web_job
 from tests.router.helpers import route
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
@@ -58,7 +62,7 @@ async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_o
 
     async with running_controller(discovery, "successor"):
         await update_acme_settings(store.raw, lambda old: replace(old, serial=1))
-        for _ in range(launcher.REPORTED_FAILURES_MIN):
+        for _ in range(executor.REPORTED_FAILURES_MIN):
             host.end((await next_job()).id, status="crashed", exit_status=1)
 
         async def is_reported() -> bool:
@@ -73,12 +77,16 @@ async def test_job_is_confined_backs_off_after_a_crash_and_ignores_an_app_with_i
 ) -> None:
     await app_with_code(store, "controller")
     await report_jobs(host, web_job("tenant", {"acme_settings": "0"}))
-    async with tracking(store, host) as (_, hosts):
-        runner = launcher.AcmeLauncher(store, hosts)
+    await update_acme_settings(store.raw, lambda _: SETTINGS)
+    await ACME_TASKS.put(store.raw, "shop.org", AcmeTask(name="shop.org"))
+    async with leader_term(store, host) as term:
+        tasks = start_task_runner(term.supervisor, store.raw, term.informers, term.desired, term.hosts)
+        runner = executor.AcmeJobs(store, term.hosts, AppJobs(store, term.hosts), tasks)
 
         async def start_count_after(delay_s: float) -> int:
             await asyncio.sleep(delay_s)
-            await runner.ensure_running(SETTINGS, "")
+            await runner.ensure_running(SETTINGS, host.starts[-1].id if host.starts else "")
+            await asyncio.sleep(0.1)
             return len(host.starts)
 
         assert [await start_count_after(delay_s) for delay_s in (0, 5, 1)] == [0, 1, 1]
@@ -88,4 +96,7 @@ async def test_job_is_confined_backs_off_after_a_crash_and_ignores_an_app_with_i
         assert await start_count_after(1) == 2
         host.end(host.starts[1].id)
         assert [await start_count_after(delay_s) for delay_s in (1, 3)] == [2, 3]
+        assert "hidden-key" not in repr(await tables.TASKS.list(store.raw))
+        await tables.TASKS.delete(store.raw, executor.TASK_NAME)  # Version 0.3.0 starts the job without a task.
+        assert [await start_count_after(delay_s) for delay_s in (1, 30)] == [3, 3]
         assert (runner.problem, host.stops) == ("", [])
