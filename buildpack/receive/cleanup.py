@@ -1,7 +1,7 @@
 """Delete unreferenced blobs and the repositories of deleted apps, and upload lost bundles again.
 
 An unreadable repository or artifact may refer to any blob, so no blob is deleted while there is one. A repository is
-deleted only when the controller confirms that its app is gone for good.
+deleted only when the controller confirms that its app was purged.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Failing tasks and unreadable records, with git-receive, a blob store and a real controller."""
+"""Failing tasks, unreadable records and revoked tokens, with git-receive, a blob store and a real controller."""
 
 from __future__ import annotations
 
@@ -10,31 +10,42 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from buildpack.receive import activator, daemon
 from buildpack.receive.bundles import BundleStore
 from buildpack.receive.cleanup import StorageCleanup
+from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.repositories import Repositories
 from controller import tables
 from controller.blobstore import daemon as blobstore
 from controller.blobstore.client import BlobClient
+from controller.ci.builds import BUILD_SERVICE
 from controller.client import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import Bundle, BundleChain
-from controller.types import App, Artifact, NewRelease
+from controller.model.auth import RoleGrant
+from controller.types import App, Artifact, BuildEvent, NewBuild, NewRelease
+from discovery.client import Services
 from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import supervise
 from discovery.kit.table import Table
+from discovery.types import Instance
+from discovery.wire.errors import Unauthorized
 from hostd.problems import REPORT_TASK
 from hostd.types import LayerRef
 from tests.buildpack.conftest import GitTestCluster
 from tests.buildpack.fakes import FakeController
+from tests.buildpack.receive.pipeline.conftest import next_job
+from tests.controller.api.access import connect
 from tests.controller.blobstore.cluster import store_blob
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY
+from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.task_faults import forbid_task_bugs, task_faults
+from tests.support.users import sign_in
 
 
 @asynccontextmanager
@@ -132,3 +143,44 @@ async def test_unreadable_record_deletes_no_blob_or_repository(
             await cleanup.run()  # It would delete the bundles of a repository that the first one has removed.
         assert (await blobs.all_digests(), repositories.ids()) == ({slug, bundle}, [app.id])
         assert await tables.REPOSITORIES.get(store, app.id) == chain
+
+
+async def test_revoked_token_ends_its_remote_deploy_and_the_job(
+    tmp_path: Path,
+    controller: ControllerDaemon,
+    discovery: MemoryDiscovery,
+    host: FakeHost,
+    host_key: str,
+    settings: BuildSettings,
+    app: App,
+) -> None:
+    async def deploy() -> None:
+        token = await sign_in(controller, "eve", RoleGrant(role="deployer", app_id=app.id))
+        async with connect(controller, token) as http:
+            body = msgspec.json.encode(NewBuild(image_reference="a"))
+            events = http.events(f"/apps/{app.id}/builds", BuildEvent, method="POST", data=body)
+            with pytest.raises(Unauthorized):
+                _ = [event async for event in events]
+
+    async def revoke() -> None:
+        spec = await next_job(host)
+        await controller.backend.directory.revoke_tokens(lambda _: True)
+        await asyncio.sleep(5)
+        assert host.stops == [spec.id]
+
+    cluster = GitTestCluster(FakeController(tmp_path), controller.port, discovery.address, host_key)
+    async with running_blobstore(tmp_path / "blobs", discovery) as url, Services(discovery.address) as services:
+        receive = replace(
+            cluster.settings(url, tmp_path / "git"),
+            controller_key=PUSH_KEY,
+            api_keys=(PUSH_KEY,),
+            blobstore_key="key",
+            build=settings,
+        )
+        listener = activator.listen("127.0.0.1", 0)
+        await services.register(
+            Instance(id="a", service=BUILD_SERVICE, host="127.0.0.1", port=listener.getsockname()[1])
+        )
+        async with daemon.running(receive, activator.listen("127.0.0.1", 0), api_listener=listener):
+            await asyncio.gather(deploy(), revoke())
+            assert await tables.PUSH_LOCKS.get(controller.store.raw, app.id) is None
