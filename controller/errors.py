@@ -104,6 +104,12 @@ class AppProtected(Forbidden):
     code = "app_protected"
 
 
+class AppSuspended(Conflict):
+    """Root has suspended the app with `hostd suspend`."""
+
+    code = "app_suspended"
+
+
 class AppHasVolumes(Conflict):
     """The app has data, and the caller did not ask to delete it."""
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 from starlette.responses import PlainTextResponse, Response
 
-from controller.api import auditing, push_access, revocation, tenancy
+from controller.api import auditing, push_access, revocation, suspension, tenancy
 from controller.api.endpoints import (
     apps,
     artifacts,
@@ -205,6 +205,7 @@ async def _authorize(
         await push_access.check_request(endpoint.permission, request)
     elif not has_role(request.principal, ROOT_GRANT):
         await tenancy.check_request(endpoint.permission, request)
+    await suspension.check_request(endpoint, request)
     return request
 
 

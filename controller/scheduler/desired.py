@@ -14,6 +14,7 @@ import msgspec
 from controller import tables
 from controller.scheduler.diff import JobGroup
 from controller.state import ownership
+from controller.state.validation import is_system
 from controller.types import App, Deployment, Formation, is_web
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier, Subscribers
@@ -59,7 +60,6 @@ class DesiredState:
         self.volumes = informers.of(VOLUMES).readable
         self.resource_env = informers.of(tables.RESOURCE_ENV).readable
         self.sleep_states = informers.of(SLEEP_STATES).readable
-        self.suspensions = informers.of(SUSPENSIONS).readable
         self.asleep_app_ids: set[str] = set()
         self.running_app_ids: set[str] = set()
         """IDs of the apps that should have jobs. Periodic work visits only these, so a sleeping app costs none."""
@@ -116,7 +116,16 @@ class DesiredState:
         return deployment_id in self._informers.of(tables.DEPLOYMENTS).unreadable
 
     def is_suspended(self, app_id: str) -> bool:
-        return app_id in self._informers.of(SUSPENSIONS).revisions
+        """Return whether an app has a suspension, readable or not. That of a system app is ignored."""
+        app = self._informers.of(tables.APPS).last_known.get(app_id)
+        return app_id in self._informers.of(SUSPENSIONS).revisions and not (app and is_system(app))
+
+    def must_stop(self, app_id: str) -> bool:
+        """Return whether a readable record says that none of an app's jobs may run, even if it is frozen."""
+        suspension = self._informers.of(SUSPENSIONS).readable.get(app_id)
+        if suspension and suspension.stops_jobs and self.is_suspended(app_id):
+            return True
+        return app_id in self.deleted_apps or app_id in self.trashed_apps
 
     def is_held(self, app_id: str) -> bool:
         """Return whether an app is frozen or suspended. Subscribers are called when that ends."""

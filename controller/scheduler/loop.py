@@ -179,13 +179,12 @@ class Scheduler:
         """Start and stop the jobs of one app. Raises `RecordUnreadable` before it changes anything."""
         await self._hosts.wait_reported()
         await self._desired.wait_synced()
-        desired, suspension = self._desired, self._desired.suspensions.get(app_id)
-        if app_id in desired.deleted_apps or app_id in desired.trashed_apps or (suspension and suspension.stops_jobs):
+        if self._desired.must_stop(app_id):
             self._apps.pop(app_id, None)
             self._global_app_ids.discard(app_id)
             self._set_waiting_reasons(app_id, {})
             self._stop(app_id, diff({}, self._fleet.jobs_of(app_id), deleted_apps=[app_id]).stops)
-        elif desired.is_held(app_id):
+        elif self._desired.is_held(app_id):
             self._commands.withdraw(app_id)
             self._set_waiting_reasons(app_id, {})
         else:

@@ -45,6 +45,8 @@ COMMANDS = {
     "drain": "hostd.cli.cluster:drain",
     "undrain": "hostd.cli.cluster:undrain",
     "tag": "hostd.cli.cluster:tag",
+    "suspend": "hostd.cli.suspend:suspend_app",
+    "resume": "hostd.cli.suspend:resume_app",
     "remove": "hostd.cli.cluster:remove_node",
     "leave": "hostd.cli.leave:leave",
     "purge": "hostd.cli.leave:purge",

@@ -17,6 +17,7 @@ from hostd.client import HostClient
 from hostd.diagnosis import decode_conditions
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
+from hostd.suspension import suspension_conditions
 from hostd.types import (
     CONTROLLER_LEADER_KEY,
     PLATFORM_SERVICES,
@@ -73,6 +74,7 @@ async def _store_view(address: str) -> StoreView:
             for item in (await store.range(PROBLEMS_PREFIX)).items
             for entry in decode_conditions(item.key, item.value)
         ]
+        problems += await suspension_conditions(store)
     leader_job_id = leader.value.decode(errors="replace") if leader else None
     return StoreView(
         is_external=status.role == "agent",
