@@ -38,6 +38,7 @@ from controller.apps import log_drains
 from controller.apps.cron import Cron
 from controller.apps.deployer import Deployer
 from controller.apps.jobs import AppJobs
+from controller.apps.trash import TrashManager
 from controller.auth.authenticator import Authenticator, parse_keys
 from controller.ci.builds import BuildClient
 from controller.ci.runner import DeliveryRunner
@@ -234,7 +235,7 @@ class ControllerDaemon:
         scheduler.start(supervisor, informers)
         GarbageCollector(self.store, self.desired, self.hosts, scheduler.ports).start(supervisor, informers)
         Deployer(self.store, self.desired, self.hosts, scheduler).start(supervisor)
-        supervisor.start("deleted apps", lambda: self.backend.trash.run(self.desired, self.backend.audit))
+        TrashManager(self.store, self.desired, self.backend.audit).start(supervisor)
         problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
         problems.start(supervisor)
         scheduler.waiting_changes.add(problems.check)

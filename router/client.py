@@ -421,12 +421,14 @@ class Routes:
                 return route
         raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
 
-    async def add(self, route: Route, *, is_default: bool = False, count_max: int | None = None) -> Route:
+    async def add(
+        self, route: Route, *, is_default: bool = False, count_max: int | None = None, replacing: bytes | None = None
+    ) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
         The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
         `NAME.DOMAIN` also owns its aliases. An app's default domain (`is_default`) is exempt from other owners'
-        wildcards.
+        wildcards. `replacing` is an earlier stored value of the route, whose unknown fields are kept.
 
         Raises:
             InvalidRoute: The owner already has `count_max` routes of this kind. See also `validate_route`.
@@ -447,7 +449,8 @@ class Routes:
             if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
                 raise _conflict_error(conflict)
             transaction.add(
-                Put(route_key(new_route), encode_route(new_route)), Put(tables.LAST_ADDED.key(), new_route.id.encode())
+                Put(route_key(new_route), tables.ROUTES.encode(new_route, replacing=replacing)),
+                Put(tables.LAST_ADDED.key(), new_route.id.encode()),
             )
             return new_route
 

@@ -35,7 +35,7 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
     if name := path.get("app"):
         return await backend.store.app(name), app_not_found(name)
     if name := path.get("deleted_app"):
-        return (await backend.trash.get(name))[0].app, deleted_app_not_found(name)
+        return (await backend.trash.get(name)).app, deleted_app_not_found(name)
     if name := path.get("deployment"):
         stored = await tables.APPS.get(backend.store.raw, (await backend.deployments.get(name)).app_id)
         if stored is None:

@@ -19,19 +19,23 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.restart import begin_restart
 from controller.apps.rollout import DRAIN_TIMEOUT_S, POLL_INTERVAL_S, Rollout, RolloutFailed, cannot_overlap
 from controller.errors import AppExists, AppNotFound, DeploymentInProgress, DeploymentNotFound, NothingToRestart
-from controller.state import keyspace, ownership
+from controller.state import ownership
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode, event_put, new_id
-from controller.types import PUSH_KEY_PREFIX, App, Deployment, Release, RenamePlan, parse_app_name
-from discovery.client import compare_missing, compare_revision, compare_value
-from discovery.types import Compare, Delete, Put, WriteOperation
+from controller.state.store import ControllerStore, event_put, new_id, require_app, require_lock
+from controller.types import App, Deployment, Release, RenamePlan, parse_app_name
+from discovery.client import compare_missing
+from discovery.errors import RecordUnreadable
+from discovery.kit.table import Transaction, transact
+from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from router import client as router
 from router.errors import InvalidRoute, RouteExists, RouteNotFound
+from router.tables import LAST_ADDED, ROUTES
 from router.types import EdgeSettings, Route
 
 MOVED_ROUTES_MAX = 60
@@ -55,29 +59,32 @@ def renamed_route(route: Route, rename: RenamePlan, settings: EdgeSettings) -> R
     return replace(route, service=service, redirect_host=renamed_host(route.redirect_host))
 
 
-async def _plan_route_moves(
-    store: ControllerStore, app_id: str, rename: RenamePlan
-) -> tuple[list[Compare], list[WriteOperation]]:
-    """Return the transaction for the routes whose domain changes. Raises `RouteExists` or `InvalidRoute`."""
-    last_added = await store.raw.get(router.LAST_ADDED_KEY)
-    revisions = {item.key: item.mod_revision for item in (await store.raw.range(router.ROUTES_PREFIX)).items}
-    routes, settings = await router.Routes(store.raw).list(), await router.read_settings(store.raw)
-    guards = [compare_revision(router.LAST_ADDED_KEY, last_added.mod_revision if last_added else 0)]
-    writes: list[WriteOperation] = [Put(router.LAST_ADDED_KEY, app_id.encode())]
-    for route in (route for route in routes if route.owner == app_id):
-        new_route, key = router.validate_route(renamed_route(route, rename, settings)), router.route_key(route)
-        if new_route.domain == route.domain:
+async def _move_routes(store: ControllerStore, transaction: Transaction, app_id: str, rename: RenamePlan) -> None:
+    """Move the routes whose domain changes. Raises `RouteExists`, `InvalidRoute` or `RecordUnreadable`."""
+    await transaction.exists(LAST_ADDED)
+    transaction.add(Put(LAST_ADDED.key(), app_id.encode()))
+    routes, settings = await router.Routes(store.raw).claims(), await router.read_settings(store.raw)
+    moved_count = 0
+    for claim in routes:
+        is_affected = claim.owner in (app_id, router.UNKNOWN_OWNER)
+        if not is_affected or renamed_route(claim, rename, settings).domain == claim.domain:
             continue
+        name = router.route_key(claim).removeprefix(ROUTES.prefix)
+        route = await transaction.get(ROUTES, name)
+        if route is None or route.owner != app_id:
+            continue
+        new_route = router.validate_route(renamed_route(route, rename, settings))
         is_default = new_route.domain.startswith(f"{rename.new_name}.")
         if conflict := router.find_conflict(new_route, routes, settings, is_default=is_default):
             hint = "remove that route first, or choose another name"
             raise RouteExists(f"{router.route_name(conflict)} is already routed", hint=hint)
-        if len(guards) > MOVED_ROUTES_MAX:  # They move together, because some paths may protect others.
+        moved_count += 1
+        if moved_count > MOVED_ROUTES_MAX:  # They move together, because some paths may protect others.
             message = f"{rename.old_name} has more than {MOVED_ROUTES_MAX} routes under its default domain"
             raise InvalidRoute(message, hint="remove some, and add them again after the rename")
-        guards.append(compare_revision(key, revisions.get(key, 0)))
-        writes += [Delete(key), Put(router.route_key(new_route), router.encode_route(new_route))]
-    return guards, writes
+        transaction.delete(ROUTES, name)
+        value = ROUTES.encode(new_route, replacing=await transaction.value(ROUTES, name))
+        transaction.add(Put(router.route_key(new_route), value))
 
 
 async def begin_rename(store: ControllerStore, app: App, name: str) -> Deployment:
@@ -96,17 +103,17 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
     name_error = AppExists(f"an app named {name} already exists", hint="choose another name")
     busy_error = Conflict(f"a push or a restore of {app.name} is in progress", hint="try again when it has finished")
     for key, error in {
-        keyspace.app_name(name): name_error,
-        keyspace.app(name): name_error,
-        keyspace.trashed_app(name): name_error,
-        PUSH_KEY_PREFIX + app.id: busy_error,
-        keyspace.restore_journal(app.id): busy_error,
+        tables.APP_NAMES.key(name): name_error,
+        tables.APPS.key(name): name_error,
+        tables.TRASH.key(name): name_error,
+        tables.PUSH_LOCKS.key(app.id): busy_error,
+        tables.RESTORE_JOURNALS.key(app.id): busy_error,
     }.items():
         if await store.raw.get(key):
             raise error
         guards.append(compare_missing(key))
     rename = RenamePlan(old_name=app.name, new_name=name)
-    await _plan_route_moves(store, app.id, rename)
+    await _move_routes(store, Transaction(store.raw), app.id, rename)  # Only a check: it is never committed.
     counts = formations[0].processes if formations else {}
     deployment = Deployment(
         id=new_id(),
@@ -157,7 +164,7 @@ class RenameRollout(Rollout):
             try:
                 if release:
                     await self._start_new_jobs(release)
-                await self._commit()
+                await transact(self._store.raw, self._commit)
             except RolloutFailed as failure:
                 await self._rename_volumes(self._rename.old_name)  # A new job may have created one.
                 if release:
@@ -186,21 +193,18 @@ class RenameRollout(Rollout):
                 await self._set_count(release.id, type, counts[type])
                 await self._wait_up(release.id, type, counts[type])
 
-    async def _commit(self) -> None:
+    async def _commit(self, transaction: Transaction) -> None:
         deployment = self._deployment
-        app, revision = await self._store.app_with_revision(deployment.app_id)
+        app = await require_app(transaction, deployment.app_id)
+        await require_lock(transaction, app.id, deployment.id)
         try:
-            guards, writes = await _plan_route_moves(self._store, app.id, self._rename)
+            await _move_routes(self._store, transaction, app.id, self._rename)
         except (RouteExists, InvalidRoute) as error:
             raise RolloutFailed(error.message) from error
         app = ownership.with_renamed_links(app, self._rename)
         app = replace(app, name=self._rename.new_name, release_id=deployment.new_release_id, updated_at=clock.now_s())
-        guards += [compare_revision(keyspace.app(app.id), revision)]
-        guards += [compare_value(keyspace.deployment_lock(app.id), deployment.id.encode())]
-        writes += [Put(keyspace.app(app.id), encode(app)), event_put("app", app.id, app.id, app)]
-        if not (await self._store.raw.txn(guards, writes)).succeeded:
-            await self._store.raise_guard_failure(app.id, deployment.id)
-            raise Conflict("the app or the routes were modified concurrently")
+        await transaction.put(tables.APPS, app.id, app)
+        transaction.add(event_put("app", app.id, app.id, app))
 
     async def _update_routes(self) -> None:
         routes, settings = router.Routes(self._store.raw), await router.read_settings(self._store.raw)
@@ -233,10 +237,16 @@ class RenameRollout(Rollout):
         """Restart another app, because a job keeps the links that it started with. Return whether that succeeded."""
         deadline_s = clock.monotonic_s() + self._deployment.timeout_s  # That app's own rename may wait for this one.
         while self._hosts.fleet.jobs_of(app.id):
+            if self._scheduler.is_held(app.id):
+                return False
             try:
                 restart = await begin_restart(self._store, self._hosts, app)
-                events = [event async for event in self._deployments.watch_events(restart.id)]
-                return all(event.status != "failed" for event in events)
+                while not restart.finished_at and not self._scheduler.is_held(app.id):
+                    await asyncio.sleep(POLL_INTERVAL_S)
+                    restart = await self._deployments.get(restart.id)
+                return restart.status == "complete"
+            except RecordUnreadable:
+                return False
             except (AppNotFound, DeploymentNotFound, NothingToRestart):
                 break
             except DeploymentInProgress:

@@ -10,16 +10,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from controller.apps.rollout import DRAIN_TIMEOUT_S, PLAN_ATTEMPTS_MAX, Rollout, RolloutFailed, cannot_overlap
+from controller.apps.rollout import DRAIN_TIMEOUT_S, Rollout, RolloutFailed, cannot_overlap
 from controller.errors import AppJobNotFound, NothingToRestart
 from controller.scheduler.diff import ACTIVE_STATES, JobGroup
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of, state_of
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, new_id
+from controller.state.store import ControllerStore, new_id, require_lock
 from controller.types import App, AppJob, Deployment, Formation, Release, RestartPlan
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Invalid, NotFound
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 
 
@@ -60,10 +61,11 @@ def plan_restart(
 
 async def begin_restart(store: ControllerStore, hosts: HostTracker, app: App, target: str = "") -> Deployment:
     """Record a restart. Raises `DeploymentInProgress`, and the errors of `plan_restart`."""
-    deployments = DeploymentStore(store)
-    for _ in range(PLAN_ATTEMPTS_MAX):
-        await store.raise_guard_failure(app.id, "")
-        app, formations, guards = await deployments.read_for_planning(app.id, "")
+    deployments, app_id = DeploymentStore(store), app.id
+
+    async def record(transaction: Transaction) -> Deployment:
+        await require_lock(transaction, app_id, "")
+        app, formations, guards = await deployments.read_for_planning(app_id, "")
         if not formations:
             raise NothingToRestart(f"{app.name} has no release yet", hint="deploy it with `git push flynn main`")
         jobs = [app_job_of(job) for job in hosts.jobs_of(app.id) if _is_active(job)]
@@ -80,9 +82,10 @@ async def begin_restart(store: ControllerStore, hosts: HostTracker, app: App, ta
             restart=plan,
             created_at=clock.now_s(),
         )
-        if await deployments.begin(app, deployment, guards):
-            return deployment
-    raise Conflict(f"{app.name} kept changing while the restart was planned", hint="try again", retry=True)
+        await deployments.record(transaction, app, deployment, guards)
+        return deployment
+
+    return await transact(store.raw, record)
 
 
 class RestartRollout(Rollout):

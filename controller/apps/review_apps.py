@@ -11,6 +11,7 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -139,6 +140,8 @@ class ReviewApps:
     async def _create_review(self, parent: App, branch: str) -> App:
         meta = {REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: branch}
         preferred_name, fallback_name = candidate_names(parent, branch)
+        with suppress(AppNotFound):  # If its record is unreadable, the branch must not get a second app.
+            await self._store.app(preferred_name)
         try:
             return await self._create_app(NewApp(name=preferred_name, meta=meta), parent)
         except AlreadyExists:

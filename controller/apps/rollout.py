@@ -24,11 +24,12 @@ from controller.scheduler.hosts import HostTracker, group_of
 from controller.scheduler.loop import Scheduler, startable_artifacts
 from controller.scheduler.observed import fixed_ports
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, new_id
+from controller.state.store import ControllerStore, new_id, require_lock
 from controller.state.validation import check_base_release, process_count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
+from discovery.wire.errors import Invalid, NotFound, ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,6 @@ LAUNCH_TIMEOUT_S = 600.0
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
 LOG_TAIL_LINES = 50
-PLAN_ATTEMPTS_MAX = 10
 
 
 class RolloutFailed(Exception):
@@ -85,17 +85,19 @@ async def begin(store: ControllerStore, app: App, release: Release, new: NewDepl
 
     Raises `DeploymentInProgress` or `ReleaseOutdated`.
     """
-    deployments, id = DeploymentStore(store), new_id()
-    for _ in range(PLAN_ATTEMPTS_MAX):
-        app, formations, preconditions = await deployments.read_for_planning(app.id, release.id)
+    deployments, id, app_id = DeploymentStore(store), new_id(), app.id
+
+    async def record(transaction: Transaction) -> Deployment:
+        app, formations, preconditions = await deployments.read_for_planning(app_id, release.id)
         check_base_release(new, app)
         deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
         if is_noop(deployment, new):
             deployment = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)
-        if await deployments.begin(app, deployment, preconditions):
-            return deployment
-        # The app was scaled or its release changed concurrently, so plan again.
-    raise Conflict(f"{app.name} kept changing while the deployment was planned", hint="try again", retry=True)
+        await require_lock(transaction, app_id, "")
+        await deployments.record(transaction, app, deployment, preconditions)
+        return deployment
+
+    return await transact(store.raw, record)
 
 
 class Rollout:

@@ -7,13 +7,16 @@ from collections.abc import Awaitable, Callable, Mapping
 
 import msgspec
 
+from controller import tables
+from controller.errors import ReleaseNotFound
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
 from controller.state.store import ControllerStore
-from controller.types import APPLIANCE_META_KEY, App, AppState, AppStatus, Formation, is_web
+from controller.types import APPLIANCE_META_KEY, App, AppState, AppStatus, is_web
+from discovery.errors import RecordUnreadable
 from discovery.wire import clock
-from router.client import POLICIES_PREFIX
-from router.types import AppPolicy, SleepState
+from hostd.tables import CONTROLLER_LEADER
+from router.tables import POLICIES, SLEEP_STATES
+from router.types import AppPolicy
 
 CACHE_AGE_MAX_S = 60.0
 """Only the expiry of a certificate changes a status without a change in the store or on a host."""
@@ -30,7 +33,7 @@ class AppStatusCache:
 
     async def get(self, options: object, load: Callable[[], Awaitable[list[AppStatus]]]) -> list[AppStatus]:
         """Return the result of `load`, or its last result if the options, the store and the hosts are unchanged."""
-        revision = (await self._store.raw.range(keyspace.LEADER_KEY)).revision
+        revision = (await self._store.raw.range(CONTROLLER_LEADER.key())).revision
         key = options, revision, self._hosts.notifier.version, clock.monotonic_s() // CACHE_AGE_MAX_S
         if key != self._key:
             self._key, self._statuses = key, await load()
@@ -50,30 +53,34 @@ def process_state(counts: Mapping[str, int], up_counts: Mapping[str, int], *, is
 
 
 async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping[str, str]) -> list[AppStatus]:
-    """Return the status of every app, sorted by name. `urls` is keyed by app ID."""
+    """Return the status of every readable app, sorted by name. `urls` is keyed by app ID.
 
-    async def by_app_id(prefix: str) -> dict[str, bytes]:
-        return {item.key.removeprefix(prefix): item.value for item in (await store.raw.range(prefix)).items}
-
-    apps = await store.apps()
-    formations = await store.list_of(keyspace.FORMATIONS_PREFIX, Formation)
-    counts = {(formation.app_id, formation.release_id): formation.processes for formation in formations}
-    locks, policies = await by_app_id(keyspace.DEPLOYMENT_LOCKS_PREFIX), await by_app_id(POLICIES_PREFIX)
-    sleep_states = await by_app_id(keyspace.SLEEP_STATES_PREFIX)
+    An app whose desired state is unknown is degraded.
+    """
+    apps, formations = await store.apps(), await tables.FORMATIONS.list(store.raw)
+    locks, policies = await tables.DEPLOYMENT_LOCKS.list(store.raw), await POLICIES.list(store.raw)
+    sleep_states = await SLEEP_STATES.list(store.raw)
+    frozen_ids = {*map(tables.FORMATIONS.owner_id, formations.unreadable), *locks.unreadable, *sleep_states.unreadable}
+    counts: dict[str, dict[str, dict[str, int]]] = {}
+    for formation in formations.readable.values():
+        counts.setdefault(formation.app_id, {})[formation.release_id] = formation.processes
 
     async def state_of(app: App) -> AppState:
-        app_counts = counts.get((app.id, app.release_id), {})
+        app_counts = counts.get(app.id, {}).get(app.release_id, {})
         if APPLIANCE_META_KEY in app.meta:  # It has no current release, because each member has its own.
-            app_counts = {
-                type: 1 for (app_id, _), processes in counts.items() if app_id == app.id for type in processes
-            }
-        if app.id in locks:
+            app_counts = {type: 1 for processes in counts.get(app.id, {}).values() for type in processes}
+        if app.id in frozen_ids:
+            return "degraded"
+        if app.id in locks.readable:
             return "deploying"
-        if not app_counts and not (app.release_id and (await store.release(app.id, app.release_id)).artifact_ids):
-            return "new"
-        if msgspec.json.decode(policies.get(app.id, b"{}"), type=AppPolicy).is_in_maintenance:
+        try:
+            if not app_counts and not await store.is_deployed(app):
+                return "new"
+        except (RecordUnreadable, ReleaseNotFound):
+            return "degraded"
+        if policies.readable.get(app.id, AppPolicy()).is_in_maintenance:
             return "maintenance"
-        sleep_state = msgspec.json.decode(sleep_states[app.id], type=SleepState) if app.id in sleep_states else None
+        sleep_state = sleep_states.readable.get(app.id)
         up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.state == "up")
         return process_state(app_counts, up_counts, is_asleep=sleep_state is not None and sleep_state.phase == "asleep")
 

@@ -16,11 +16,16 @@ from msgspec.structs import replace
 from controller.errors import VolumeNotFound, VolumeUnavailable
 from controller.scheduler.hosts import HostTracker
 from controller.state import ownership
-from controller.state.store import CAS_ATTEMPTS_MAX, ControllerStore
+from controller.state.store import ControllerStore, event_put, require_app
 from controller.types import App, AppVolume, NodeState, ProcessType, Release
+from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.client import HostClient
+from hostd.tables import VOLUMES
 from hostd.types import BUILD_CACHE_VOLUME, JobSpec, VolumeMove, VolumeName, VolumeRecord
+
+CREATION_STEPS_MAX = 20
+"""Creating a volume takes three steps. Jobs that start concurrently repeat some of them."""
 
 
 def new_volume_id() -> str:
@@ -137,7 +142,7 @@ class AppVolumes:
     async def ensure_volume(self, app: App, full_name: str, host_id: str, client: HostClient) -> VolumeRecord:
         """Return the record of the volume `APPID.NAME`, creating it on the host if necessary. See `attach`."""
         name = full_name.removeprefix(f"{app.id}.")
-        for _ in range(CAS_ATTEMPTS_MAX):
+        for _ in range(CREATION_STEPS_MAX):
             volume = (await self._store.volumes(app.id)).get(full_name)
             if volume is None:
                 await self._store.app_with_revision(app.id)
@@ -202,16 +207,17 @@ class AppVolumes:
 
         The old data is deleted only if it is reachable now. A copy that reappears later may be the only one left.
         """
-        for _ in range(CAS_ATTEMPTS_MAX):
-            volume = _find_volume(await self._store.volumes(app.id), app, name)
+
+        async def reset(transaction: Transaction) -> None:
+            volume = await _require_volume(transaction, app, name)
             if volume.move:
                 hint = f"run `flynn volume move {name} {volume.host_id}` to cancel the move"
                 raise Conflict(f"volume {name} is being moved to node {volume.move.host_id}", hint=hint)
             is_reachable = volume.state != "missing" and self._hosts.node_state(volume.host_id) == "up"
             replacement = _empty_replacement(volume, "", deletes_old=is_reachable or not volume.has_data)
-            if await self._store.swap_volumes((volume, replacement)):
-                return
-        raise Conflict(f"volume {name} is being modified concurrently", retry=True)
+            await _put_volume(transaction, replacement)
+
+        await transact(self._store.raw, reset)
 
     async def move(self, app: App, name: str, host_id: str) -> list[AppVolume]:
         """Start moving a volume and all volumes that share a process type with it. Return the moving volumes.
@@ -220,15 +226,19 @@ class AppVolumes:
         """
         release = await self._current_release(app)
         names, users = mounted_together(f"{app.id}.{name}", release.processes.values() if release else ())
-        for _ in range(CAS_ATTEMPTS_MAX):
-            volumes = await self._store.volumes(app.id)
-            if not _find_volume(volumes, app, name).has_data:
+
+        async def request_moves(transaction: Transaction) -> list[AppVolume]:
+            if not (await _require_volume(transaction, app, name)).has_data:
                 raise Conflict(f"volume {name} has no data to move", hint="it is created where its first process runs")
-            group = [record for key, record in volumes.items() if key in names and record.has_data]
-            changes = [(record, self._with_move(record, host_id, users)) for record in group]
-            if await self._store.swap_volumes(*changes):
-                return [self._to_app_volume(after) for _, after in changes if after.move]
-        raise Conflict(f"volume {name} is being modified concurrently", retry=True)
+            changed = []
+            for full_name in sorted(names):
+                volume = await transaction.get(VOLUMES, full_name)
+                if volume and volume.has_data:
+                    changed.append(self._with_move(volume, host_id, users))
+                    await _put_volume(transaction, changed[-1])
+            return [self._to_app_volume(volume) for volume in changed if volume.move]
+
+        return await transact(self._store.raw, request_moves)
 
     def _with_move(self, volume: VolumeRecord, host_id: str, users: Collection[ProcessType]) -> VolumeRecord:
         if volume.host_id == host_id:
@@ -253,12 +263,19 @@ class AppVolumes:
         return replace(volume, move=VolumeMove(host_id=host_id, id=new_volume_id()), error="")
 
 
-def _find_volume(volumes: Mapping[str, VolumeRecord], app: App, name: str) -> VolumeRecord:
-    if f"{app.id}.{name}" not in volumes:
+async def _require_volume(transaction: Transaction, app: App, name: str) -> VolumeRecord:
+    volume = await transaction.get(VOLUMES, f"{app.id}.{name}")
+    if volume is None:
         raise VolumeNotFound(
             f"{app.name} has no volume {name[:80]!r} on any node", hint="run `flynn volume` to list the app's volumes"
         )
-    return volumes[f"{app.id}.{name}"]
+    return volume
+
+
+async def _put_volume(transaction: Transaction, volume: VolumeRecord) -> None:
+    await require_app(transaction, volume.app_id)
+    if await transaction.put(VOLUMES, f"{volume.app_id}.{volume.name}", volume):
+        transaction.add(event_put("volume", volume.app_id, volume.name, volume))
 
 
 def mounted_together(name: str, processes: Collection[ProcessType]) -> tuple[set[str], list[ProcessType]]:

@@ -69,12 +69,22 @@ class DeploymentStore:
         return app, formations, guards
 
     async def begin(self, app: App, deployment: Deployment, guards: Sequence[Compare]) -> bool:
-        """Record a deployment. Return `False` if the `guards` fail.
+        """Record a deployment in one attempt. Return `False` if the `guards` fail."""
+        transaction = Transaction(self._store.raw)
+        await self.record(transaction, app, deployment, guards)
+        if await transaction.commit():
+            return True
+        await self._store.raise_guard_failure(app.id, "")
+        return False
+
+    async def record(
+        self, transaction: Transaction, app: App, deployment: Deployment, guards: Sequence[Compare]
+    ) -> None:
+        """Add a new deployment to a transaction.
 
         An unfinished deployment locks the app. One that had no jobs to replace is already finished, and switches the
         app to the new release immediately.
         """
-        transaction = Transaction(self._store.raw)
         transaction.require(*guards)
         if deployment.finished_at:
             after = msgspec.structs.replace(app, release_id=deployment.new_release_id, updated_at=clock.now_s())
@@ -93,10 +103,6 @@ class DeploymentStore:
             event_put("deployment", app.id, deployment.id, deployment),
             *deployment_deletes(finished[RETAINED_PER_APP_MAX:]),
         )
-        if await transaction.commit():
-            return True
-        await self._store.raise_guard_failure(app.id, "")
-        return False
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""

@@ -234,6 +234,12 @@ class Transaction:
         stored = await self._read(table.key(name))
         return None if stored is None else table.decode(name, stored.value)
 
+    async def value(self, table: Table[Any], name: str = "") -> bytes:
+        """Return the stored bytes of a record that exists, to move it to another key with its unknown fields."""
+        stored = await self._read(table.key(name))
+        assert stored is not None
+        return stored.value
+
     async def exists(self, table: Table[Any], name: str = "") -> bool:
         """Return whether a record exists, readable or not, and commit only if it is unchanged."""
         return await self._read(table.key(name)) is not None
