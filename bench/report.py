@@ -107,6 +107,7 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
     "Sleep": {
         "sleep_memory": RowSpec("memory of 1,000 sleeping Flask apps, including the platform's growth", 1.0),
         "sleep_cpu": RowSpec("idle CPU usage of a node with those apps", 2.0),
+        "scale_2000": RowSpec("time from `flynn scale` to the new process, with 2,000 apps in the store", 1.2),
         "sleep_wake": RowSpec("time that a wake adds to the start of the bare process", 1.0),
     },
     "Databases": {

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps import rollout
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import initial_release
 from controller.state import keyspace, validation
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
-from controller.types import App, NewApp, NewDeployment
+from controller.types import App, Formation, NewApp, NewDeployment, NewRoute
 from discovery.client import Services, Store
+from discovery.kit.table import Table
+from discovery.types import Put
 from discovery.wire import clock
-from router.client import Routes, update_policy
+from router.client import Routes, route_key, update_policy, validate_route
+from router.tables import ROUTES
 from router.types import SleepState
 
 POLL_INTERVAL_S = 0.2
@@ -66,6 +71,33 @@ class AppCopies:
         async with asyncio.timeout(TIMEOUT_S):
             while await self.phase(app) != "asleep" or await self._services.instances(f"{app.name}-web"):
                 await asyncio.sleep(POLL_INTERVAL_S)
+
+
+async def store_stopped_copies(store: Store, source_name: str, count: int) -> None:
+    """Store the records that copies of an app have after one deployment and a scale to 0. No job runs."""
+    records = ControllerStore(store)
+    source, now_s = await records.app(source_name), clock.now_s()
+    template = await records.release(source.id, source.release_id)
+    domain = (await AppProvisioner(records, Routes(store), "").edge_settings()).domain
+    *image_ids, slug_id = template.artifact_ids
+    for number in range(count):
+        app = validation.validate_app(NewApp(name=f"copy-{number}"), now_s)
+        slug = replace(await records.artifact(slug_id), id=new_id())
+        new = replace(initial_release(app, template, copy_env=True), artifact_ids=(*image_ids, slug.id))
+        release = replace(validation.validate_release(new, app, now_s), number=1)
+        deployment = rollout.plan(app, release, (), NewDeployment(release_id=release.id), id=new_id(), now_s=now_s)
+        route = validate_route(validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, now_s))
+        entries: list[tuple[Table[Any], str, object]] = [
+            (tables.APPS, app.id, replace(app, release_id=release.id)),
+            (tables.APP_NAMES, app.name, app.id),
+            (tables.ARTIFACTS, slug.id, slug),
+            (tables.RELEASES, f"{app.id}/{release.id}", release),
+            (tables.RELEASE_NUMBERS, app.id, release.number),
+            (tables.FORMATIONS, f"{app.id}/{release.id}", Formation(app_id=app.id, release_id=release.id)),
+            (tables.DEPLOYMENTS, deployment.id, replace(deployment, status="complete", finished_at=now_s)),
+        ]
+        writes = [Put(table.key(name), table.encode(record)) for table, name, record in entries]
+        await store.txn([], [*writes, Put(route_key(route), ROUTES.encode(route))])
 
 
 async def request_status(address: str, app: App) -> str:
