@@ -44,7 +44,7 @@ def scale_ms(lab: Sandbox) -> float:
 
 def measure(rounds: int) -> list[Row]:
     """Return the row `scale_2000`."""
-    with running_platform() as many, running_platform(suffix="few") as few:
+    with running_platform() as many, running_platform(suffix="b") as few:
         prepare(many, MANY_APPS)
         prepare(few, FEW_APPS)
         interruptible_sleep(SETTLE_S)
