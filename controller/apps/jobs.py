@@ -79,7 +79,7 @@ class AppJobs:
     async def list_jobs(self, app: App, *, include_ended: bool) -> list[AppJob]:
         """List an app's jobs, oldest first."""
         await self.wait_for_hosts()
-        jobs = [job for job in self._hosts.jobs() if job.spec.labels.get("app") == app.id]
+        jobs = self._hosts.jobs_of(app.id)
         jobs = [job for job in jobs if include_ended or job.status not in TERMINAL_JOB_STATUSES]
         app_jobs = [translate.app_job_of(job) for job in jobs]
         for job in self._hosts.jobs_on_down_nodes() if include_ended else ():
