@@ -1,4 +1,4 @@
-"""Garbage-collect old events and releases, unused slugs, and the routes, ports, volumes and logs of deleted apps.
+"""Garbage-collect old events, deployments, releases and slugs, and the routes, ports and data of deleted apps.
 
 The caches only nominate garbage. Nothing is deleted until the store confirms it, and an unreadable record is never
 taken for an absent one.
@@ -23,9 +23,10 @@ from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.ports import PortReservations
 from controller.state import ownership, release_history
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, deployment_deletes
 from controller.types import App, Release
 from discovery.errors import RecordUnreadable
+from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
@@ -41,6 +42,8 @@ GC_INTERVAL_S = 10.0
 SWEEP_INTERVAL_S = 60.0
 """The delay between a change and the collection of the events, routes and ports that it may have made obsolete."""
 RELEASE_SWEEP_INTERVAL_S = 300.0
+DEPLOYMENTS_KEPT = 20
+"""The number of an app's finished deployments that are kept, besides the one that finished last."""
 RELEASES_KEPT = 100
 """The number of an app's newest releases that are kept even if they only changed its configuration."""
 RELEASES_KEPT_BYTES = 8 * MIB
@@ -191,6 +194,11 @@ class GarbageCollector:
         supervisor.every(
             "release cleanup", RELEASE_SWEEP_INTERVAL_S, ReleaseCollector(self._store, self._desired).sweep
         )
+        self._deployments = informers.of(tables.DEPLOYMENTS)
+        self._finished_deployments = RecordIndex(
+            self._deployments, lambda item: [item.app_id] if item.finished_at else []
+        )
+        self._finished_deployments.subscribe(supervisor.queue("deployment cleanup", self._collect_deployments).add)
         self._routes.subscribe(lambda _: self._route_loop.add_after("", SWEEP_INTERVAL_S))
         self._desired.subscribe(self._app_changed)
         self._hosts.subscribe_apps(supervisor, self._app_changed)
@@ -212,6 +220,15 @@ class GarbageCollector:
     def _queue_if_purged(self, app_id: str) -> None:
         if app_id and (app_id in self._desired.deleted_apps or not self._desired.exists(app_id)):
             self._purged_apps.add_after(app_id, GC_INTERVAL_S)
+
+    async def _collect_deployments(self, app_id: str) -> None:
+        """Remove an app's oldest finished deployments. The deletions queue the app again, in case there are more."""
+        finished = self._finished_deployments.get(app_id)
+        if len(finished) > DEPLOYMENTS_KEPT + 1:
+            # The last one may still be watched, and a wrong clock can make it appear old.
+            del finished[max(finished, key=self._deployments.revisions.__getitem__)]
+            surplus = sorted(finished.values(), key=lambda deployment: -deployment.created_at)[DEPLOYMENTS_KEPT:]
+            await self._store.raw.txn([], deployment_deletes(surplus[:DEPLOYMENTS_KEPT]))
 
     # Routes and ports
 

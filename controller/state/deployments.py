@@ -15,7 +15,6 @@ from controller import tables
 from controller.errors import DeploymentNotFound
 from controller.state.store import (
     ControllerStore,
-    deployment_deletes,
     event_put,
     outcome_put,
     require_app,
@@ -28,8 +27,6 @@ from discovery.kit.table import Transaction, transact
 from discovery.types import Compare, Put
 from discovery.wire import clock
 from router.tables import SLEEP_STATES
-
-RETAINED_PER_APP_MAX = 20
 
 
 def deployment_not_found(deployment_id: str) -> DeploymentNotFound:
@@ -97,11 +94,9 @@ class DeploymentStore:
             if deployment.rename:
                 await transaction.put(tables.APP_NAMES, deployment.rename.new_name, app.id)
         await transaction.put(tables.DEPLOYMENTS, deployment.id, deployment)
-        finished = [old for old in await self.list_deployments(app.id) if old.finished_at]
         transaction.add(
             self.event(deployment, status=deployment.status),
             event_put("deployment", app.id, deployment.id, deployment),
-            *deployment_deletes(finished[RETAINED_PER_APP_MAX:]),
         )
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:

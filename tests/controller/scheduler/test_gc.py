@@ -8,6 +8,7 @@ import asyncssh
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
@@ -40,7 +41,7 @@ from tests.controller.scheduler.test_hosts import (
     unsynced_state,
     web_job,
 )
-from tests.controller.state.test_store import APP, OTHER_APP, RELEASE, VOLUME
+from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -227,3 +228,17 @@ async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
         await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
         await collector.sweep()
     assert {item.id for item in await store.all_artifacts()} == {"scaled", "previous", "current", "new", "uploaded"}
+
+
+async def test_only_old_finished_deployments_are_removed(store: ControllerStore, host: FakeHost) -> None:
+    finished = replace(DEPLOYMENT, status="complete", finished_at=1)
+    history = [replace(finished, id=f"old{number}", created_at=100 + number) for number in range(70)]
+    others = [DEPLOYMENT, replace(finished, id="foreign", app_id=OTHER_APP.id), replace(finished, id="wrong-clock")]
+    for deployment in history + others:
+        await tables.DEPLOYMENTS.put(store.raw, deployment.id, deployment)
+    async with leader_term(store, host) as term:
+        collector = gc.GarbageCollector(store, term.desired, term.hosts, PortReservations(store.raw))
+        collector.start(term.supervisor, term.informers)
+        await asyncio.sleep(1)
+    kept_ids = {deployment.id for deployment in history[-gc.DEPLOYMENTS_KEPT :] + others}
+    assert (await tables.DEPLOYMENTS.list(store.raw)).complete().keys() == kept_ids

@@ -77,7 +77,7 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
         await backend.store.formation(app.id, app.release_id),
         urls=await list_urls(request),
         routes=await backend.routes.list(app.id),
-        jobs=backend.hosts.jobs(),
+        jobs=backend.hosts.jobs_of(app.id),
         is_asleep=sleep_state is not None and sleep_state.phase == "asleep",
     )
 
