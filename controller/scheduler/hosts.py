@@ -153,7 +153,7 @@ class HostTracker:
         self.by_id: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
         self._has_host_list = False
-        self._rejected_jobs: deque[Job] = deque(maxlen=_REJECTED_JOBS_MAX)
+        self._rejected_jobs: list[Job] = []
         self._rejected_times: dict[str, JobTimes] = {}
         self._failures: deque[tuple[float, Workload, str]] = deque(maxlen=_FAILURES_MAX)
         self._stop_requested_ids: set[str] = set()
@@ -336,7 +336,10 @@ class HostTracker:
     def record_rejection(self, job: Job) -> None:
         """Record a job that its host rejected, so that users and rollouts can see the reason."""
         if len(self._rejected_jobs) == _REJECTED_JOBS_MAX:
-            self._rejected_times.pop(self._rejected_jobs[0].spec.id, None)
+            # The app with the most rejections loses its oldest, so that it cannot hide those of other apps.
+            app_ids = [group_of(rejected).app_id for rejected in self._rejected_jobs]
+            ((app_id, _),) = Counter(app_ids).most_common(1)
+            self._rejected_times.pop(self._rejected_jobs.pop(app_ids.index(app_id)).spec.id, None)
         self._rejected_jobs.append(job)
         self._rejected_times[job.spec.id] = JobTimes(clock.monotonic_s(), clock.monotonic_s(), True)
         self._publish_change(None, job)

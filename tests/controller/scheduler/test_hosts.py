@@ -104,6 +104,14 @@ async def test_penalty_doubles_with_each_node_fault_of_a_workload(store: Control
         assert not hosts.failures((APP.id, "web"))
 
 
+async def test_rejections_of_one_app_do_not_displace_another_apps(store: ControllerStore, host: FakeHost) -> None:
+    async with tracking(store, host) as (_, hosts):
+        hosts.record_rejection(web_job("own", status="failed"))
+        for number in range(150):
+            hosts.record_rejection(web_job(str(number), {"app": "noisy"}, status="failed"))
+        assert (len(hosts.jobs_of(APP.id)), len(hosts.jobs_of("noisy"))) == (1, 99)
+
+
 async def test_job_keeps_its_age_and_stays_ended(store: ControllerStore, host: FakeHost) -> None:
     now_s, start_s = clock.now_s(), clock.monotonic_s()
     job = web_job("a", created_at=now_s - 900, started_at=now_s - 600)
