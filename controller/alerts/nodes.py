@@ -24,6 +24,7 @@ from hostd import diagnosis
 from hostd.client import NodeRecords
 from hostd.types import TERMINAL_JOB_STATUSES, ClusterReport, Condition, NodeReport
 
+CONNECT_WAIT_S = 2.0
 PROBE_INTERVAL_S = 10.0
 PROBE_TIMEOUT_S = 10.0
 REPORT_INTERVAL_S = 60.0
@@ -62,6 +63,8 @@ class NodeChecker:
         self._hosts.subscribe_hosts(supervisor, loop.wake)
 
     async def _check(self, on_report: Callable[[], object]) -> float:
+        if not self.has_report:
+            await self._hosts.notifier.wait_until(lambda: self._hosts.have_all_hosts_reported(math.inf), CONNECT_WAIT_S)
         state = (await asyncio.gather(*map(_probe, self._hosts.by_id.values())), self._hosts.down_nodes())
         if state != self._probed_state or clock.monotonic_s() >= self._due_s:
             host = reachable_host(self._hosts, self._controller_id)
