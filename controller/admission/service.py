@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from weakref import WeakValueDictionary
 
@@ -101,7 +101,7 @@ class AppAdmission:
             is_running = any(other.id == spec.id for other in footprint.one_offs)
             return footprint if is_running else replace(footprint, one_offs=(*footprint.one_offs, spec))
 
-        async with self.changing(app, add_job):
+        async with nullcontext() if usage.is_platform_work(spec) else self.changing(app, add_job):
             yield
 
     @asynccontextmanager

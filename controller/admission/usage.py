@@ -95,7 +95,7 @@ class AppFootprint:
         for release_id, counts in other_counts.items():
             usage += self._formation_usage(release_id, counts, volume_bytes)
         for spec in self.one_offs:
-            if spec.labels.get("purpose") != "build":  # Builds have their own queue, and must work at the quota.
+            if not is_platform_work(spec):
                 usage += job_usage(spec.resources) + Amounts(one_off_count=1, spec_bytes=_encoded_bytes(spec))
                 volume_bytes |= mount_sizes(self.app, spec.volumes)
         del volume_bytes[BUILD_CACHE_VOLUME]
@@ -116,6 +116,11 @@ class AppFootprint:
                 usage["port_block_count"] += block_count(ports_of(self.app.name, type, process), count)
                 volume_bytes |= _times(mount_sizes(self.app, process.volumes), copy_count)
         return usage
+
+
+def is_platform_work(spec: JobSpec) -> bool:
+    """Return whether a job is a build or a volume's backup. They have their own limits, and must work at the quota."""
+    return spec.labels.get("purpose") == "build" or "volume_backup" in spec.labels
 
 
 def _times(amounts: Amounts, factor: int) -> Amounts:

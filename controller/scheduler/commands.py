@@ -24,6 +24,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotFound, ServiceError
+from hostd import admission
 from hostd.errors import HostFull, StaleLeader
 from hostd.types import Job, JobSpec
 from router.tables import ROUTES
@@ -118,6 +119,7 @@ class JobCommands:
         spec = start.sent_spec or await self._build_spec(start)
         try:
             if start.sent_spec is None:
+                admission.check(spec)  # An older version may have stored a release that reserves too much.
                 with_ports = await self._with_ports(start.app, job.host_id, spec)
                 start.sent_spec = await self._volumes.attach(start.app, job.host_id, with_ports, start.volume_names)
             if job.id in self._fleet.jobs:

@@ -190,7 +190,7 @@ class GarbageCollector:
         self._purged_apps = supervisor.queue("purged app cleanup", self.collect_purged_app, concurrency=2)
         self._route_loop = supervisor.loop("route cleanup", self._collect_routes)
         self._event_loop = supervisor.every("event cleanup", RELEASE_SWEEP_INTERVAL_S, self._store.prune_events)
-        supervisor.every("port cleanup", SWEEP_INTERVAL_S, self._collect_ports)
+        self._port_loop = supervisor.loop("port cleanup", self._collect_ports)
         supervisor.every(
             "release cleanup", RELEASE_SWEEP_INTERVAL_S, ReleaseCollector(self._store, self._desired).sweep
         )
@@ -207,12 +207,14 @@ class GarbageCollector:
             self._host_changed(host_id)
 
     def _app_changed(self, app_id: str) -> None:
+        self._port_loop.add_after("", SWEEP_INTERVAL_S)
         self._event_loop.add_after("", SWEEP_INTERVAL_S)
         if app_id not in self._desired.apps:
             self._route_loop.add_after("", SWEEP_INTERVAL_S)
         self._queue_if_purged(app_id)
 
     def _host_changed(self, host_id: str) -> None:
+        self._port_loop.add_after("", SWEEP_INTERVAL_S)
         host = self._hosts.by_id.get(host_id)
         for app_id in (*self._desired.deleted_apps, *(host.jobs_by_app if host else ())):
             self._queue_if_purged(app_id)
@@ -246,10 +248,11 @@ class GarbageCollector:
                 log.info("removed route %s because its app no longer exists", route_id)
         return SWEEP_INTERVAL_S if orphans else None
 
-    async def _collect_ports(self) -> None:
+    async def _collect_ports(self) -> float | None:
         await self._desired.wait_synced()
         addresses = [node.address for node in (await NODES.list(self._store.raw)).complete().values()]
-        await self._ports.release_unused(self._desired.app_ids(), addresses, self._is_idle)
+        is_waiting = await self._ports.release_unused(self._desired.app_ids(), addresses, self._is_idle)
+        return SWEEP_INTERVAL_S if is_waiting else None
 
     def _is_idle(self, app_id: str, type: str) -> bool:
         """Return whether a process type has no job on any node, and is not about to get one."""

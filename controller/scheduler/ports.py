@@ -91,10 +91,10 @@ class PortReservations:
         app_ids: Container[str],
         node_addresses: Collection[str],
         is_idle: Callable[[str, str], bool] = lambda app_id, type: False,
-    ) -> None:
+    ) -> bool:
         """Free what no router uses: the ports of apps other than `app_ids`, and the blocks of idle process types.
 
-        Call it periodically. One call queries the routers, and the next one reads their replies. Raises `Unavailable`.
+        One call queries the routers, and the next one reads their replies. Return whether another call is needed.
         """
 
         def is_unused(item: PortReservation) -> bool:
@@ -113,6 +113,7 @@ class PortReservations:
             if self._release_candidates:
                 self._request_id = secrets.token_hex(8)
                 await request_backend_ports(self._store, self._request_id)
+            return bool(self._release_candidates)
 
     async def _release(self, item: PortReservation, *, needs_purged_app: bool) -> None:
         async def release(transaction: Transaction) -> bool:

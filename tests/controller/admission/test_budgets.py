@@ -55,6 +55,9 @@ async def test_oversized_release_of_an_older_version_cannot_be_started(
     with pytest.raises(Invalid, match="65 items"):  # This is now a rollback.
         await client.create_deployment(app.id, NewDeployment(release_id=oversized.id))
     assert len(await store.releases(app.id)) == 3
+    await store.set_formation(app.id, oversized.id, lambda _: {"a": 1})
+    await asyncio.sleep(5)
+    assert [item.type for item in (await tables.PORT_RESERVATIONS.list(store.raw)).complete().values()] == ["web"]
 
 
 @pytest.mark.parametrize(

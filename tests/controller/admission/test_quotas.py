@@ -82,6 +82,8 @@ async def test_each_quota_refuses_every_way_to_grow(
         ):
             with pytest.raises(LimitExceeded, match="team red would use"):
                 await http.request(method, path, body=body)
+    for labels in ({"purpose": "build"}, {"volume_backup": "data"}):
+        await http.request("POST", "/apps/example/jobs", body=JOB | {"labels": labels})
     assert await usage(http) == used
     await set_quota(http)
     await client.scale("example", Scale(processes={"web": 3}))
