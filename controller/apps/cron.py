@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.admission import specs
 from controller.apps.jobs import AppJobs
-from controller.errors import ScheduleExists, ScheduleNotFound
+from controller.errors import BudgetExceeded, LimitExceeded, ScheduleExists, ScheduleNotFound
 from controller.job_tasks import JobExecutor, JobResult
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
@@ -39,6 +39,7 @@ from discovery.kit.table import Transaction, transact
 from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, ServiceError
+from hostd.errors import InvalidSpec
 
 log = logging.getLogger(__name__)
 TASK_KIND = "cron"
@@ -343,6 +344,10 @@ class Cron:
                 raise Conflict("the previous run has not ended")
             new = _new_job(schedule)
             host_id, spec = await self._jobs.place(await self._store.app(schedule.app_id), new, name=schedule.name)
+        except (BudgetExceeded, LimitExceeded, InvalidSpec) as error:  # Waiting would repeat a costly check.
+            run = ScheduleRun(due_at=schedule.due_at, state="failed", reason=error.message)
+            await self._schedules.record(schedule, run, due_at=next_due_at(schedule, schedule.due_at), wait_reason="")
+            return
         except ServiceError as error:
             if schedule.wait_reason != error.message:
                 await self._schedules.compare_and_swap(schedule, replace(schedule, wait_reason=error.message))

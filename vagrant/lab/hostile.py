@@ -36,6 +36,7 @@ class ExtremeRequests:
     def __init__(self, document: dict[str, Any], seed: int, known: dict[str, Any]) -> None:
         self.known = known | {"cron_expression": "* * * * *", "time_zone": "UTC", "type": "web", "id": ""}
         self._random = random.Random(seed)
+        self.preferred: set[tuple[str, str]] = set()
         self._schemas = document["components"]["schemas"]
         self.operations: dict[tuple[str, str], JsonSchema | None] = {
             (method.upper(), path): operation.get("requestBody")
@@ -47,8 +48,8 @@ class ExtremeRequests:
         }
 
     def choose_operation(self) -> tuple[str, str]:
-        """Return a method and a path template. Those with a body are preferred."""
-        weights = [8 if schema else 1 for schema in self.operations.values()]
+        """Return a method and a path template."""
+        weights = [16 if operation in self.preferred else 1 for operation in self.operations]
         return self._random.choices(list(self.operations), weights)[0]
 
     def path(self, template: str) -> str:
@@ -122,9 +123,15 @@ class HostileDeployer:
         document = await http.request("GET", "/openapi.json", into=dict[str, Any])
         release = await http.request("GET", f"/apps/{app}/release", into=dict[str, Any])
         known = {"app": app, "artifact_ids": release["artifact_ids"]}
-        return cls(
-            http, ExtremeRequests(document, seed, known | dict.fromkeys(("release", "release_id"), release["id"]))
-        )
+        requests = ExtremeRequests(document, seed, known | dict.fromkeys(("release", "release_id"), release["id"]))
+        for (method, template), schema in requests.operations.items():
+            if schema:  # Prefer the operations whose bodies the controller reads for this caller.
+                status, _ = await http.exchange(
+                    method, requests.path(template), data=b"[]", timeout_s=REQUEST_TIMEOUT_S
+                )
+                if status == 400:
+                    requests.preferred.add((method, template))
+        return cls(http, requests)
 
     async def send(self, method: str, template: str, body: Any) -> bool:
         """Send a request, and return whether it was accepted. Later requests refer to the newest release."""

@@ -12,8 +12,9 @@ from controller.cli.limit import amount_texts, with_amounts
 from controller.daemon import ControllerDaemon
 from controller.errors import LimitExceeded
 from controller.model.quotas import Quota, QuotaStatus
-from controller.types import NewDeployment, ProcessType, Scale
+from controller.types import NewDeployment, ProcessType, Scale, Schedule
 from discovery.errors import RecordUnreadable
+from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd import cluster_version
@@ -100,6 +101,15 @@ async def test_team_above_its_quota_keeps_running_and_can_deploy_and_shrink(
     await asyncio.sleep(30)
     assert ((await usage(http))["memory_bytes"], len(host.up_jobs())) == (GIB, 2)
     await client.scale("example", Scale(processes={"web": 1}))
+
+
+async def test_scheduled_run_above_the_quota_fails_once(http: HttpClient) -> None:
+    await set_quota(http, job_count=2)
+    body = {"name": "a", "cron_expression": "* * * * *", "args": ["a"]}
+    schedule = await http.request("POST", "/apps/example/schedules", body=body, into=Schedule)
+    await asyncio.sleep(schedule.due_at - clock.now_s() + 30)
+    (schedule,) = await http.request("GET", "/apps/example/schedules", into=list[Schedule])
+    assert [(run.state, "its quota is 2" in run.reason) for run in schedule.runs] == [("failed", True)]
 
 
 async def test_concurrent_requests_to_two_controllers_stay_within_the_quota(
