@@ -19,7 +19,7 @@ from hostd.types import Resources
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/teams/{team}/quota", Permission.APP_READ)
+@endpoints.add("GET", "/teams/{team}/quota", Permission.MEMBER_READ)
 async def get_quota(request: ApiRequest[None]) -> QuotaStatus:
     """Get a team's quota and usage."""
     assert isinstance(request.target, Team)
