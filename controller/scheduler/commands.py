@@ -99,6 +99,11 @@ class JobCommands:
         self._planned_stops.pop(app_id, None)
         if stops:
             self._planned_stops[app_id] = stops
+        # The plan counts on the jobs that it keeps. If an earlier stop may still reach one, wait for the outcome.
+        kept_ids = {job.id for job in self._fleet.jobs_of(app_id) if job.state != "stopping"}
+        kept_ids -= {stop.job_id for stop in stops}
+        if kept_ids & self._stopping_job_ids:
+            return
         for stop in stops:
             if stop.job_id not in self._stopping_job_ids:
                 self._stop(app_id, stop)

@@ -229,7 +229,8 @@ class FakeHost:
                 self.emit("up", msgspec.structs.replace(self.jobs[spec.id], is_up=True))
             if behaviour == "killed-after":
                 await asyncio.sleep(float(spec.args[1]))
-                self.end(spec.id)
+                if spec.id in self.jobs:
+                    self.end(spec.id)
 
     def _is_real_process(self, spec: JobSpec) -> bool:
         return any(program in spec.args for program in self._programs)
