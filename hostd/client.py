@@ -135,9 +135,14 @@ class HostClient:
         """Return the job once it has ended."""
         return await self._http.request("GET", _job_path(job_id) + "?wait", into=Job, timeout_s=timeout_s)
 
-    async def start(self, spec: JobSpec) -> Job:
-        """Submit a job, and return once it is recorded. Submitting the same spec again returns the same job."""
-        return await self._http.request("PUT", _job_path(spec.id), into=Job, body=spec, query=self._fencing_query())
+    async def start(self, spec: JobSpec, *, registration: int = 0) -> Job:
+        """Submit a job, and return once it is recorded. Submitting the same spec again returns the same job.
+
+        `registration` is the `created_index` of the host's service instance. If it is given and the host has lost its
+        lease since, the host raises `Unavailable`.
+        """
+        query = (self._fencing_query() or {}) | ({"registration": str(registration)} if registration else {})
+        return await self._http.request("PUT", _job_path(spec.id), into=Job, body=spec, query=query)
 
     async def stop(self, job_id: str, *, wait: bool = False, timeout_s: float = 120.0) -> Job:
         """Stop a job: deregister, drain, signal, then kill. With `wait`, return only once it has ended."""

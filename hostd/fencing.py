@@ -11,6 +11,9 @@ The usual alternative is to store the highest token seen and reject lower ones. 
 - A leader of another generation of the cluster holds its lease in another store, and is rejected too.
 
 A host that cannot read the store rejects all commands that carry a token. It loses its lease within seconds anyway.
+
+The start of a singleton also names the host's registration. Once that has expired, the leader starts the singleton on
+another host, so a request that a partition has delayed must not take effect when this host returns.
 """
 
 from __future__ import annotations
@@ -22,10 +25,11 @@ from dataclasses import replace
 from typing import Any
 
 from discovery.client import Store
+from discovery.tables import INSTANCES
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Endpoint, EndpointHandler, RequestContext
 from hostd.errors import StaleLeader
-from hostd.types import CONTROLLER_LEADER_KEY
+from hostd.types import CONTROLLER_LEADER_KEY, HOST_SERVICE
 
 log = logging.getLogger(__name__)
 CHECK_TIMEOUT_S = 8.0
@@ -49,6 +53,7 @@ class Fence:
     def protect(self, endpoints: Iterable[Endpoint]) -> list[Endpoint]:
         """Add the `fencing_token` parameter to every mutating endpoint. Operators send no token."""
         parameter = {"fencing_token": "the lease ID of the controller leader; any other is rejected"}
+        parameter["registration"] = "the `created_index` of this host's service instance; any other is rejected"
         return [
             endpoint
             if endpoint.method == "GET"
@@ -58,11 +63,18 @@ class Fence:
 
     def _guard(self, handler: EndpointHandler) -> EndpointHandler:
         async def guarded(request: RequestContext) -> Any:
+            if registration := request.query_int("registration", 0):
+                await self._check_registration(registration)
             if token := request.query_int("fencing_token", 0, high=2**63):
                 await self.check(token, f"{request.method} {request.target}")
             return await handler(request)
 
         return guarded
+
+    async def _check_registration(self, created_index: int) -> None:
+        stored = await self._store.get(INSTANCES.key(f"{HOST_SERVICE}/{self._host_id}"))
+        if stored is None or stored.create_revision != created_index:
+            raise Unavailable(f"node {self._host_id} has lost its lease since this job was placed on it")
 
     async def check(self, token: int, command: str) -> None:
         """Verify that `token` belongs to the current leader.

@@ -315,8 +315,9 @@ class HostTracker:
         host = self.by_id.get(host_id)
         if host is None:
             raise NotFound(f"host {host_id} is no longer registered", retry=True)
+        registration = host.instance.created_index if spec.is_singleton else 0
         async with host.start_slots:
-            job = await host.client.start(spec)
+            job = await host.client.start(spec, registration=registration)
         if spec.id not in host.jobs:
             self._record_job(host, job)
         return self.job(spec.id) or job
