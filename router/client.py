@@ -421,8 +421,20 @@ class Routes:
                 return route
         raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
 
-    async def add(
-        self, route: Route, *, is_default: bool = False, count_max: int | None = None, replacing: bytes | None = None
+    async def add(self, route: Route, *, is_default: bool = False, count_max: int | None = None) -> Route:
+        """Add a route in a transaction of its own. See `add_in`."""
+        return await transact(
+            self._store, lambda transaction: self.add_in(transaction, route, is_default=is_default, count_max=count_max)
+        )
+
+    async def add_in(
+        self,
+        transaction: Transaction,
+        route: Route,
+        *,
+        is_default: bool = False,
+        count_max: int | None = None,
+        replacing: bytes | None = None,
     ) -> Route:
         """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
 
@@ -435,26 +447,22 @@ class Routes:
             RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
                 `detail["owner"]` is the owner of the existing route.
         """
-
-        async def add(transaction: Transaction) -> Route:
-            await transaction.exists(tables.LAST_ADDED)
-            routes = await self.claims()
-            count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
-            if count_max is not None and count >= count_max:
-                raise InvalidRoute(
-                    f"the app already has {count} {route.kind.upper()} routes, and the limit is {count_max}",
-                    hint="remove one with `flynn route remove`, or use a second app",
-                )
-            new_route = validate_route(_with_port(route, routes))
-            if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
-                raise _conflict_error(conflict)
-            transaction.add(
-                Put(route_key(new_route), tables.ROUTES.encode(new_route, replacing=replacing)),
-                Put(tables.LAST_ADDED.key(), new_route.id.encode()),
+        await transaction.exists(tables.LAST_ADDED)
+        routes = await self.claims()
+        count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
+        if count_max is not None and count >= count_max:
+            raise InvalidRoute(
+                f"the app already has {count} {route.kind.upper()} routes, and the limit is {count_max}",
+                hint="remove one with `flynn route remove`, or use a second app",
             )
-            return new_route
-
-        return await transact(self._store, add)
+        new_route = validate_route(_with_port(route, routes))
+        if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
+            raise _conflict_error(conflict)
+        transaction.add(
+            Put(route_key(new_route), tables.ROUTES.encode(new_route, replacing=replacing)),
+            Put(tables.LAST_ADDED.key(), new_route.id.encode()),
+        )
+        return new_route
 
     async def remove(self, id: str) -> Route:
         """Remove a route by its ID and return it.

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from controller.errors import AppNotFound
 from controller.state import validation
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, add_app, require_app
 from controller.types import App, NewApp, NewRoute
+from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
-from discovery.wire.errors import AlreadyExists
 from router.client import Routes, canonical_name, covers_alias_domain, read_settings
 from router.errors import RouteExists
 from router.types import EdgeSettings, Route
@@ -41,23 +41,30 @@ class AppProvisioner:
         """
         app = validation.validate_app(new, clock.now_s())
         app = replace(app, team_id=parent.team_id if parent else team_id or UNSET)
-        # Create the route first. If the controller crashes in between, garbage collection removes the orphaned route.
         domain = (await self.edge_settings()).domain
-        route = await self._add_default_route(app, domain, parent) if domain else None
-        try:
-            return await self._store.create_app(app)
-        except AlreadyExists:
-            if route is not None:
-                await self._routes.remove(route.id)
-            raise
+
+        async def create(transaction: Transaction) -> App:
+            stored = await add_app(transaction, app)
+            if stored is app and domain:
+                await self._add_default_route(transaction, app, domain, parent)
+            return stored
+
+        return await transact(self._store.raw, create)
 
     async def add_route(self, app: App, new: NewRoute) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
-        return await self._add(validation.build_route(new, app, clock.now_s()), is_default=False)
+        route = validation.build_route(new, app, clock.now_s())
 
-    async def _add(self, route: Route, *, is_default: bool) -> Route:
+        async def add(transaction: Transaction) -> Route:
+            await require_app(transaction, app.id)  # A deletion parks only the routes that exist by then.
+            return await self._add(transaction, route, is_default=False)
+
+        return await transact(self._store.raw, add)
+
+    async def _add(self, transaction: Transaction, route: Route, *, is_default: bool) -> Route:
         try:
-            return await self._routes.add(route, is_default=is_default, count_max=ROUTES_PER_APP_MAX[route.kind])
+            count_max = ROUTES_PER_APP_MAX[route.kind]
+            return await self._routes.add_in(transaction, route, is_default=is_default, count_max=count_max)
         except RouteExists as error:
             if not error.detail["owner"]:
                 raise
@@ -79,8 +86,7 @@ class AppProvisioner:
                 f"{domain} belongs to the app {name}", hint="choose a name outside that app's default domain"
             )
 
-    async def _add_default_route(self, app: App, domain: str, parent: App | None) -> Route | None:
-        """Add the default route. Return `None` if an app with the same name already has it."""
+    async def _add_default_route(self, transaction: Transaction, app: App, domain: str, parent: App | None) -> None:
         route = validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, clock.now_s())
         if parent and (source := await self._access_template(parent)):
             route = replace(
@@ -90,11 +96,11 @@ class AppProvisioner:
                 inherited_salt=source.login_salt,
             )
         try:
-            return await self._add(route, is_default=True)
+            await self._add(transaction, route, is_default=True)
         except RouteExists as error:
-            if error.detail.get("app") == app.name:
-                return None
-            raise
+            # If an app with this name has just been created, the transaction conflicts and its next attempt sees that.
+            if error.detail.get("app") != app.name:
+                raise
 
     async def _access_template(self, app: App) -> Route | None:
         """Return an app's default route if it is protected. Without one, return the oldest protected route for `/`."""

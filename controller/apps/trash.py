@@ -10,6 +10,7 @@ are *parked* under other keys afterwards. A marker stays until they have been mo
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 import msgspec
 from msgspec.structs import replace
@@ -257,14 +258,24 @@ class AppTrash:
 
     async def _unpark(self, app: App, marker: KeyValue) -> None:
         settings = await router.read_settings(self._store.raw)
-        for name, parked in reversed((await self._parked_routes(app.id)).items()):
-            route = _unparked_route(name, parked, app.name, settings)
+
+        async def restore_route(name: str, transaction: Transaction) -> None:
+            current = await transaction.get(tables.APPS, app.id)
+            parked = await transaction.get(tables.PARKED, name)
+            if current is None or parked is None:
+                return  # The app was deleted again, or another controller was faster.
+            route = _unparked_route(name, parked, current.name, settings)
+            is_default = _is_default(route, current.name, settings)
             try:
-                await self._routes.add(route, is_default=_is_default(route, app.name, settings), replacing=parked.value)
+                await self._routes.add_in(transaction, route, is_default=is_default, replacing=parked.value)
             except (RouteExists, InvalidRoute) as error:
                 log.info("skipped a route of the restored app %s: %s", app.name, error.message)
-            if not await self._write_during(marker, Delete(tables.PARKED.key(name))):
-                return
+            transaction.delete(tables.PARKED, name)
+
+        for name in reversed(await self._parked_routes(app.id)):
+            await transact(self._store.raw, partial(restore_route, name))
+        if not await self._write_during(marker):
+            return
         names = {name for route in await self._routes.list(app.id) for name in router.host_names(route, settings)}
         prefix = app.id + CERTIFICATES.prefix
         for name, parked in (await tables.PARKED.list(self._store.raw, prefix)).complete().items():

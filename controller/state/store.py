@@ -168,6 +168,23 @@ async def require_lock(transaction: Transaction, app_id: str, deployment_id: str
         )
 
 
+async def add_app(transaction: Transaction, app: App) -> App:
+    """Create an app and return it. If one with the same ID and name exists, return that one instead.
+
+    Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
+    """
+    namespaces = tables.APP_NAMES, tables.APPS, tables.TRASH
+    if any([await transaction.exists(table, text) for text in (app.name, app.id) for table in namespaces]):
+        existing = await transaction.get(tables.APPS, app.id)
+        if existing is not None and existing.name == app.name:
+            return existing
+        raise AppExists(f"an app named {app.name} already exists", hint="choose another name, or use that app with -a")
+    await transaction.put(tables.APPS, app.id, app)
+    await transaction.put(tables.APP_NAMES, app.name, app.id)
+    transaction.add(event_put("app", app.id, app.id, app))
+    return app
+
+
 class ControllerStore:
     """Typed access to the controller's records of one cluster."""
 
@@ -240,25 +257,8 @@ class ControllerStore:
         return True
 
     async def create_app(self, app: App) -> App:
-        """Create an app. Repeating the call with the same ID and name returns the existing app.
-
-        Raises `AppExists` if another app uses the name or the ID, as either its name or its ID.
-        """
-        keys = tables.APPS.key, tables.APP_NAMES.key, tables.TRASH.key
-        result = await self.raw.txn(
-            [compare_missing(key(text)) for key in keys for text in (app.id, app.name)],
-            [
-                Put(tables.APPS.key(app.id), tables.APPS.encode(app)),
-                Put(tables.APP_NAMES.key(app.name), app.id.encode()),
-                event_put("app", app.id, app.id, app),
-            ],
-        )
-        if result.succeeded:
-            return app
-        existing = await tables.APPS.get(self.raw, app.id)
-        if existing is not None and existing.name == app.name:
-            return existing
-        raise AppExists(f"an app named {app.name} already exists", hint="choose another name, or use that app with -a")
+        """Create an app without a route, or return the existing one. See `add_app`."""
+        return await transact(self.raw, lambda transaction: add_app(transaction, app))
 
     async def change_app(
         self, app_id: str, change: Callable[[App], App], *, is_between_deployments: bool = False

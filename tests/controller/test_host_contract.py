@@ -23,7 +23,7 @@ from discovery.client import Services, Store
 from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.attach.websocket import ClientWebSocket
-from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound
+from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.http.server import iter_frames
 from hostd.api import HostApi
 from hostd.client import HostClient
@@ -576,6 +576,15 @@ async def test_unknown_volume_is_not_found_and_an_invalid_name_is_rejected(host:
 
 
 # Fencing
+
+
+async def test_start_for_an_earlier_registration_is_rejected(host: HostUnderTest) -> None:
+    async with Services(host.store_address) as services:
+        (instance,) = await async_wait_until("the host is registered", lambda: services.instances("hostd"))
+    with pytest.raises(Unavailable, match="lost its lease"):
+        await host.client.start(host.spec("late"), registration=instance.created_index - 1)
+    await host.client.start(host.spec("web"), registration=instance.created_index)
+    assert [job.spec.id for job in await host.client.jobs(active_only=True)] == ["web"]
 
 
 async def test_only_the_current_leader_can_send_commands(host: HostUnderTest) -> None:
