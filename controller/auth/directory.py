@@ -43,7 +43,7 @@ REPAIR_CHECK_INTERVAL_S = 5.0
 _READ_TIMEOUT_S = 8.0
 _NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9._@+-]{0,63}")
 
-DirectoryChange = User | Team | AccessToken | Delete
+AccessChange = User | Team | AccessToken | Delete
 """A record to write, or a deletion."""
 TransactionStep = Callable[[Transaction], Awaitable[None]]
 """Further reads and writes that commit together with a change. It may raise to prevent the change."""
@@ -144,7 +144,7 @@ class UserDirectory:
 
     async def change(
         self,
-        plan: Callable[[DirectorySnapshot], Sequence[DirectoryChange]],
+        plan: Callable[[DirectorySnapshot], Sequence[AccessChange]],
         step: TransactionStep | None = None,
         check: SnapshotCheck | None = None,
     ) -> None:
@@ -180,7 +180,7 @@ class UserDirectory:
         """Add a user, in one transaction with `step`. Raises `InvalidName` or `AlreadyExists`."""
         check_name("user", user.name)
 
-        def plan(snapshot: DirectorySnapshot) -> list[DirectoryChange]:
+        def plan(snapshot: DirectorySnapshot) -> list[AccessChange]:
             if snapshot.find_user(user.name) or snapshot.has_unreadable(tables.USERS.prefix, user.name):
                 raise AlreadyExists(f"user {user.name} already exists", hint="`flynn user grant` changes the roles")
             return [user]
@@ -201,7 +201,7 @@ class UserDirectory:
     ) -> None:
         """Replace a user's grants. Raises `UserNotFound`."""
 
-        def plan(snapshot: DirectorySnapshot) -> list[DirectoryChange]:
+        def plan(snapshot: DirectorySnapshot) -> list[AccessChange]:
             user = snapshot.user(name)
             return [replace(user, grants=tuple(change(user)))]
 
@@ -212,7 +212,7 @@ class UserDirectory:
         check_name("team", name)
         team = Team(id=new_id(), name=name, created_at=clock.now_s())
 
-        def plan(snapshot: DirectorySnapshot) -> list[DirectoryChange]:
+        def plan(snapshot: DirectorySnapshot) -> list[AccessChange]:
             names = {other.name for other in snapshot.teams.values()}
             if name in names or snapshot.has_unreadable(tables.TEAMS.prefix, name):
                 raise AlreadyExists(f"team {name} already exists", hint="choose another name")
@@ -242,7 +242,7 @@ class UserDirectory:
         purged_ids = {app_id for app_id in app_ids if await self._store.is_purged(app_id)}
         await self._remove_grants(lambda grant: grant.app_id in purged_ids)
 
-    async def _remove_grants(self, is_selected: Callable[[RoleGrant], bool], *last_writes: DirectoryChange) -> None:
+    async def _remove_grants(self, is_selected: Callable[[RoleGrant], bool], *last_writes: AccessChange) -> None:
         while len(_drop_grants(await self.read(), is_selected)) > _WRITES_MAX:
             await self.change(lambda snapshot: _drop_grants(snapshot, is_selected)[:_WRITES_MAX])
         await self.change(lambda snapshot: [*_drop_grants(snapshot, is_selected), *last_writes])
@@ -336,7 +336,7 @@ def _decode(items: Sequence[KeyValue]) -> DirectorySnapshot:
     )
 
 
-async def _write(transaction: Transaction, change: DirectoryChange) -> None:
+async def _write(transaction: Transaction, change: AccessChange) -> None:
     match change:
         case User():
             await transaction.put(tables.USERS, change.id, change)
@@ -360,7 +360,7 @@ def _token_key(token: AccessToken) -> str:
     return tables.TOKENS.key(token_record_name(token))
 
 
-def _add_token(snapshot: DirectorySnapshot, token: AccessToken) -> list[DirectoryChange]:
+def _add_token(snapshot: DirectorySnapshot, token: AccessToken) -> list[AccessChange]:
     if token.user_id:
         snapshot.user(token.user_id)
     siblings = [old for old in snapshot.valid_tokens() if (old.user_id, old.kind) == (token.user_id, token.kind)]
@@ -376,7 +376,7 @@ def _add_token(snapshot: DirectorySnapshot, token: AccessToken) -> list[Director
     return [token, *(Delete(_token_key(old)) for old in obsolete)]
 
 
-def _drop_grants(snapshot: DirectorySnapshot, is_selected: Callable[[RoleGrant], bool]) -> list[DirectoryChange]:
+def _drop_grants(snapshot: DirectorySnapshot, is_selected: Callable[[RoleGrant], bool]) -> list[AccessChange]:
     """Return the writes that remove the selected grants, and the tokens that are limited to one."""
     users = [user for user in snapshot.users.values() if any(map(is_selected, user.grants))]
     return [

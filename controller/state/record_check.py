@@ -34,7 +34,7 @@ def _excerpt(text: str) -> str:
     return printable(text[:_TEXT_CHARS_MAX])[:_TEXT_CHARS_MAX]
 
 
-class _RecordIndex:
+class _CheckedRecords:
     """What the check remembers about the records."""
 
     def __init__(self) -> None:
@@ -100,7 +100,7 @@ class RecordCheck:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._index = _RecordIndex()
+        self._index = _CheckedRecords()
 
     def stored_bytes(self, app_id: str) -> int:
         """Return the size of the keys and values that belong to an app, as `owning_app_id` defines them.
@@ -119,7 +119,7 @@ class RecordCheck:
         return self._index.conditions()
 
     async def _follow(self) -> None:
-        index, first_revision = _RecordIndex(), 0
+        index, first_revision = _CheckedRecords(), 0
         async with contextlib.aclosing(self._store.pages("/")) as pages:
             async for page in pages:
                 first_revision = first_revision or page.revision
