@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from controller import tables
@@ -15,6 +16,7 @@ from controller.resources.records import find_resource, resource_not_found
 from controller.state.deployments import deployment_not_found
 from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
+from discovery.errors import RecordUnreadable
 from discovery.wire.errors import NotFound
 
 
@@ -58,8 +60,10 @@ async def resource_owners(store: ControllerStore, resource: Resource) -> list[Ap
 
 
 async def app_by_id(store: ControllerStore, app_id: str) -> App | None:
-    """Return an app that exists or can be restored."""
-    if app := await tables.APPS.get(store.raw, app_id):
-        return app
-    deleted = await tables.TRASH.get(store.raw, app_id)
-    return deleted.app if deleted else None
+    """Return a readable app that exists or can be restored. Only a role on the whole cluster covers `None`."""
+    with suppress(RecordUnreadable):
+        if app := await tables.APPS.get(store.raw, app_id):
+            return app
+        if deleted := await tables.TRASH.get(store.raw, app_id):
+            return deleted.app
+    return None

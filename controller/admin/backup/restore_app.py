@@ -326,6 +326,7 @@ class AppRestore:
             if other := router.find_conflict(
                 router.validate_route(route), other_routes, self._edge, is_default=self._is_default_route(route)
             ):
+                await ROUTES.get(self._store, router.route_key(other).removeprefix(ROUTES.prefix))  # may be unreadable
                 owner_name = names.get(other.owner, "")
                 raise Conflict(
                     f"{self._app.name} needs {router.route_name(route)}, "
