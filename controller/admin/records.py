@@ -7,7 +7,6 @@ import shlex
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO
 
 import click
 import msgspec
@@ -138,17 +137,27 @@ def get_record(run_dir: Path, key: str, is_prefix: bool) -> None:
 
 @records_command.command("put", example="hostd discovery put /router/settings --file record.json")
 @click.argument("key")
-@click.option("--file", type=click.File("rb"), default="-", metavar="FILE", help="Read the value from FILE, not stdin.")
+@click.option(
+    "--file",
+    type=click.Path(allow_dash=True, readable=False),
+    default="-",
+    metavar="FILE",
+    help="Read the value from FILE, not stdin.",
+)
 @_revision_option
 @click.option("--force", "is_forced", is_flag=True, help="Store the exact bytes, even if they are invalid.")
 @click.pass_obj
-def put_record(run_dir: Path, key: str, file: IO[bytes], revision: int | None, is_forced: bool) -> None:
+def put_record(run_dir: Path, key: str, file: str, revision: int | None, is_forced: bool) -> None:
     """Store a value, to repair a record.
 
     The value must have the record's type. Replacing a readable record needs --revision. A key keeps its lease.
     """
     rootcommand.require_access(run_dir)  # before waiting for input
-    value = file.read(VALUE_MAX_BYTES + 1)
+    try:
+        with click.open_file(file, "rb") as stream:
+            value = stream.read(VALUE_MAX_BYTES + 1)
+    except OSError as error:  # The name is not repeated, because it may be a secret value that was passed by mistake.
+        raise Invalid(f"cannot read --file: {error.strerror}", hint="name a file, or send the value to stdin") from None
     if len(value) > VALUE_MAX_BYTES:
         raise Invalid(f"the value for {key} is too large", hint=f"the limit is {VALUE_MAX_BYTES} bytes")
     asyncio.run(_put(run_dir, key, value if is_forced else checked_value(key, value), revision, is_forced=is_forced))
