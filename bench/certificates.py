@@ -23,9 +23,10 @@ from discovery.client import Services, Store
 from discovery.types import Put
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls import certificates
-from router.client import CERTIFICATES_PREFIX, encode_route, route_key
+from router.client import encode_route, route_key
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.tables import CERTIFICATES
 from router.types import CertificateRecord, Route
 
 CERTIFICATE_COUNT = 5000
@@ -75,7 +76,7 @@ class CertificateBench:
         records = (self._next_record() for _ in range(CERTIFICATE_COUNT))
         puts = itertools.chain(
             (Put(route_key(route), encode_route(route)) for route in routes),
-            (Put(CERTIFICATES_PREFIX + record.name, msgspec.json.encode(record)) for record in records),
+            (Put(CERTIFICATES.key(record.name), msgspec.json.encode(record)) for record in records),
         )
         while batch := list(itertools.islice(puts, PUTS_PER_TRANSACTION)):
             await self._store.txn([], batch)
@@ -95,7 +96,7 @@ class CertificateBench:
         for record in [self._next_record() for _ in range(ADDITIONS_PER_ROUND)]:
             await self.wait_idle()
             started_s = time.monotonic()
-            await self._store.put(CERTIFICATES_PREFIX + record.name, msgspec.json.encode(record))
+            await self._store.put(CERTIFICATES.key(record.name), msgspec.json.encode(record))
             served = self._client.submit(wait_served, self._settings.https_port, record.name, record.certificate)
             total_s += await asyncio.wrap_future(served) - started_s
         assert self.router._haproxy.pid == pid, "adding a certificate caused a reload"

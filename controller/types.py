@@ -56,8 +56,6 @@ APPLIANCE_META_KEY = "appliance"
 """Metadata key of a system app that runs a database service. Its value is the name of the provider."""
 REVIEW_COPY_META_KEY = "review.copy"
 """Metadata key of a parent app: the name of the resource whose data new review apps copy."""
-REPOSITORY_KEY_PREFIX, PUSH_KEY_PREFIX = "/buildpack/repositories/", "/buildpack/pushes/"
-"""Store prefixes of git-receive, each followed by an app ID: the repository's bundles, and the push in progress."""
 DEPLOY_JOB_TIMEOUT_S = 1800.0
 """The time limit of each job of a deploy: fetch, pull, build, release command and postdeploy script."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")

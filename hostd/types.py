@@ -29,12 +29,8 @@ API_VERSION = 1
 """Every API path is served both with and without the prefix `/v1`. Changes to `/v1` are backward compatible."""
 NODES_PREFIX = "/discoverd/nodes/"
 """Key prefix of each `Node`, followed by its name."""
-ROSTER_KEY = "/discoverd/nodes"
-"""The key of the `ClusterRecord`. `NODES_PREFIX` starts with it, so one read returns a consistent `Roster`."""
 ROUTED_PORTS_PREFIX = "/discoverd/routed_ports/"
 """Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
-ROUTED_UDP_PORTS_PREFIX = ROUTED_PORTS_PREFIX + "udp/"
-"""Like `ROUTED_PORTS_PREFIX`, for UDP routes. A router without such ports has no key."""
 UPDATES_PREFIX = "/update/"
 """The store prefix of the state of `hostd update`."""
 UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
@@ -52,12 +48,8 @@ PLATFORM_SERVICES = {
 """The platform's services, each with the consequence of having no instance."""
 ROUTER_STATS_SOCKET = "/tmp/route-stats.sock"
 """The path, in the router's job, of a Unix socket that sends each client a JSON list of `RouteStats`."""
-APP_VOLUMES_PREFIX = "/controller/desired/volumes/"
-"""Key prefix of each `VolumeRecord`, followed by `APP_ID.NAME`."""
 DATABASE_MEMBER_PREFIX = "member-"
 """Prefix, followed by a number, of the process type and the volume of each member of a database service."""
-REDUNDANT_VOLUMES_KEY = "/controller/redundant_volumes"
-"""Key of a JSON list of the IDs of database volumes whose data is also on another member, which is the primary."""
 BUILD_CACHE_VOLUME = "build-cache"
 """Name of the volume for an app's builds. Its content can be recreated."""
 _VOLUME_WITH_ID = re.compile(r"([a-z0-9-]{1,40})\.([a-z0-9._-]{1,63})\+([0-9a-f]{16})(?:\.([0-9a-f]{16}))?")
@@ -211,8 +203,6 @@ class JobLink(msgspec.Struct, frozen=True, kw_only=True):
     internal_port: int = 0
 
 
-NETWORK_POLICY_KEY = "/discoverd/network_policy"
-"""The key of the `NetworkPolicy`. The controller derives it from other records, so backups omit it."""
 PLATFORM_CLIENT = "platform"
 """The client in a `NetworkPolicy` that can reach every port."""
 BACKUP_CLIENT = "volume-backups"
@@ -769,8 +759,6 @@ class JobEvent(msgspec.Struct, frozen=True, kw_only=True):
     job: Job | None = None
 
 
-LOG_DRAINS_PREFIX = "/controller/log_drains/"
-"""Key prefix of JSON lists of `LogDrain`."""
 LOG_DRAIN_PORTS = {"syslog+tls": 6514, "https": 443, "http": 80}
 """The URL schemes of log drains, with their default ports."""
 

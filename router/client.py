@@ -42,20 +42,10 @@ from router.types import (
 RecordT = TypeVar("RecordT", bound=msgspec.Struct)
 
 ROUTES_PREFIX = "/router/routes/"
-LAST_ADDED_KEY = "/router/last_added"
-"""A key that changes with every new route, so that two conflicting routes cannot be added concurrently."""
-POLICIES_PREFIX = "/router/policies/"
-"""Key prefix, followed by an app's ID, of its `AppPolicy`. An app with the default policy has no key."""
-SLEEP_PREFIX = "/controller/desired/sleep/"
-"""Key prefix, followed by an app's ID, of its `SleepState`. It is part of the scheduler's desired state."""
 LOAD_INTERVAL_S = 2.0
 """How often a router measures the load."""
-CERTIFICATES_PREFIX = "/router/certificates/"
-"""Key prefix, followed by a host name, of its `CertificateRecord`."""
 ACME_WORK_PREFIX = "/router/acme/work/"
 """The only keys that the ACME job can access. It cannot read the routes or the keys of installed certificates."""
-ACME_JOB_KEY = ACME_WORK_PREFIX + "job"
-"""The ID of the current ACME job. Every write of a job is conditional on it."""
 ACME_REQUEST_PATH = "/run/secrets/acme.json"
 """The file with the job's `AcmeJobRequest`."""
 CERTIFICATE_PEM_MAX_BYTES = 15_000

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
 from controller.model.cluster import StoredRegistry
 from controller.scheduler.hosts import HostTracker
 from controller.state.registries import read_registries
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     BUILD_COMMAND,
     PULL_COMMAND,

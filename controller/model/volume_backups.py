@@ -8,11 +8,7 @@ import msgspec
 
 from controller.model.resources import RepositoryAccess, StoredBackup
 from discovery.wire.limits import NameStr
-from hostd.types import PROBLEMS_PREFIX
 
-VOLUME_BACKUPS_PREFIX = "/controller/volume_backups/"
-"""Key prefix of each `VolumeBackupState`, followed by the app ID."""
-VOLUME_BACKUP_PROBLEMS_KEY = PROBLEMS_PREFIX + "volume-backups"
 REQUEST_PATH = "/run/secrets/request.json"
 MOUNTS_DIR = "/volumes"
 

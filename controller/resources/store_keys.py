@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 INVENTORY_PREFIX = "/controller/inventory/"
-INVENTORY_VERSION_KEY = INVENTORY_PREFIX + "version"
-IMAGES_PREFIX = "/controller/appliance_images/"
 APPLIANCE_DATA_PREFIX = "/appliances/"
 PATRONI_PREFIX = "/patroni/"
 

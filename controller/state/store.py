@@ -67,10 +67,6 @@ _OUTLIVE_THE_APP = (
     tables.LFS_UPLOADS,
 )
 """These records describe data outside the store. The component that removes the data also deletes them."""
-CAS_ATTEMPTS_MAX = 20
-
-
-encode = msgspec.json.encode
 
 
 def new_id() -> str:
@@ -103,11 +99,6 @@ def outcome_put(app_id: str, release_id: str, error: str = "") -> Put:
     name = f"{app_id}/{release_id}/{'failed' if error else 'served'}"
     reason = error.partition("\n")[0].removesuffix("; its last lines:")[:300]
     return Put(tables.RELEASE_OUTCOMES.key(name), tables.RELEASE_OUTCOMES.encode(reason))
-
-
-def event_from(value: bytes, revision: int) -> Event:
-    """Decode a stored event, using its store revision as its ID."""
-    return msgspec.structs.replace(msgspec.json.decode(value, type=Event), id=revision)
 
 
 def _readable_event(key: str, value: bytes, revision: int) -> Event | None:
@@ -194,15 +185,6 @@ class ControllerStore:
         self._cache: dict[str, Any] = {}
 
     # Generic access
-
-    async def get(self, key: str, into: type[T]) -> tuple[T, int] | None:
-        """Return a record and the revision at which it was last written."""
-        stored = await self.raw.get(key)
-        return None if stored is None else (msgspec.json.decode(stored.value, type=into), stored.mod_revision)
-
-    async def list_of(self, prefix: str, into: type[T]) -> list[T]:
-        stored = await self.raw.range(prefix)
-        return [msgspec.json.decode(item.value, type=into) for item in stored.items]
 
     async def _get_immutable(self, table: Table[T], name: str) -> T | None:
         key = table.key(name)
@@ -334,9 +316,6 @@ class ControllerStore:
         if stored is None:
             raise ArtifactNotFound(f"artifact {artifact_id[:64]!r} not found")
         return stored
-
-    async def all_artifacts(self) -> list[Artifact]:
-        return list((await tables.ARTIFACTS.list(self.raw)).readable.values())
 
     async def delete_unused_slugs(self, candidates: Collection[str]) -> int:
         """Delete the `candidates` that are slugs and that no release uses. Return their number.

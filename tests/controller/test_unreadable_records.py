@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.scheduler.gc import SLUG_MIN_AGE_S
-from controller.state.deployments import RETAINED_PER_APP_MAX
 from controller.state.store import _OUTLIVE_THE_APP, ControllerStore
 from controller.types import App
 from discovery.client import Store
@@ -218,7 +217,7 @@ async def test_deleting_an_app_removes_its_records_from_every_table(store: Contr
     for table in owned_tables:
         for name in ("a", f"a{table.separator}1", "ab"):
             await store.raw.put(table.key(name), b"{")
-    for number in range(RETAINED_PER_APP_MAX + 2):  # They must fit into the same transaction.
+    for number in range(100):  # more than one transaction can delete
         await tables.DEPLOYMENTS.put(
             store.raw, str(number), replace(sample(tables.DEPLOYMENTS), id=str(number), app_id="a")
         )

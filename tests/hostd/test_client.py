@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.errors import NodeHasVolumes
-from hostd.types import APP_VOLUMES_PREFIX, Node, VolumeRecord, VolumeSource
+from hostd.tables import VOLUMES
+from hostd.types import Node, VolumeRecord, VolumeSource
 from tests.hostd.stand_in import StandInNode, make_job
 
 
@@ -78,7 +79,7 @@ async def test_only_irreplaceable_volumes_prevent_the_removal_of_a_node(stand_in
     for number, record in enumerate(
         (volume, replace(volume, state="new"), replace(volume, state="missing"), replace(volume, name="build-cache"))
     ):
-        await stand_in.store.put(f"{APP_VOLUMES_PREFIX}{number}", msgspec.json.encode(record))
+        await stand_in.store.put(f"{VOLUMES.prefix}{number}", msgspec.json.encode(record))
     await stand_in.add_database("b", "a")
     for node_id, names, is_database in (("a", "data of app shop", False), ("b", "member-0 of app pg", True)):
         with pytest.raises(NodeHasVolumes, match=f"lost: {names}$") as refusal:

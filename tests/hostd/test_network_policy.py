@@ -8,8 +8,8 @@ import signal
 import pytest
 from msgspec.structs import replace
 
-from hostd.tables import APP_NETWORKS
-from hostd.types import NETWORK_POLICY_KEY, AppNetwork, JobLink, NetworkPolicy, Port
+from hostd.tables import APP_NETWORKS, NETWORK_POLICY
+from hostd.types import AppNetwork, JobLink, NetworkPolicy, Port
 from tests.hostd.test_log_drains import put_record
 from tests.support.waiting import wait_until
 from vagrant.lab.node import sh, up_node
@@ -34,7 +34,7 @@ def test_policy_applies_to_running_and_new_jobs_even_without_hostd_or_the_store(
             return {app for app, pid in pids.items() if sh("nsenter", f"-t{pid}", "-n", "bash", "-c", script)}
 
         wait_until("all apps are admitted", lambda: admitted_apps() == {"friend", "rival"})
-        put_record(node, NETWORK_POLICY_KEY, POLICY)
+        put_record(node, NETWORK_POLICY.key(), POLICY)
         wait_until("the rival is refused", lambda: admitted_apps() == {"friend"})
 
         store_pid = int(sh("pgrep", "-f", f"discovery.daemon.*{node.directory}"))
@@ -50,11 +50,11 @@ def test_policy_applies_to_running_and_new_jobs_even_without_hostd_or_the_store(
         finally:
             os.kill(store_pid, signal.SIGCONT)
 
-        put_record(node, NETWORK_POLICY_KEY, replace(POLICY, open_ports={"blue": BLOCK}))
+        put_record(node, NETWORK_POLICY.key(), replace(POLICY, open_ports={"blue": BLOCK}))
         wait_until("the server has changed teams", lambda: admitted_apps() == {"rival"})
 
         put_record(node, APP_NETWORKS.key("server"), AppNetwork(admitted_clients=("red",), ports=BLOCK))
         for app, clients in POLICY.clients.items():
             put_record(node, APP_NETWORKS.key(app), AppNetwork(clients=clients))
-        put_record(node, NETWORK_POLICY_KEY, NetworkPolicy(is_enabled=True, has_app_records=True))
+        put_record(node, NETWORK_POLICY.key(), NetworkPolicy(is_enabled=True, has_app_records=True))
         wait_until("the records of the apps apply", lambda: admitted_apps() == {"friend"})

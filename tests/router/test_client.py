@@ -24,7 +24,7 @@ from router.client import (
     validate_route,
 )
 from router.errors import InvalidCertificate, InvalidRoute, RouteExists, RouteNotFound
-from router.tables import LOAD_REPORTS, PORTS_REPLIES, ROUTE_PROBLEMS
+from router.tables import LOAD_REPORTS, POLICIES, PORTS_REPLIES, ROUTE_PROBLEMS
 from router.types import AppPolicy, BasicAuthUser, EdgeSettings, LoadReport, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
@@ -314,7 +314,7 @@ def test_removal_and_status_concern_only_the_owners_routes(tmp_path: Path) -> No
             routes = Routes(store)
             added = [await routes.add(port_route("tcp", port, owner=owner)) for port, owner in enumerate("aab", 3000)]
             for route in added:
-                await store.put(ROUTE_PROBLEMS.prefix + route.id, json.dumps({route.id: str(route.port)}).encode())
+                await store.put(ROUTE_PROBLEMS.key(route.id), json.dumps({route.id: str(route.port)}).encode())
             assert [status.problem for status in await routes.statuses("a")] == ["3000", "3001"]
             assert (await routes.remove_owned("a"), await routes.list()) == (2, added[2:])
             with pytest.raises(RouteNotFound):
@@ -333,11 +333,11 @@ def test_concurrent_policy_changes_all_apply_and_the_default_has_no_key(tmp_path
 
         async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
             await asyncio.gather(*(client.update_policy(store, "app", lengthen) for _ in range(3)))
-            stored = await store.range(client.POLICIES_PREFIX)
+            stored = await store.range(POLICIES.prefix)
             assert await client.update_policy(store, "app", lambda policy: policy) == AppPolicy(sleep_after_s=3)
-            assert await store.range(client.POLICIES_PREFIX) == stored
+            assert await store.range(POLICIES.prefix) == stored
             await client.update_policy(store, "app", lambda _: AppPolicy())
-            assert (await store.range(client.POLICIES_PREFIX)).items == []
+            assert (await store.range(POLICIES.prefix)).items == []
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
@@ -346,11 +346,11 @@ def test_concurrent_policy_changes_all_apply_and_the_default_has_no_key(tmp_path
 def test_stale_and_malformed_reports_of_routers_are_omitted(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
-            await store.put(PORTS_REPLIES.prefix + "earlier", b'["new", [1]]')
+            await store.put(PORTS_REPLIES.key("earlier"), b'["new", [1]]')
             await client.request_backend_ports(store, "new")
             for host, request_id in (("a", "new"), ("b", "old")):
-                await store.put(PORTS_REPLIES.prefix + host, json.dumps([request_id, [2]]).encode())
-                await store.put(LOAD_REPORTS.prefix + host, msgspec.json.encode(LoadReport(host_ip=host)))
+                await store.put(PORTS_REPLIES.key(host), json.dumps([request_id, [2]]).encode())
+                await store.put(LOAD_REPORTS.key(host), msgspec.json.encode(LoadReport(host_ip=host)))
             assert await client.backend_ports(store, "new") == {"a": frozenset({2})}
             assert len(await client.read_load(store)) == 2
             for prefix in (LOAD_REPORTS.prefix, PORTS_REPLIES.prefix, ROUTE_PROBLEMS.prefix):

@@ -16,15 +16,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from discovery.client import Store
 from discovery.wire.tls import certificates as x509
-from router.client import (
-    CERTIFICATES_PREFIX,
-    Certificates,
-    certificate_names,
-    certificate_record,
-    covering_record,
-    inline_record,
-)
+from router.client import Certificates, certificate_names, certificate_record, covering_record, inline_record
 from router.errors import InvalidCertificate
+from router.tables import CERTIFICATES
 from router.types import CertificateRecord
 from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
 
@@ -117,8 +111,8 @@ async def test_records_are_replaced_by_precedence_and_only_if_unchanged() -> Non
     with tempfile.TemporaryDirectory(prefix="router-") as directory:
         async with running_discovery(Path(directory)), Store(f"unix://{directory}/d.sock") as store:
             certificates = Certificates(store)
-            await store.put(CERTIFICATES_PREFIX + "a.test", b"{")
-            await store.put(CERTIFICATES_PREFIX + "b.test", msgspec.json.encode(custom))
+            await store.put(CERTIFICATES.key("a.test"), b"{")
+            await store.put(CERTIFICATES.key("b.test"), msgspec.json.encode(custom))
             assert await certificates.list() == {}
             results = [await certificates.put(record) for record in (cluster_ca, acme, cluster_ca, acme, custom, acme)]
             assert results == [True, True, False, True, True, False]

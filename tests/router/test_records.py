@@ -10,6 +10,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from router import client, tables
 from router.records import EdgeRecords
+from router.tables import POLICIES
 from router.types import AppPolicy, EdgeSettings
 from tests.support.memory_store import memory_discovery
 
@@ -27,7 +28,7 @@ async def test_records_follow_the_store_and_a_malformed_one_keeps_its_last_value
             records.start(informers)
             await informers.wait_synced(tables.SETTINGS, tables.POLICIES)
             assert (records.settings, records.policies) == (settings, {"a": policy, "b": policy})
-            await store.put(client.POLICIES_PREFIX + "a", b"malformed")
+            await store.put(POLICIES.key("a"), b"malformed")
             await client.update_policy(store, "b", lambda _: AppPolicy())
             while records.policies != {"a": policy}:
                 changed.clear()

@@ -22,7 +22,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Instance
 from router import tables
-from router.client import LOAD_INTERVAL_S, SLEEP_PREFIX, Routes, read_load, update_policy
+from router.client import LOAD_INTERVAL_S, Routes, read_load, update_policy
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
@@ -30,7 +30,7 @@ from router.sleep import holder, load
 from router.sleep.holder import STOP_TIMEOUT_S, RequestHolder
 from router.sleep.load import LoadReporter
 from router.table import BackendServer, RoutingTable, build_table
-from router.tables import LOAD_REPORTS
+from router.tables import LOAD_REPORTS, SLEEP_STATES
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
@@ -55,10 +55,10 @@ class SleepingApp:
     router_task: asyncio.Task[None]
 
     async def set_phase(self, phase: str) -> None:
-        await self.store.put(SLEEP_PREFIX + "app", msgspec.json.encode({"phase": phase}))
+        await self.store.put(SLEEP_STATES.key("app"), msgspec.json.encode({"phase": phase}))
 
     async def is_awake(self) -> bool:
-        return await self.store.get(SLEEP_PREFIX + "app") is None
+        return await self.store.get(SLEEP_STATES.key("app")) is None
 
     async def register(self, instance: Instance) -> None:
         await self.services.register(msgspec.structs.replace(instance, meta={"app": "app"}))
@@ -109,7 +109,7 @@ async def app(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> AsyncIterator[
             await Routes(store).add(Route(id="1", kind="http", service="web", owner="app", domain="a.test"))
             await update_policy(store, "app", lambda _: AppPolicy(sleep_after_s=60))
             router = RouterDaemon(settings, store, services, ca_file=ensure_tls_dir(tmp_path) / "ca.pem")
-            await store.put(SLEEP_PREFIX + "app", b'{"phase": "asleep"}')
+            await store.put(SLEEP_STATES.key("app"), b'{"phase": "asleep"}')
             async with asyncio.TaskGroup() as group:
                 task = group.create_task(router.run())
                 await wait_for_status(settings, "unknown.test", 404)
@@ -423,7 +423,7 @@ def test_instance_is_unused_while_its_own_app_is_paused_or_stopping(
     async def scenario() -> None:
         changed, was_usable = asyncio.Event(), True
         async with running_holder(settings, changed) as (holder, store):
-            await store.put(SLEEP_PREFIX + "a", json.dumps({"phase": phase}).encode())
+            await store.put(SLEEP_STATES.key("a"), json.dumps({"phase": phase}).encode())
             for wait_s, is_usable in zip((1, 1, STOP_TIMEOUT_S), usable, strict=True):
                 await asyncio.sleep(wait_s)
                 assert [holder.is_usable(instance) for instance in INSTANCES] == [is_usable, True]
@@ -431,7 +431,7 @@ def test_instance_is_unused_while_its_own_app_is_paused_or_stopping(
                 changed.clear()
                 was_usable = is_usable
                 holder.wake("a")
-            assert (await store.get(SLEEP_PREFIX + "a") is None) == (phase in ("draining", "asleep"))
+            assert (await store.get(SLEEP_STATES.key("a")) is None) == (phase in ("draining", "asleep"))
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))
@@ -492,11 +492,11 @@ def test_draining_app_leaves_the_report_only_without_servers_and_requests(
     async def scenario() -> None:
         proxy = SimpleNamespace(stats="BACKEND,0,5", instances=INSTANCES)
         async with reported_load(settings, proxy) as store:
-            await store.put(SLEEP_PREFIX + "a", b'{"phase": "draining"}')
+            await store.put(SLEEP_STATES.key("a"), b'{"phase": "draining"}')
             proxy.stats, proxy.instances = stats, INSTANCES[:server_count]
             await asyncio.sleep(LOAD_INTERVAL_S)
             assert (not await read_load(store)) == (outcome == "left")
-            assert (await store.get(SLEEP_PREFIX + "a") is None) == (outcome == "woken")
+            assert (await store.get(SLEEP_STATES.key("a")) is None) == (outcome == "woken")
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(asyncio.wait_for(scenario(), 600))

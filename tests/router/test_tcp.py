@@ -21,8 +21,9 @@ import msgspec
 import psycopg
 import pytest
 
-from router.client import CERTIFICATES_PREFIX, Routes, certificate_record, update_settings
+from router.client import Routes, certificate_record, update_settings
 from router.table import build_table
+from router.tables import CERTIFICATES
 from router.types import EdgeSettings, Route
 from tests.router.helpers import (
     EC_KEY_OPTIONS,
@@ -54,7 +55,7 @@ async def add_certificate(harness: RouterHarness, directory: Path, domain: str) 
     """Give the router a self-signed certificate for `domain`, and return its file."""
     certificate, private_key = create_certificate(directory / domain, domain)
     record = certificate_record(domain, "custom", certificate, private_key, now_s=None)
-    await harness.store.put(CERTIFICATES_PREFIX + domain, msgspec.json.encode(record))
+    await harness.store.put(CERTIFICATES.key(domain), msgspec.json.encode(record))
     return directory / domain / "crt"
 
 

@@ -16,7 +16,6 @@ import pytest
 
 from discovery.kit.supervisor import supervise
 from hostd.tables import ROUTED_UDP_PORTS
-from hostd.types import ROUTED_UDP_PORTS_PREFIX
 from router import udp
 from router.client import Routes, read_problems, update_settings
 from router.haproxy.config import HaproxySettings
@@ -116,7 +115,7 @@ async def test_dns_client_gets_replies_from_the_address_that_it_asked(harness: R
 
 
 async def test_nginx_is_unprivileged_and_exists_only_with_a_route(harness: RouterHarness) -> None:
-    route, key = port_route("udp", free_port()), ROUTED_UDP_PORTS_PREFIX + "127.0.0.1"
+    route, key = port_route("udp", free_port()), ROUTED_UDP_PORTS.key("127.0.0.1")
     async with udp_server("a") as server_port:
         assert not nginx_pids()
         await harness.add(route, server_port)
@@ -182,7 +181,7 @@ async def test_port_in_use_is_the_problem_of_its_route_until_it_is_free(harness:
             await harness.add(route, server_port)
             expected = f"not served: UDP port {route.port}: Address already in use"
             assert await async_wait_until("the problem is published", problems) == [expected]
-            assert await harness.store.get(ROUTED_UDP_PORTS_PREFIX + "127.0.0.1") is None
+            assert await harness.store.get(ROUTED_UDP_PORTS.key("127.0.0.1")) is None
         with client(route.port) as sock:
             await wait_for_reply(sock)
         await async_wait_until("the problem is withdrawn", has_no_problems)

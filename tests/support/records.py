@@ -37,6 +37,11 @@ def bundle_chain(*digests: str, lfs_digests: Iterable[str] = ()) -> BundleChain:
     return BundleChain(bundles=bundles, head="refs/heads/main", lfs_digests=tuple(lfs_digests))
 
 
+async def list_of(store: client.Store, prefix: str, into: type[T]) -> list[T]:
+    """Decode all values under a prefix."""
+    return [msgspec.json.decode(item.value, type=into) for item in (await store.range(prefix)).items]
+
+
 def sample(table: Table[T]) -> T:
     """Generate a minimal record from a table's type."""
     document = _CHECKED_SAMPLES.get(table) or _sample_document(inspect.type_info(table.record_type))

@@ -11,7 +11,7 @@ from controller import tables
 from controller.apps import rollout
 from controller.apps.provisioning import AppProvisioner
 from controller.apps.review_apps import initial_release
-from controller.state import keyspace, validation
+from controller.state import validation
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore, new_id
 from controller.types import App, Formation, NewApp, NewDeployment, NewRoute
@@ -20,8 +20,7 @@ from discovery.kit.table import Table
 from discovery.types import Put
 from discovery.wire import clock
 from router.client import Routes, route_key, update_policy, validate_route
-from router.tables import ROUTES
-from router.types import SleepState
+from router.tables import ROUTES, SLEEP_STATES
 
 POLL_INTERVAL_S = 0.2
 TIMEOUT_S = 180.0
@@ -63,8 +62,8 @@ class AppCopies:
 
     async def phase(self, app: App) -> str:
         """Return the phase of a copy's `SleepState`, or `awake`."""
-        stored = await self._records.get(keyspace.sleep_state(app.id), SleepState)
-        return stored[0].phase if stored else "awake"
+        stored = await SLEEP_STATES.get(self._records.raw, app.id)
+        return stored.phase if stored else "awake"
 
     async def wait_asleep(self, app: App) -> None:
         """Wait until a copy is asleep and its job has left discovery."""

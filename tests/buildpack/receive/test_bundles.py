@@ -17,12 +17,12 @@ from buildpack.receive import activator, bundles, daemon
 from buildpack.receive.bundles import BundleStore, StoredChain
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.repositories import Repositories
+from controller import tables
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
 from controller.model.apps import Bundle, BundleChain
 from controller.state.store import ControllerStore
-from controller.types import PUSH_KEY_PREFIX, REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, Git, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import wait_for_build_output
@@ -76,7 +76,7 @@ class GitReceiveNodes:
 
     async def chain(self) -> BundleChain:
         async with Store(self.cluster.store_url) as store:
-            (kv,) = (await store.range(REPOSITORY_KEY_PREFIX)).items
+            (kv,) = (await store.range(tables.REPOSITORIES.prefix)).items
         return msgspec.json.decode(kv.value, type=BundleChain)
 
 
@@ -174,7 +174,7 @@ async def test_unrecorded_local_repository_is_stored_at_startup(nodes: GitReceiv
     await nodes.start("one")
     async with Store(nodes.cluster.store_url) as store:
         await async_wait_until(
-            "the repository is recorded", lambda: store.get(REPOSITORY_KEY_PREFIX + "id-example"), TIMEOUT_S
+            "the repository is recorded", lambda: store.get(tables.REPOSITORIES.key("id-example")), TIMEOUT_S
         )
     assert await nodes.commit_subjects("two") == ["old"]
 
@@ -246,10 +246,10 @@ async def test_push_lock_of_dead_instance_expires(tmp_path: Path, cluster: GitTe
     output: list[str] = []
     async with Store(cluster.store_url) as store:
         bundle_store = BundleStore(store, BlobClient("", "key"), Repositories(tmp_path, tmp_path, reserve_bytes=0))
-        await store.create(PUSH_KEY_PREFIX + "id", b"", lease=await store.lease_grant(2))
+        await store.create(tables.PUSH_LOCKS.key("id"), b"", lease=await store.lease_grant(2))
         async with asyncio.timeout(15), bundle_store.push_lock("id", output.append):
             assert output == ["Waiting for another push to this app"]
-        assert (await store.range(PUSH_KEY_PREFIX)).items == []
+        assert (await store.range(tables.PUSH_LOCKS.prefix)).items == []
 
 
 async def test_lost_repository_accepts_a_push_but_an_unreachable_one_does_not(nodes: GitReceiveNodes) -> None:

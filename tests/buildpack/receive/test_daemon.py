@@ -22,10 +22,10 @@ from buildpack.receive import access as key_access
 from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
+from controller import tables
 from controller.errors import InvalidName
 from controller.model.apps import BundleChain
 from controller.types import (
-    REPOSITORY_KEY_PREFIX,
     REVIEW_BRANCH_META_KEY,
     REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
@@ -823,7 +823,7 @@ async def test_only_a_push_to_main_moves_head_and_drops_old_lfs_objects(
 ) -> None:
     parent, git = server.controller.add_app("example", **{REVIEW_TEMPLATE_META_KEY: ""}), server.git()
     server.controller.add_app("review-other", **{REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: "other"})
-    key, digests = REPOSITORY_KEY_PREFIX + parent.id, ("sha256:" + "a" * 64,)
+    key, digests = tables.REPOSITORIES.key(parent.id), ("sha256:" + "a" * 64,)
     async with Store(cluster.store_url) as store:
         await store.put(key, msgspec.json.encode(BundleChain(bundles=(), head="", lfs_digests=digests)))
         for refs, head, retained in ((["main:fix"], "master", digests), (["main:fix", "main"], "main", ())):

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from buildpack.receive import lfs_quota, repositories
+from controller import tables
 from controller.model.apps import BundleChain
-from controller.types import REPOSITORY_KEY_PREFIX
 from discovery.client import Store
 from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestCluster, GitTestServer
 
@@ -155,7 +155,9 @@ async def test_lfs_transfers_follow_the_last_push_and_continue_after_an_error(
     pushed, lost, other = ids = [hashlib.sha256(text).hexdigest() for text in (b"pushed", b"lost", b"other")]
     chain = BundleChain(bundles=(), head="", lfs_digests=(f"sha256:{pushed}", f"sha256:{lost}"))
     async with Store(cluster.store_url) as store:
-        await store.put(REPOSITORY_KEY_PREFIX + server.controller.add_app("example").id, msgspec.json.encode(chain))
+        await store.put(
+            tables.REPOSITORIES.prefix + server.controller.add_app("example").id, msgspec.json.encode(chain)
+        )
     refused = [put_object("x", size_bytes=2**30 + 1), put_object("", size_bytes=-1), batch(2**30 + 1)]
     accepted = [put_object(""), put_object("pushed"), put_object("other", size_bytes=2**30)]
     assert await answers("upload", *refused, packet("lock\n") + b"0000", *accepted) == "413 413 413 400 200 200 200"

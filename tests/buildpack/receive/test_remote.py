@@ -12,10 +12,11 @@ from urllib.parse import urlsplit
 import pytest
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
+from controller import tables
 from controller.ci import builds
 from controller.ci.builds import BUILD_SERVICE, BuildClient
 from controller.cli import archive
-from controller.types import PUSH_KEY_PREFIX, REVIEW_PARENT_META_KEY, App, BuildEvent, GitBranch, NewBuild, UploadInfo
+from controller.types import REVIEW_PARENT_META_KEY, App, BuildEvent, GitBranch, NewBuild, UploadInfo
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, Unauthorized
@@ -164,7 +165,9 @@ async def test_fetch_for_a_review_app_locks_its_parent_and_gets_no_app_variables
     async with Store(cluster.store_url) as store, aclosing(events):
         while "working" not in text:
             text += "".join((await anext(events)).lines)
-        assert [entry.key for entry in (await store.range(PUSH_KEY_PREFIX)).items] == [PUSH_KEY_PREFIX + app.id]
+        assert [entry.key for entry in (await store.range(tables.PUSH_LOCKS.prefix)).items] == [
+            tables.PUSH_LOCKS.key(app.id)
+        ]
         server.controller.kill("job-0")
         with pytest.raises(AppBuildFailed):
             await output_of(events)

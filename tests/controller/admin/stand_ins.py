@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
+from msgspec.json import encode
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
@@ -15,7 +16,6 @@ from controller.blobstore.types import Blob, DiskStatus
 from controller.errors import ResourceNotReady
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo, ResourceState
 from controller.resources.inventory import InventoryStore
-from controller.state.store import encode
 from controller.types import AppJob, BucketAccess
 from discovery.types import Instance
 from discovery.wire.attach import frames

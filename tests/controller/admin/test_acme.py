@@ -9,10 +9,10 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.admin import acme
-from controller.state.store import encode
 from discovery.client import Store
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.tls.certificates import create_self_signed
@@ -143,7 +143,7 @@ async def test_status_gives_the_state_of_every_routed_name(run: AcmeCommand) -> 
         AcmeStatus(name="failing.org", error="no DNS record", next_attempt_at=4102444800),
         AcmeStatus(name="valid.org", renew_at=86400),
     ):
-        await run.store.put(ACME_STATUSES.prefix + status.name, encode(status))
+        await run.store.put(ACME_STATUSES.key(status.name), encode(status))
     assert [" ".join(line.split()) for line in (await run("")).splitlines()] == [
         "E-mail: ops@shop.org",
         "CA: https://ca.test/dir",

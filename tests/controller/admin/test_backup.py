@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import zstandard
+from msgspec.json import encode
 
 from controller import tables
 from controller.admin.backup import archive
@@ -20,13 +21,13 @@ from controller.admin.backup.encryption import decrypting, encrypting
 from controller.admin.backup.restore import ClusterRestore
 from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, Artifact, Deployment, NewApp
 from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
+from hostd.tables import VOLUMES
 from hostd.types import LayerRef, VolumeRecord
 from router.client import ROUTES_PREFIX
 from router.types import Route
@@ -51,20 +52,20 @@ def test_backup_excludes_node_state_system_apps_and_deleted_apps() -> None:
     included_items = [
         key_value("/bootstrap/controller-key", b'{"value":"key"}'),
         key_value("/buildpack/repositories/" + APP_ID, b"{}"),
-        key_value(keyspace.app(APP_ID), b"{}"),
-        key_value(keyspace.deployment("a" * 32), APP_ID.encode()),
+        key_value(tables.APPS.key(APP_ID), b"{}"),
+        key_value(tables.DEPLOYMENTS.key("a" * 32), APP_ID.encode()),
         key_value("/patroni/config", b"{}"),
     ]
     excluded_items = [
         key_value("/bootstrap/app-controller", encode({"id": PLATFORM_APP_ID})),
         key_value("/buildpack/pushes/" + APP_ID, lease=7),
         key_value("/discoverd/nodes/a", b"{}"),
-        key_value(keyspace.app_name("controller"), PLATFORM_APP_ID.encode()),
-        key_value(keyspace.release(PLATFORM_APP_ID, "b" * 32), b"{}"),
-        key_value(keyspace.deployment("c" * 32), deployment_of(PLATFORM_APP_ID)),
-        key_value(keyspace.deployment_events("c" * 32) + "1", b"{}"),
-        key_value(keyspace.tombstone(DELETED_APP_ID), b"1"),
-        key_value(keyspace.volume(DELETED_APP_ID, "data"), b"{}"),
+        key_value(tables.APP_NAMES.key("controller"), PLATFORM_APP_ID.encode()),
+        key_value(tables.RELEASES.key(f"{PLATFORM_APP_ID}/{'b' * 32}"), b"{}"),
+        key_value(tables.DEPLOYMENTS.key("c" * 32), deployment_of(PLATFORM_APP_ID)),
+        key_value(tables.DEPLOYMENT_EVENTS.key(f"{'c' * 32}/") + "1", b"{}"),
+        key_value(tables.TOMBSTONES.key(DELETED_APP_ID), b"1"),
+        key_value(VOLUMES.key(f"{DELETED_APP_ID}.data"), b"{}"),
     ]
     assert portable_records([*excluded_items, *included_items]) == [
         BackupRecord(pair.key, pair.value) for pair in included_items
@@ -78,7 +79,7 @@ def test_volumes_are_named_by_app_and_exclude_build_caches_and_new_ones() -> Non
         msgspec.structs.replace(data_volume, name="x", state="new"),
     ]
     records = [
-        BackupRecord(keyspace.volume(APP_ID, volume.name), encode(volume))
+        BackupRecord(VOLUMES.key(f"{APP_ID}.{volume.name}"), encode(volume))
         for volume in (data_volume, *excluded_volumes)
     ]
     assert volumes_by_entry(records) == {"volumes/shop/data": data_volume}
@@ -152,7 +153,7 @@ async def test_platform_image_artifacts_get_the_layers_of_the_local_images(
     user_artifact = msgspec.structs.replace(stack, id="2" * 32)
     records = [
         BackupRecord("/bootstrap/artifact-x", encode({"id": stack.id})),
-        *(BackupRecord(keyspace.artifact(artifact.id), encode(artifact)) for artifact in (stack, user_artifact)),
+        *(BackupRecord(tables.ARTIFACTS.key(artifact.id), encode(artifact)) for artifact in (stack, user_artifact)),
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         await ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services)).write_records(records)
@@ -173,7 +174,8 @@ async def test_repeating_a_restore_deletes_its_uploads_but_not_the_original_volu
     assert await store.swap_volumes((None, original_volume), (None, uploaded_volume))
     await store.raw.put(tables.CLUSTER_RESTORE.key(), b"backup")
     records = [
-        BackupRecord(keyspace.volume(app.id, volume.name), encode(volume)) for volume in (original_volume, saved_volume)
+        BackupRecord(VOLUMES.key(f"{app.id}.{volume.name}"), encode(volume))
+        for volume in (original_volume, saved_volume)
     ]
     async with HostClient(f"unix://{host.socket}") as hostd, Services(discovery.address) as services:
         cluster_restore = ClusterRestore(RootClients(discovery.directory, hostd, store.raw, services))
@@ -226,22 +228,22 @@ def test_bad_recipient_is_refused_before_anything_is_written(tmp_path: Path, rec
 def test_backup_omits_what_a_trashed_app_owns_but_not_what_refers_to_it() -> None:
     kept = [
         key_value(
-            keyspace.app(APP_ID),
+            tables.APPS.key(APP_ID),
             encode(App(id=APP_ID, name="shop", meta={"parent": DELETED_APP_ID, "note": PLATFORM_APP_ID})),
         ),
-        key_value(keyspace.AUDIT_PREFIX + "1", PLATFORM_APP_ID.encode()),
+        key_value(tables.AUDIT_BATCHES.key("1"), PLATFORM_APP_ID.encode()),
         key_value(ROUTES_PREFIX + "kept", encode(Route(id="r", kind="http", service="s", owner=APP_ID))),
     ]
     omitted = [
         key_value(
-            keyspace.app(PLATFORM_APP_ID), encode(App(id=PLATFORM_APP_ID, name="router", meta={"system": "true"}))
+            tables.APPS.key(PLATFORM_APP_ID), encode(App(id=PLATFORM_APP_ID, name="router", meta={"system": "true"}))
         ),
-        key_value(keyspace.trashed_app(DELETED_APP_ID)),
-        key_value(keyspace.release(DELETED_APP_ID, "r")),
-        key_value(keyspace.deployment("d"), deployment_of(DELETED_APP_ID)),
-        key_value(keyspace.deployment_events("d") + "1"),
+        key_value(tables.TRASH.key(DELETED_APP_ID)),
+        key_value(tables.RELEASES.key(f"{DELETED_APP_ID}/r")),
+        key_value(tables.DEPLOYMENTS.key("d"), deployment_of(DELETED_APP_ID)),
+        key_value(tables.DEPLOYMENT_EVENTS.key("d/") + "1"),
         key_value(ROUTES_PREFIX + "omitted", encode(Route(id="r", kind="http", service="s", owner=DELETED_APP_ID))),
-        key_value(keyspace.restore_journal(APP_ID)),
+        key_value(tables.RESTORE_JOURNALS.key(APP_ID)),
         key_value("/bootstrap/bucket"),
     ]
     assert [record.key for record in portable_records(omitted + kept)] == [item.key for item in kept]

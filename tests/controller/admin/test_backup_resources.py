@@ -6,6 +6,7 @@ import io
 from collections.abc import AsyncIterator
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -20,15 +21,14 @@ from controller.admin.rotate import ROTATION_UNFINISHED_KEY
 from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
 from controller.resources import records, store_keys
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import APPLIANCE_META_KEY, App, DeletedApp, NewApp
 from discovery.client import Services, Store
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
-from hostd.types import REDUNDANT_VOLUMES_KEY
-from router.client import POLICIES_PREFIX, ROUTES_PREFIX, internal_route_key
-from router.tables import SETTINGS
+from hostd.tables import ALL_REDUNDANT_VOLUMES, VOLUMES
+from router.client import ROUTES_PREFIX, internal_route_key
+from router.tables import POLICIES, SETTINGS, SLEEP_STATES
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
 from tests.controller.client import FullControllerClient
 from tests.support.memory_store import MemoryDiscovery
@@ -69,13 +69,13 @@ def test_backup_keeps_active_databases_without_members_or_repositories() -> None
     excluded_keys = [
         store_keys.config_key(appliance.id),
         store_keys.patroni_prefix(appliance.id) + "initialize",
-        store_keys.IMAGES_PREFIX + "valkey",
-        keyspace.volume(appliance.id, "member-3"),
-        keyspace.resource_env(APP_ID),
+        tables.APPLIANCE_IMAGES.key("valkey"),
+        VOLUMES.key(f"{appliance.id}.member-3"),
+        tables.RESOURCE_ENV.key(APP_ID),
         internal_route_key(appliance.port),
-        REDUNDANT_VOLUMES_KEY,
+        ALL_REDUNDANT_VOLUMES.key(),
     ]
-    values = dict.fromkeys([keyspace.app(APP_ID), *excluded_keys], b"{}") | inventory_values(inventory)
+    values = dict.fromkeys([tables.APPS.key(APP_ID), *excluded_keys], b"{}") | inventory_values(inventory)
 
     saved_records = portable_records([key_value(key, value) for key, value in values.items()])
 
@@ -121,34 +121,34 @@ async def test_removed_database_is_deleted_only_with_remove_apps(clients: RootCl
 
 
 async def test_app_without_its_database_gets_no_jobs(clients: RootClients) -> None:
-    other_key = keyspace.formation("4" * 32, "release")
+    other_key = tables.FORMATIONS.key(f"{'4' * 32}/release")
     job_records = [
         BackupRecord(other_key, b"{}"),
-        BackupRecord(keyspace.formation(APP_ID, "release"), b"{}"),
-        BackupRecord(keyspace.schedule(APP_ID, "nightly"), b"{}"),
-        BackupRecord(keyspace.deployment("d" * 32), encode({"app_id": APP_ID})),
+        BackupRecord(tables.FORMATIONS.key(f"{APP_ID}/release"), b"{}"),
+        BackupRecord(tables.SCHEDULES.key(f"{APP_ID}/nightly"), b"{}"),
+        BackupRecord(tables.DEPLOYMENTS.key("d" * 32), encode({"app_id": APP_ID})),
     ]
     await ClusterRestore(clients).start_apps(job_records, {APP_ID})
-    assert [item.key for item in (await clients.store.range(keyspace.DESIRED_PREFIX)).items] == [other_key]
+    assert [item.key for item in (await clients.store.range("/controller/desired/")).items] == [other_key]
 
 
 async def test_trashed_app_is_protected_from_the_restore_of_another_backup(clients: RootClients) -> None:
     deleted = DeletedApp(app=App(id=APP_ID, name="shop"), deleted_at=1, deleted_by="", expires_in_s=1)
-    await clients.store.put(keyspace.trashed_app(APP_ID), encode(deleted))
+    await clients.store.put(tables.TRASH.key(APP_ID), encode(deleted))
     await clients.store.put(tables.CLUSTER_RESTORE.key(), b"another backup")
     with pytest.raises(Conflict, match=r"including shop \(deleted\)"):
         await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=False)
 
 
 async def test_restore_writes_sleep_states_last_and_leaves_the_platform_keys_alone(clients: RootClients) -> None:
-    sleep_key, policy_key = keyspace.sleep_state(APP_ID), POLICIES_PREFIX + APP_ID
+    sleep_key, policy_key = SLEEP_STATES.key(APP_ID), POLICIES.key(APP_ID)
     keys = (
         sleep_key,
         policy_key,
         SETTINGS.prefix,
         ROTATION_UNFINISHED_KEY,
         "/bootstrap/controller-key",
-        keyspace.deployment_lock(APP_ID),
+        tables.DEPLOYMENT_LOCKS.key(APP_ID),
     )
     await ClusterRestore(clients).write_records([BackupRecord(key, b"{}") for key in keys])
     await ClusterRestore(clients).start_apps([], [APP_ID])
@@ -167,9 +167,7 @@ async def test_restore_deletes_database_servers_but_no_other_system_app(
         await store.raw.put(key, b"{}")
     await ClusterRestore(clients).remove_apps("backup", [], may_remove_apps=True)
     assert [app.name for app in await store.apps()] == ["router"]
-    assert [
-        key for key in (*keys, keyspace.TOMBSTONES_PREFIX, ROUTES_PREFIX) if (await store.raw.range(key)).items
-    ] == []
+    assert [key for key in (*keys, tables.TOMBSTONES.prefix, ROUTES_PREFIX) if (await store.raw.range(key)).items] == []
 
 
 async def test_volume_policies_are_restored_for_one_app_or_for_all(clients: RootClients) -> None:

@@ -9,14 +9,14 @@ import sys
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin import blobstore
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.evacuation import evacuate
-from controller.state import keyspace
 from controller.state.bucket import read_bucket
-from controller.state.store import encode
 from controller.types import App, BucketAccess
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.http.server import RequestContext
@@ -50,7 +50,7 @@ async def test_evacuation_copies_only_last_copies_to_a_node_that_accepts_them(cl
 async def test_unreachable_node_is_evacuated_only_if_other_nodes_have_the_needed_blobs(cluster: StandInCluster) -> None:
     await cluster.add_service("blobstore", "a")
     other = await cluster.add_blob_store("b")
-    await cluster.store.put(keyspace.app("1"), encode(App(id="1", name="shop")))
+    await cluster.store.put(tables.APPS.key("1"), encode(App(id="1", name="shop")))
     await cluster.add_repository("1", b"bundle")
     with pytest.raises(Conflict, match="last copies:\n  no reachable blob store has the git repository of app shop"):
         await evacuate(cluster.clients, "a")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 from starlette.responses import Response
 
@@ -42,7 +43,6 @@ from controller.admin.bootstrap.steps import (
 from controller.admin.domain import current_settings, set_domain
 from controller.daemon import read_settings
 from controller.errors import DomainMismatch, HostPortTaken, StepFailed
-from controller.state.store import encode
 from controller.types import ProcessType
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid

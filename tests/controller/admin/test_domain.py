@@ -7,13 +7,14 @@ import json
 from collections.abc import Callable, Sequence
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.admin import domain, router_settings
 from controller.admin.backup.records import saved_settings
 from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.state import validation
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewRoute
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 
 from controller import tables
 from controller.admin.backup import archive
@@ -18,8 +19,7 @@ from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOBSTORE_SERVICE
 from controller.model.resources import Inventory
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App
 from discovery.client import Services, Store
 from discovery.types import Instance
@@ -48,7 +48,7 @@ async def run_dir(discovery: MemoryDiscovery, raw_store: Store, monkeypatch: pyt
 
 def job_keys(app: App) -> set[str]:
     """Return the keys that make the controller start the app's jobs."""
-    return {keyspace.formation(app.id, "release"), keyspace.schedule(app.id, "nightly")}
+    return {tables.FORMATIONS.key(f"{app.id}/release"), tables.SCHEDULES.key(f"{app.id}/nightly")}
 
 
 async def stored_job_keys(store: Store) -> set[str]:
@@ -59,7 +59,7 @@ async def write_backup(path: Path, inventory: Inventory, entries: Sequence[str] 
     """Write a backup of the apps `shop` and `blog`."""
     values = inventory_values(inventory)
     for app in (SHOP, BLOG):
-        values |= {keyspace.app(app.id): encode(app), **dict.fromkeys(job_keys(app), b"{}")}
+        values |= {tables.APPS.key(app.id): encode(app), **dict.fromkeys(job_keys(app), b"{}")}
     lines = (msgspec.json.encode(BackupRecord(key, value)) + b"\n" for key, value in values.items())
     with path.open("wb") as file:
         writer = archive.BackupWriter(file)

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -16,10 +17,8 @@ from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
 from controller.model.apps import PortReservation, RestoreJournal
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
-    REPOSITORY_KEY_PREFIX,
     App,
     Artifact,
     AutoscaleRule,
@@ -39,8 +38,10 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
+from hostd.tables import APP_LOG_DRAINS, VOLUMES
 from hostd.types import NODES_PREFIX, JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
 from router import client as router
+from router.tables import CERTIFICATES, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, CertificateRecord, EdgeSettings, Route
 from tests.controller.admin.stand_ins import StandInCluster, digest_of
 from tests.controller.admin.test_save_and_restore import RELEASE, SHOP
@@ -48,7 +49,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.support.memory_store import MemoryDiscovery
-from tests.support.records import bundle_chain, sample
+from tests.support.records import bundle_chain, list_of, sample
 from tests.support.waiting import async_wait_until
 
 VOLUME_ENTRIES = ("volumes/shop/data", "volumes/shop/files")
@@ -177,12 +178,12 @@ async def test_autoscaling_rules_are_replaced_by_those_of_the_backup(
 ) -> None:
     app, store = await client.app("shop"), ControllerStore(backup.clients.store)
     saved_rule, later_rule = (AutoscaleRule(app_id=app.id, type=type, min_count=1, max_count=1) for type in "ab")
-    await store.raw.put(keyspace.autoscale_rule(app.id, "a"), encode(saved_rule))
+    await store.raw.put(tables.AUTOSCALE_RULES.key(f"{app.id}/a"), encode(saved_rule))
     backup.records = portable_records((await store.raw.range("")).items)
-    await store.raw.delete(keyspace.autoscale_rule(app.id, "a"))
-    await store.raw.put(keyspace.autoscale_rule(app.id, "b"), encode(later_rule))
+    await store.raw.delete(tables.AUTOSCALE_RULES.key(f"{app.id}/a"))
+    await store.raw.put(tables.AUTOSCALE_RULES.key(f"{app.id}/b"), encode(later_rule))
     await backup.restore()
-    assert await store.list_of(keyspace.AUTOSCALE_RULES_PREFIX, AutoscaleRule) == [saved_rule]
+    assert await list_of(store.raw, tables.AUTOSCALE_RULES.prefix, AutoscaleRule) == [saved_rule]
 
 
 async def test_fixed_port_of_another_app_is_refused(
@@ -192,7 +193,7 @@ async def test_fixed_port_of_another_app_is_refused(
     await raw_store.put(f"/ports/{reservation.first}", encode(reservation))
     with pytest.raises(Conflict, match="needs port 5432, which is now reserved for app other"):
         await backup.restore()
-    assert not (await raw_store.range(keyspace.RESTORE_JOURNALS_PREFIX)).items
+    assert not (await raw_store.range(tables.RESTORE_JOURNALS.prefix)).items
 
 
 async def test_backup_during_a_deployment_restores_the_counts_from_before_it(backup: AppBackup) -> None:
@@ -206,7 +207,7 @@ async def test_backup_during_a_deployment_restores_the_counts_from_before_it(bac
         timeout_s=1,
         old_processes={"db": 3},
     )
-    backup.records.append(BackupRecord(keyspace.deployment(deployment.id), encode(deployment)))
+    backup.records.append(BackupRecord(tables.DEPLOYMENTS.key(deployment.id), encode(deployment)))
     assert backup.saved_app().formation().processes == {"db": 3}
 
 
@@ -225,17 +226,17 @@ async def test_route_options_policy_and_certificates_are_restored(
 
     await client.change_route("shop", route.id, RouteChange(basic_auth={}))
     await router.update_policy(raw_store, app_id, lambda _: AppPolicy())
-    await raw_store.txn([], [Delete(router.CERTIFICATES_PREFIX, is_prefix=True)])
+    await raw_store.txn([], [Delete(CERTIFICATES.prefix, is_prefix=True)])
     await backup.restore()
     assert await router.Routes(raw_store).list() == saved_routes
     assert (await router.read_policy(raw_store, app_id)).is_in_maintenance
     assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]
     revisions = {item.key: item.mod_revision for item in (await raw_store.range("/router/")).items}
-    assert revisions[router.CERTIFICATES_PREFIX + "shop.example"] < revisions[router.route_key(route)]
+    assert revisions[CERTIFICATES.key("shop.example")] < revisions[router.route_key(route)]
 
 
 DATA = VolumeRecord(app_id=SHOP.id, app_name="shop", name="data", id="0" * 16, host_id="two", state="ready")
-DATA_KEY, RELEASE_KEY = keyspace.volume(SHOP.id, "data"), keyspace.release(SHOP.id, RELEASE.id)
+DATA_KEY, RELEASE_KEY = VOLUMES.key(f"{SHOP.id}.data"), tables.RELEASES.key(f"{SHOP.id}/{RELEASE.id}")
 ROUTE = Route(id="r", kind="http", domain="shop.example", service="shop-web", owner=SHOP.id)
 
 
@@ -244,12 +245,12 @@ async def put_values(cluster: StandInCluster, values: Mapping[str, object]) -> N
 
 
 async def stored_values(cluster: StandInCluster, prefix: str, into: Any = object) -> list[Any]:
-    return await ControllerStore(cluster.store).list_of(prefix, into)
+    return await list_of(cluster.store, prefix, into)
 
 
 def backup_of(cluster: StandInCluster, values: Mapping[str, object], *entries: str) -> AppBackup:
     """Return a backup with `SHOP`, its release and `values`, for a cluster in which no controller reacts."""
-    values = {keyspace.app(SHOP.id): SHOP, RELEASE_KEY: RELEASE, **values}
+    values = {tables.APPS.key(SHOP.id): SHOP, RELEASE_KEY: RELEASE, **values}
     return AppBackup(cluster.clients, [BackupRecord(key, encode(value)) for key, value in values.items()], entries)
 
 
@@ -261,21 +262,29 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
         await stand_ins.clients.host.start(JobSpec(id=app_id, layers=LAYERS, args=("serve",), labels={"app": app_id}))
     schedule = Schedule(name="a", cron_expression="0 0 * * *", args=("x",), app_id=id, due_at=1)
     removed = {
-        keyspace.release(id, "newer"): replace(RELEASE, id="newer"),
-        keyspace.formation(id, "newer"): {},
-        keyspace.schedule(id, "b"): {},
-        keyspace.sleep_state(id): {},
-        router.POLICIES_PREFIX + id: {},
+        tables.RELEASES.key(f"{id}/newer"): replace(RELEASE, id="newer"),
+        tables.FORMATIONS.key(f"{id}/newer"): {},
+        tables.SCHEDULES.key(f"{id}/b"): {},
+        SLEEP_STATES.key(id): {},
+        POLICIES.key(id): {},
         router.route_key(ROUTE): ROUTE,
     }
-    kept = {keyspace.release_number(id): 9, keyspace.webhook(id): "newer", REPOSITORY_KEY_PREFIX + id: bundle_chain()}
-    await put_values(stand_ins, {**removed, **kept, keyspace.app(id): replace(SHOP, team_id="new", release_id="newer")})
+    kept = {
+        tables.RELEASE_NUMBERS.key(id): 9,
+        tables.WEBHOOKS.key(id): "newer",
+        tables.REPOSITORIES.key(id): bundle_chain(),
+    }
+    await put_values(
+        stand_ins, {**removed, **kept, tables.APPS.key(id): replace(SHOP, team_id="new", release_id="newer")}
+    )
     saved = {
-        keyspace.app(id): replace(SHOP, team_id="old", allowed_clients=("revoked",)),
-        keyspace.schedule(id, "a"): replace(schedule, wait_reason="x", runs=(ScheduleRun(due_at=1, state="running"),)),
-        keyspace.webhook(id): sample(tables.WEBHOOKS),
-        keyspace.log_drains(id): [],
-        REPOSITORY_KEY_PREFIX + id: bundle_chain(digest_of(b"lost")),
+        tables.APPS.key(id): replace(SHOP, team_id="old", allowed_clients=("revoked",)),
+        tables.SCHEDULES.key(f"{id}/a"): replace(
+            schedule, wait_reason="x", runs=(ScheduleRun(due_at=1, state="running"),)
+        ),
+        tables.WEBHOOKS.key(id): sample(tables.WEBHOOKS),
+        APP_LOG_DRAINS.key(id): [],
+        tables.REPOSITORIES.key(id): bundle_chain(digest_of(b"lost")),
         DATA_KEY: DATA,
     }
     started_at = clock.now_s()
@@ -284,10 +293,10 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
 
     assert ("git repository" in repository, "volume reset data" in volume, host.stops) == (True, True, [id])
     assert replace(await ControllerStore(stand_ins.store).app("shop"), updated_at=0) == replace(SHOP, team_id="new")
-    assert [key for key in (*removed, keyspace.restore_journal(id)) if await stand_ins.store.get(key)] == []
-    for key, value in {**kept, keyspace.log_drains(id): []}.items():
+    assert [key for key in (*removed, tables.RESTORE_JOURNALS.key(id)) if await stand_ins.store.get(key)] == []
+    for key, value in {**kept, APP_LOG_DRAINS.key(id): []}.items():
         assert encode(await stored_values(stand_ins, key)) == encode([value])
-    (restored,) = await stored_values(stand_ins, keyspace.schedules(id), Schedule)
+    (restored,) = await stored_values(stand_ins, tables.SCHEDULES.key(f"{id}/"), Schedule)
     assert (restored.due_at > started_at, replace(restored, due_at=1)) == (True, schedule)
 
 
@@ -318,7 +327,7 @@ async def test_volume_is_placed_by_tags_then_by_its_current_node_then_by_its_ori
 async def test_only_a_committed_restore_of_the_same_backup_and_an_unchanged_app_is_resumed(
     stand_ins: StandInCluster,
 ) -> None:
-    backup, key, app = backup_of(stand_ins, {}), keyspace.restore_journal(SHOP.id), {keyspace.app(SHOP.id): SHOP}
+    backup, key, app = backup_of(stand_ins, {}), tables.RESTORE_JOURNALS.key(SHOP.id), {tables.APPS.key(SHOP.id): SHOP}
     journal = RestoreJournal(backup_id=backup.saved_app().backup_id, is_committed=True)
     values: Mapping[str, object]
     for values in (
@@ -329,10 +338,10 @@ async def test_only_a_committed_restore_of_the_same_backup_and_an_unchanged_app_
         await put_values(stand_ins, values)
         with pytest.raises(Conflict, match="app shop exists"):
             await backup.restore(may_overwrite=False)
-    await put_values(stand_ins, {**app, key: journal, keyspace.deployment_lock(SHOP.id): {}})
+    await put_values(stand_ins, {**app, key: journal, tables.DEPLOYMENT_LOCKS.key(SHOP.id): {}})
     with pytest.raises(Conflict, match="modified before its restore finished"):
         await backup.restore(may_overwrite=False)
-    await stand_ins.store.delete(keyspace.deployment_lock(SHOP.id))
+    await stand_ins.store.delete(tables.DEPLOYMENT_LOCKS.key(SHOP.id))
     assert await backup.restore(may_overwrite=False) == []
 
 
@@ -341,13 +350,13 @@ async def test_restore_refuses_a_taken_route_a_lost_slug_and_a_moving_volume(sta
     layer = LayerRef(digest=digest_of(b"slug"), size_bytes=1, url="https://blobstore.discoverd/slug")
     slug = {
         RELEASE_KEY: replace(RELEASE, artifact_ids=("s",)),
-        keyspace.artifact("s"): Artifact(id="s", kind="image", layers=(layer,)),
+        tables.ARTIFACTS.key("s"): Artifact(id="s", kind="image", layers=(layer,)),
     }
     await put_values(
         stand_ins,
         {
-            keyspace.app(SHOP.id): replace(SHOP, release_id="newer"),
-            keyspace.app(blog.id): blog,
+            tables.APPS.key(SHOP.id): replace(SHOP, release_id="newer"),
+            tables.APPS.key(blog.id): blog,
             router.route_key(ROUTE): replace(ROUTE, id="b", owner=blog.id),
         },
     )
@@ -363,14 +372,14 @@ async def test_restore_refuses_a_taken_route_a_lost_slug_and_a_moving_volume(sta
     backup = backup_of(stand_ins, slug, f"blobs/{layer.digest[7:]}", f"blobs/{digest_of(b'of another app')[7:]}")
     assert await backup.new_restore().run(backup.read_entries(), await stand_ins.clients.blobstore()) == []
     assert list(blob_store.blobs) == [layer.digest]
-    assert await stored_values(stand_ins, keyspace.release_number(SHOP.id)) == [RELEASE.number]
+    assert await stored_values(stand_ins, tables.RELEASE_NUMBERS.key(SHOP.id)) == [RELEASE.number]
     assert "slug" in (await backup_of(stand_ins, slug).restore())[0]
 
     await put_values(
         stand_ins,
         {
             DATA_KEY: replace(DATA, move=VolumeMove(host_id="one", id="1" * 16)),
-            keyspace.volume(SHOP.id, "logs"): replace(DATA, name="logs"),
+            VOLUMES.key(f"{SHOP.id}.logs"): replace(DATA, name="logs"),
         },
     )
     with pytest.raises(Conflict, match="is being moved"):
@@ -378,7 +387,7 @@ async def test_restore_refuses_a_taken_route_a_lost_slug_and_a_moving_volume(sta
 
 
 async def test_certificate_is_restored_unless_it_expired_or_a_better_one_exists(stand_ins: StandInCluster) -> None:
-    key = router.CERTIFICATES_PREFIX + ROUTE.domain
+    key = CERTIFICATES.key(ROUTE.domain)
     own = CertificateRecord(
         name=ROUTE.domain,
         source="custom",
@@ -403,7 +412,7 @@ async def test_certificate_is_restored_unless_it_expired_or_a_better_one_exists(
     ):
         await put_values(stand_ins, {key: current})
         await backup_of(stand_ins, {router.route_key(ROUTE): ROUTE, key: saved}).restore()
-        assert await stored_values(stand_ins, router.CERTIFICATES_PREFIX, CertificateRecord) == [
+        assert await stored_values(stand_ins, CERTIFICATES.prefix, CertificateRecord) == [
             saved if is_restored else current
         ]
 
@@ -414,9 +423,9 @@ async def test_records_of_other_apps_and_releases_are_not_restored(stand_ins: St
         "/bootstrap/cluster": {"domain": "old.test"},
         router.route_key(default): default,
         router.route_key(ROUTE): replace(ROUTE, owner="other"),
-        keyspace.volume("other", "data"): replace(DATA, app_id="other"),
-        keyspace.formation(SHOP.id, "old"): Formation(app_id=SHOP.id, release_id="old", processes={"web": 1}),
-        keyspace.deployment("d"): Deployment(
+        VOLUMES.key("other.data"): replace(DATA, app_id="other"),
+        tables.FORMATIONS.key(f"{SHOP.id}/old"): Formation(app_id=SHOP.id, release_id="old", processes={"web": 1}),
+        tables.DEPLOYMENTS.key("d"): Deployment(
             id="d",
             app_id="other",
             old_release_id="",

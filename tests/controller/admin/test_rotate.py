@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -25,8 +26,6 @@ from controller.client import ControllerClient
 from controller.model.resources import MemberReport, MemberRole
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
-from controller.state.store import encode
 from controller.types import Deployment
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
@@ -191,7 +190,7 @@ async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_
     old_key = (await host.output("controller-key"))["value"]
     host.accepted_keys = [old_key]
     host.on_step["trust"] = lambda: asyncio.sleep(2 * rotate.LOCK_TTL_S)
-    await host.store.put(keyspace.CLUSTER_CA_KEY, b"old")
+    await host.store.put(tables.CLUSTER_CA.key(), b"old")
     await rotate.rotate(host.run_dir)
     assert host.steps == [
         ("trust", NewCa(certificate="ca")),
@@ -205,7 +204,7 @@ async def test_rotation_sends_the_ca_key_only_to_switch_and_waits_until_the_old_
         tables.ROTATION_LOCK.key(),
         tables.PREVIOUS_SECRETS.key(),
         rotate.ROTATION_UNFINISHED_KEY,
-        keyspace.CLUSTER_CA_KEY,
+        tables.CLUSTER_CA.key(),
     ):
         assert await host.store.get(key) is None
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -19,13 +20,13 @@ from controller.admin.backup.selection import portable_records
 from controller.errors import EngineFailed
 from controller.model.resources import CopySource, Inventory
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
-from controller.types import PUSH_KEY_PREFIX, App, Formation, Release
+from controller.state.store import ControllerStore
+from controller.types import App, Formation, Release
 from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
+from hostd.tables import VOLUMES
 from hostd.types import NODES_PREFIX, Node, VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
 from tests.controller.admin.test_backup_resources import add_resource
@@ -47,7 +48,7 @@ class ShopCluster:
 
     async def add_volume(self, name: str, host_id: str, content: bytes = b"") -> None:
         volume = VolumeRecord(app_id=SHOP.id, app_name="shop", name=name, id="0" * 16, host_id=host_id, state="ready")
-        await self.stand_ins.store.put(keyspace.volume(SHOP.id, name), encode(volume))
+        await self.stand_ins.store.put(VOLUMES.key(f"{SHOP.id}.{name}"), encode(volume))
         if content:
             self.host.volumes.add(volume.name_on_host)
             self.host.contents[volume.name_on_host] = content
@@ -60,7 +61,7 @@ class ShopCluster:
         return {volume.name: volume for volume in volumes.values()}
 
     async def is_started(self) -> bool:
-        return await self.stand_ins.store.get(keyspace.formation(SHOP.id, RELEASE.id)) is not None
+        return await self.stand_ins.store.get(tables.FORMATIONS.key(f"{SHOP.id}/{RELEASE.id}")) is not None
 
     async def variables(self) -> dict[str, str]:
         resources = (await InventoryStore(self.stand_ins.store).read()).resources
@@ -86,10 +87,10 @@ async def shop(stand_ins: StandInCluster, tmp_path: Path, monkeypatch: pytest.Mo
     await stand_ins.add_service("controller", "down")
     await stand_ins.add_service("controller", "one", shop.api.rows())
     await store.put("/bootstrap/cluster", encode({"domain": "lab.test"}))
-    await store.put(keyspace.app(SHOP.id), encode(SHOP))
-    await store.put(keyspace.release(SHOP.id, RELEASE.id), encode(RELEASE))
+    await store.put(tables.APPS.key(SHOP.id), encode(SHOP))
+    await store.put(tables.RELEASES.key(f"{SHOP.id}/{RELEASE.id}"), encode(RELEASE))
     formation = Formation(app_id=SHOP.id, release_id=RELEASE.id, processes={}, updated_at=0)
-    await store.put(keyspace.formation(SHOP.id, RELEASE.id), encode(formation))
+    await store.put(tables.FORMATIONS.key(f"{SHOP.id}/{RELEASE.id}"), encode(formation))
     await stand_ins.add_repository(SHOP.id, b"bundle")
     await shop.add_volume("data", "one", b"files")
     await inventory.update(lambda records: add_resource(records, "orders", {SHOP.id: "REDIS_URL"}))
@@ -145,7 +146,7 @@ async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_r
     shop: ShopCluster, undeclared_keys: list[str]
 ) -> None:
     store, unknown_key = shop.stand_ins.store, "/controller/of_a_newer_version/1"
-    restored_keys = [tables.APPS.key("other"), keyspace.volume("other", "data"), tables.ARTIFACTS.key("other")]
+    restored_keys = [tables.APPS.key("other"), VOLUMES.key("other.data"), tables.ARTIFACTS.key("other")]
     unreadable_keys = [*restored_keys, tables.RESOURCES.key("other")]
     for key in (*unreadable_keys, unknown_key):
         await store.put(key, b"{")
@@ -164,7 +165,7 @@ async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_r
 
 
 async def test_app_with_an_unreadable_record_in_the_backup_is_not_overwritten(shop: ShopCluster) -> None:
-    await shop.stand_ins.store.put(keyspace.schedule(SHOP.id, "nightly"), b"{")
+    await shop.stand_ins.store.put(tables.SCHEDULES.key(f"{SHOP.id}/nightly"), b"{")
     await shop.back_up()
     arguments = ["--run-dir", str(shop.stand_ins.run_dir), str(shop.path), "--app", "shop", "--overwrite"]
     assert await asyncio.to_thread(restore.main, arguments) == 64
@@ -221,7 +222,7 @@ async def test_app_is_started_only_with_a_usable_database(
     if fault == "copied-url":
         password = (await inventory.read()).resources["orders"].database.logins[0].password
         release = replace(RELEASE, env={"CACHE": f"redis://:{password}@db", "OTHER": "1"})
-        await shop.stand_ins.store.put(keyspace.release(SHOP.id, RELEASE.id), encode(release))
+        await shop.stand_ins.store.put(tables.RELEASES.key(f"{SHOP.id}/{RELEASE.id}"), encode(release))
     elif fault == "new-database":
         shop.api.final_states["new"] = "removed"
     else:
@@ -237,11 +238,11 @@ async def test_app_is_started_only_with_a_usable_database(
 @pytest.mark.parametrize(
     ("key", "value", "message"),
     [
-        (keyspace.trashed_app(SHOP.id), {}, "was deleted, but still has its data"),
-        (keyspace.app(SHOP.id), replace(SHOP, name="store"), "was renamed to store"),
-        (keyspace.app("c" * 32), App(id="c" * 32, name="shop"), "now belongs to another app"),
-        (keyspace.deployment_lock(SHOP.id), {}, "a deployment to shop is in progress"),
-        (PUSH_KEY_PREFIX + SHOP.id, {}, "a push to shop is in progress"),
+        (tables.TRASH.key(SHOP.id), {}, "was deleted, but still has its data"),
+        (tables.APPS.key(SHOP.id), replace(SHOP, name="store"), "was renamed to store"),
+        (tables.APPS.key("c" * 32), App(id="c" * 32, name="shop"), "now belongs to another app"),
+        (tables.DEPLOYMENT_LOCKS.key(SHOP.id), {}, "a deployment to shop is in progress"),
+        (tables.PUSH_LOCKS.key(SHOP.id), {}, "a push to shop is in progress"),
         (NODES_PREFIX + "one", Node(id="one", address="", is_draining=True), "a node that is up and not drained"),
     ],
 )

@@ -8,12 +8,13 @@ import json
 from pathlib import Path
 
 import pytest
+from msgspec.json import encode
 
+from controller import tables
 from controller.admin import signin
 from controller.admin.bootstrap.dashboard import set_route
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
-from controller.state.keyspace import OIDC_PROVIDER_KEY
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App
 
 
@@ -28,7 +29,7 @@ async def test_provider_is_shown_without_its_secret_and_survives_invalid_changes
         store, await store.create_app(App(id="id", name="dashboard", meta={"system": "true"})), "", "admin.test"
     )
     provider = OidcProvider(name="SSO", issuer="https://id.test", client_id="flynn", client_secret="hidden", ca_pem="")
-    await store.raw.put(OIDC_PROVIDER_KEY, encode(provider))
+    await store.raw.put(tables.OIDC_PROVIDER.key(), encode(provider))
     monkeypatch.setattr("sys.stdin", io.StringIO("\n"))
     (short_dir / "ca.pem").write_text("PRIVATE KEY")
     for issuer in ("http://id.test", "https://u@id.test", "https://id.test?a", "https://id.test#a"):

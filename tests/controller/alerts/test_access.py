@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.json import encode
 
 from controller.daemon import ControllerDaemon
 from controller.model.alerts import NewAlertChannel, Problem
 from controller.model.auth import RoleGrant
-from controller.state.store import encode
 from controller.types import App, NewApp
 from discovery.wire.errors import Forbidden
 from discovery.wire.http.client import HttpClient

@@ -26,7 +26,6 @@ from controller.apps.provisioning import AppProvisioner
 from controller.daemon import ControllerDaemon
 from controller.model.alerts import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
 from controller.model.ci import Delivery, DeliveryQueue
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import App
 from discovery.client import Store
@@ -49,6 +48,7 @@ from tests.support.alert_receivers import (
     mail_receiver,
 )
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 from tests.support.task_faults import task_faults
 from tests.support.waiting import async_wait_until
 from tests.support.web import serving
@@ -129,7 +129,9 @@ async def test_one_start_and_one_end_across_a_leader_change(
             host.conditions = (DISK, Condition("clock", "The clock is wrong."))
 
             async def are_both_recorded() -> bool:
-                return sum(item.is_delivered for item in await first.store.list_of(keyspace.ALERTS_PREFIX, Alert)) == 2
+                return (
+                    sum(item.is_delivered for item in await list_of(first.store.raw, tables.ALERTS.prefix, Alert)) == 2
+                )
 
             await async_wait_until("both starts are delivered", are_both_recorded, 300)
         host.conditions = (DISK,)  # One problem ends while there is no leader, and one outlasts the change.
@@ -156,7 +158,7 @@ async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host:
         await async_wait_until("the problem has ended", lambda: ("ended", "disk") in good.events(), 300)
         listing = await api.request("GET", "/alert-channels", into=list[AlertChannelInfo])
         assert (listing[0].pending_count, "status 302" in listing[0].error) == (1, True)
-        visible = repr((listing, good.requests, await raw_store.range(keyspace.EVENTS_PREFIX)))
+        visible = repr((listing, good.requests, await raw_store.range(tables.EVENTS.prefix)))
         assert "secret-path" not in visible
         assert secret not in visible
 
@@ -236,7 +238,7 @@ async def test_channels_are_unique_and_limited_and_removed_with_their_alerts(sto
     await store.raw.put(tables.ALERTS.key(f"{stored.id}/a"), b"{}")
     await service.remove("0")
     await service.record_health(stored, "a late failure")
-    for prefix in (keyspace.ALERTS_PREFIX, keyspace.ALERT_CHANNEL_PROBLEMS_PREFIX):
+    for prefix in (tables.ALERTS.prefix, "/problems/alert-channels/"):
         assert not (await store.raw.range(prefix)).items
 
 

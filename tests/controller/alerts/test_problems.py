@@ -6,16 +6,17 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.alerts.debounce import ProblemDebouncer
 from controller.alerts.monitor import ProblemMonitor, current_problems
 from controller.alerts.nodes import NodeChecker, describe_nodes, set_draining
 from controller.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
 from controller.model.alerts import NodeJob, NodeList, NodeUsage, Problem
 from controller.model.ci import Delivery, DeliveryQueue
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     App,
     Deployment,
@@ -41,6 +42,7 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import leader_term, report_jobs, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
 
 
@@ -65,7 +67,9 @@ async def test_node_problems_keep_their_identity_and_are_announced(
     assert after == replace(before, severity="critical", message="99 %", hint="")
     host.lost_nodes, host.conditions = (), ()
     await wait_for_kinds(api)
-    kinds = [event.kind for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.object_id == before.id]
+    kinds = [
+        event.kind for event in await list_of(store.raw, tables.EVENTS.prefix, Event) if event.object_id == before.id
+    ]
     assert kinds == ["problem", "problem", "problem_deleted"]
 
 
@@ -221,13 +225,13 @@ async def test_monitor_follows_stored_conditions_and_finished_webhook_deploys(
     await store.create_app(APP)
     failed = Delivery(event="push", action="deploy", state="failed")
     deliveries = failed, replace(failed, action="review", state="deployed"), replace(failed, state="running")
-    await store.raw.put(keyspace.webhook_queue(APP.id), encode(DeliveryQueue(deliveries=deliveries)))
+    await store.raw.put(tables.WEBHOOK_QUEUES.key(APP.id), encode(DeliveryQueue(deliveries=deliveries)))
     async with leader_term(store, host) as term:
         ProblemMonitor(store, term.informers, term.hosts, "").start(term.supervisor)
         assert await kinds() == ["leader", "deploy-failed"]
         await store.raw.put(PROBLEMS_PREFIX + "a", encode([Condition("disk", "")]))
         assert await kinds() == ["leader", "disk", "deploy-failed"]
-        await store.raw.txn([], [Delete(PROBLEMS_PREFIX + "a"), Delete(keyspace.webhook_queue(APP.id))])
+        await store.raw.txn([], [Delete(PROBLEMS_PREFIX + "a"), Delete(tables.WEBHOOK_QUEUES.key(APP.id))])
         assert await kinds() == ["leader"]
 
 
@@ -298,4 +302,4 @@ async def test_new_finding_is_rechecked_soon_and_usage_alone_causes_no_event(
                 assert (node.version, node.address) == ("1", "127.0.0.1")
                 assert node.usage == NodeUsage(disk_bytes=200, disk_percent=percent, memory_bytes=10, memory_percent=60)
     await set_draining(store, "one", True)
-    assert [event.object_id for event in await store.list_of(keyspace.EVENTS_PREFIX, Event)] == ["", "", "one"]
+    assert [event.object_id for event in await list_of(store.raw, tables.EVENTS.prefix, Event)] == ["", "", "one"]

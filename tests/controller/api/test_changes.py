@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from controller import tables
 from controller.api import changes
 from controller.daemon import ControllerDaemon
 from controller.scheduler.hosts import HostTracker
-from controller.state import keyspace
 from controller.types import NewJob
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise
@@ -29,8 +29,8 @@ async def test_change_of_an_app_reaches_only_its_clients(raw_store: Store, disco
 
     async def wakes_only_its_clients() -> bool:
         woken.clear()
-        await raw_store.put(LOAD_REPORTS.prefix + "one", b"{}")
-        await raw_store.put(keyspace.formation("id-shop", "r"), b"{}")
+        await raw_store.put(LOAD_REPORTS.key("one"), b"{}")
+        await raw_store.put(tables.FORMATIONS.key("id-shop/r"), b"{}")
         await async_wait_until("the clients are woken", lambda: {"", "id-shop"} <= set(woken))
         return "id-blog" not in woken
 

@@ -10,9 +10,11 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
+from controller import tables
 from controller.cli.metrics import sparkline
 from controller.daemon import ControllerDaemon
 from controller.metrics.prometheus import ClusterCollector
@@ -21,8 +23,7 @@ from controller.metrics.summary import summarize
 from controller.metrics.types import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries
 from controller.model.alerts import Problem
 from controller.scheduler.diff import JobGroup, ObservedJob
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import NewApp, RenamePlan, RestartPlan
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound
@@ -205,7 +206,7 @@ async def test_usage_is_cached_briefly_and_history_marks_the_deploys_in_its_rang
     store: ControllerStore, host: FakeHost
 ) -> None:
     await store.create_app(APP)
-    await store.raw.put(keyspace.release(APP.id, "r2"), encode(replace(RELEASE, id="r2", number=2, reason="push")))
+    await store.raw.put(tables.RELEASES.key(f"{APP.id}/r2"), encode(replace(RELEASE, id="r2", number=2, reason="push")))
     now_s = clock.now_s()
     for age_s, deployment in {
         7200: DEPLOYMENT,
@@ -214,7 +215,7 @@ async def test_usage_is_cached_briefly_and_history_marks_the_deploys_in_its_rang
         200: replace(DEPLOYMENT, rename=RenamePlan(old_name="a", new_name="b")),
         100: replace(DEPLOYMENT, new_release_id="deleted", status="failed"),
     }.items():
-        await store.raw.put(keyspace.deployment(str(age_s)), encode(replace(deployment, created_at=now_s - age_s)))
+        await store.raw.put(tables.DEPLOYMENTS.key(str(age_s)), encode(replace(deployment, created_at=now_s - age_s)))
     async with tracking(store, host) as (_, hosts):
         metrics = MetricsService(store, hosts)
         await metrics.snapshot()

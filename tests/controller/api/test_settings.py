@@ -11,6 +11,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.auth.permissions import ROOT_GRANT
 from controller.daemon import ControllerDaemon
 from controller.errors import AppProtected, ReleaseOutdated, UnknownProcessType
@@ -19,7 +20,6 @@ from controller.types import (
     BUILD_COMMAND,
     DEPLOY_TIMEOUT_MAX_S,
     PLACEHOLDER_PROCESS,
-    REPOSITORY_KEY_PREFIX,
     REVIEW_COPY_META_KEY,
     App,
     BuildEvent,
@@ -103,7 +103,7 @@ async def test_only_an_unused_app_is_purged_as_temporary(
     await call("POST /apps/code/releases", artifact_ids=[])
     await new_release(client, apps["code"])
     await call("POST /apps/data/resources", provider="postgres")
-    await controller.store.raw.put(REPOSITORY_KEY_PREFIX + apps["pushed"].id, b"{}")
+    await controller.store.raw.put(tables.REPOSITORIES.prefix + apps["pushed"].id, b"{}")
     for name in apps:
         await call(f"DELETE /apps/{name}", {"temporary": ""})
     assert {item["app"]["name"] for item in await call("GET /deleted-apps")} == {"code", "data", "pushed"}

@@ -6,6 +6,7 @@ import asyncssh
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin.backup.selection import portable_records
 from controller.cli.deployment import next_release
 from controller.daemon import ControllerDaemon
@@ -13,7 +14,6 @@ from controller.errors import AppNotFound, ArtifactNotFound, ReleaseOutdated, Re
 from controller.model.audit import AuditPage
 from controller.model.auth import SESSION_IDLE_TIMEOUT_S, AccessToken, RoleGrant, TokenInfo
 from controller.model.resources import NewAttachment, ResourceInfo
-from controller.state import keyspace
 from controller.types import HIDDEN_VALUE, App, NewApp, Release, SshKey
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from router.errors import RouteExists
@@ -144,9 +144,9 @@ async def test_tokens_and_ssh_keys_follow_their_user(
         assert (await client.repository_access(ssh_key, app)).can_push
         items = (await controller.store.raw.range("/")).items
         assert token.secret[-32:] not in repr(items)
-        auth_keys = [item.key for item in items if item.key.startswith(keyspace.AUTH_PREFIX)]
+        auth_keys = [item.key for item in items if item.key.startswith("/controller/auth/")]
         assert set(auth_keys) <= {record.key for record in portable_records(items)}
-        assert auth_keys[-1] == keyspace.AUTH_VERSION_KEY
+        assert auth_keys[-1] == tables.AUTH_VERSION.key()
 
         await assert_refused(controller, token.secret[:-1] + "x", [("GET /me", None, Unauthorized)])
         await assert_refused(controller, session, [("POST /tokens", new | {"ttl_s": 1e9}, Invalid)])

@@ -4,8 +4,9 @@ import json
 
 import pytest
 
+from controller import tables
 from controller.apps import builds
-from controller.state import keyspace, validation
+from controller.state import validation
 from controller.state.store import ControllerStore
 from controller.types import BUILD_COMMAND, BUILD_MEMORY_META_KEY, REVIEW_TEMPLATE_META_KEY, NewApp, NewJob
 from discovery.wire.errors import Invalid
@@ -31,7 +32,7 @@ async def test_build_gets_configured_memory_and_no_credentials(
     artifact_ids = (await new_release(client, parent)).artifact_ids
     variables = {"DATABASE_URL": "postgres://secret:secret@secret:5432/secret", "PGPASSWORD": "secret"}
     for app in (parent, await client.ensure_review_app(parent.id, "fix")):
-        await store.raw.put(keyspace.resource_env(app.id), json.dumps(variables).encode())
+        await store.raw.put(tables.RESOURCE_ENV.key(app.id), json.dumps(variables).encode())
         request = NewJob(args=BUILD_COMMAND, inherits_env=False, artifact_ids=artifact_ids, is_detached=True)
         job = await client.run_job(app.id, request)
         spec = host.jobs[job.id].spec

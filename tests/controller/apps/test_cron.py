@@ -18,7 +18,6 @@ from controller.apps.jobs import AppJobs
 from controller.daemon import ControllerDaemon
 from controller.errors import ScheduleExists, ScheduleNotFound
 from controller.job_tasks import LOST_JOB_TIMEOUT_S, start_task_runner
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewDeployment, NewSchedule, Schedule, ScheduleRun
 from discovery.kit.stored_task import RESYNC_INTERVAL_S
@@ -193,7 +192,7 @@ async def test_schedule_names_are_unique_and_schedules_are_deleted_with_their_ap
     with pytest.raises(ScheduleNotFound):
         await schedules.remove(app, "other")
     await client.delete_app(app.id, purges=True)
-    assert not (await store.raw.range(keyspace.SCHEDULES_PREFIX)).items
+    assert not (await store.raw.range(tables.SCHEDULES.prefix)).items
 
 
 @pytest.mark.parametrize(("error_hours", "expected_states"), [(48, ("done", "missed", "done")), (-48, ("done",))])

@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.deployer import Deployer
 from controller.apps.rename import RenameRollout
 from controller.apps.restart import RestartRollout
 from controller.apps.rollout import Rollout
 from controller.errors import DeploymentInProgress
 from controller.scheduler.loop import Scheduler
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import Release
 from discovery.client import Store
 from discovery.wire.errors import Unavailable
@@ -49,7 +50,7 @@ async def test_outage_is_retried_a_bug_fails_and_a_lost_lock_abandons(
 ) -> None:
     store = InterruptedStore(raw_store)
     deployments = DeploymentStore(store)
-    await raw_store.put(keyspace.release(APP.id, "r2"), encode(replace(RELEASE, id="r2")))
+    await raw_store.put(tables.RELEASES.key(f"{APP.id}/r2"), encode(replace(RELEASE, id="r2")))
     await deployments.begin(await store.create_app(replace(APP, release_id="r1")), DEPLOYMENT, [])
     store.error = error
     async with (
@@ -73,7 +74,7 @@ async def test_finished_deployment_is_left_alone_and_one_without_a_release_fails
     store: ControllerStore, host: FakeHost, rollout_class: type[Rollout], finished_at: float, error: str
 ) -> None:
     await DeploymentStore(store).begin(await store.create_app(APP), DEPLOYMENT, [])
-    await store.raw.put(keyspace.deployment(DEPLOYMENT.id), encode(replace(DEPLOYMENT, finished_at=finished_at)))
+    await store.raw.put(tables.DEPLOYMENTS.key(DEPLOYMENT.id), encode(replace(DEPLOYMENT, finished_at=finished_at)))
     async with tracking(store, host) as (desired, hosts):
         await rollout_class(store, hosts, Scheduler(store, desired, hosts), DEPLOYMENT).run()
     assert (await DeploymentStore(store).get(DEPLOYMENT.id)).error == error

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.scheduler.translate import SLUG_RUNNER
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import Artifact, Event
 from discovery.wire.attach import frames
 from discovery.wire.http.client import HttpClient
@@ -22,6 +23,7 @@ from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.scheduler.test_hosts import report_jobs, web_job
 from tests.controller.state.test_store import APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 
 
 class EchoHost(FakeHost):
@@ -62,13 +64,13 @@ async def test_profile_is_loaded_only_in_a_slug_and_arguments_are_not_recorded(
         Artifact(id="slug", kind="slug", layers=LAYERS),
         Artifact(id="image", kind="image", layers=LAYERS),
     ):
-        await store.raw.put(keyspace.artifact(artifact.id), encode(artifact))
+        await store.raw.put(tables.ARTIFACTS.key(artifact.id), encode(artifact))
         release = replace(RELEASE, id=artifact.id, artifact_ids=(artifact.id,))
-        await store.raw.put(keyspace.release(APP.id, release.id), encode(release))
+        await store.raw.put(tables.RELEASES.key(f"{APP.id}/{release.id}"), encode(release))
         await report_jobs(host, web_job(artifact.id, {"release": release.id, "type": ""}))
     assert await run("slug") == output("slug", "SECRET")
     assert await run("slug", profile="1") == output("slug", *SLUG_RUNNER, "--", "SECRET")
     assert await run("image", profile="1") == output("image", "SECRET")
-    events = [event for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.kind == "exec"]
+    events = [event for event in await list_of(store.raw, tables.EVENTS.prefix, Event) if event.kind == "exec"]
     assert {(event.app_id, event.object_id) for event in events} == {(APP.id, "slug"), (APP.id, "image")}
     assert "SECRET" not in repr(events)

@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.jobs import AppJobs
 from controller.apps.pulls import check_login
 from controller.errors import AppJobNotFound, AppProtected, UnknownProcessType
 from controller.model.cluster import StoredRegistry
 from controller.scheduler.observed import HostInfo
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import BUILD_COMMAND, BUILD_MEMORY_META_KEY, App, Artifact, NewJob, ProcessType
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
@@ -38,7 +38,7 @@ async def test_job_inherits_shared_volumes_and_resources_unless_it_opts_out(
 ) -> None:
     mounts = VolumeMount(name="a", path="/a"), VolumeMount(name="b", path="/b", is_exclusive=True)
     app = await app_with_code(store, processes={"web": ProcessType(volumes=store.qualify_volumes(APP.id, mounts))})
-    await store.raw.put(keyspace.resource_env(app.id), b'{"DB_URL": "secret"}')
+    await store.raw.put(tables.RESOURCE_ENV.key(app.id), b'{"DB_URL": "secret"}')
     async with tracking(store, host) as (_, hosts):
         for new, paths in (
             (NewJob(args=("a",)), ["/a"]),

@@ -22,12 +22,13 @@ from controller.types import LogDrainInfo, NewApp, NewLogDrain
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
-from hostd.types import LOG_DRAINS_PREFIX, PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
+from hostd.types import PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import leader_term
 from tests.controller.state.test_store import APP
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 
 
 @pytest.mark.parametrize(
@@ -59,9 +60,9 @@ async def test_drains_hide_secrets_and_end_with_their_app(controller: Controller
             await http.request("DELETE", f"/drains/{drain['id']}")
         assert b"hunter2" not in await http.request("GET", "/apps/shop/drains")
         items = (await controller.store.raw.range("/")).items
-        assert all(item.key.startswith(LOG_DRAINS_PREFIX) for item in items if b"hunter2" in item.value)
+        assert all(item.key.startswith("/controller/log_drains/") for item in items if b"hunter2" in item.value)
         await http.request("DELETE", "/apps/shop?purge")
-        assert not (await controller.store.raw.range(LOG_DRAINS_PREFIX)).items
+        assert not (await controller.store.raw.range("/controller/log_drains/")).items
 
 
 def test_drain_is_connected_only_if_every_reporting_node_is() -> None:
@@ -97,9 +98,11 @@ async def test_only_valid_and_distinct_drains_of_existing_apps_are_stored(store:
         with pytest.raises(ServiceError, match=reason):
             await add_drain(store, app_id, refused)
     await remove_drain(store, "", first.id)
-    assert [drain.id for drain in (await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]))[0]] == [second.id]
+    assert [drain.id for drain in (await list_of(store.raw, "/controller/log_drains/", list[LogDrain]))[0]] == [
+        second.id
+    ]
     await remove_drain(store, "", second.id)
-    assert not (await store.raw.range(LOG_DRAINS_PREFIX)).items
+    assert not (await store.raw.range("/controller/log_drains/")).items
 
 
 async def test_failing_drains_are_problems_until_they_are_removed(
@@ -116,7 +119,9 @@ async def test_failing_drains_are_problems_until_they_are_removed(
 
     async def problems() -> dict[str, Condition]:
         await asyncio.sleep(35)
-        return {item.subject: item for items in await store.list_of(PROBLEMS_PREFIX, list[Condition]) for item in items}
+        return {
+            item.subject: item for items in await list_of(store.raw, PROBLEMS_PREFIX, list[Condition]) for item in items
+        }
 
     await store.create_app(APP)
     host = ShippingHost("one", discovery.directory, discovery.address)

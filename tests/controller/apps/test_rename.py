@@ -8,33 +8,24 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps import rename
 from controller.apps.deployer import Deployer
 from controller.errors import AppExists, InvalidName
 from controller.scheduler.loop import Scheduler
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
-from controller.types import (
-    PUSH_KEY_PREFIX,
-    App,
-    AppChange,
-    Link,
-    NewApp,
-    NewDeployment,
-    NewRoute,
-    ProcessType,
-    RenamePlan,
-    Scale,
-)
+from controller.state.store import ControllerStore
+from controller.types import App, AppChange, Link, NewApp, NewDeployment, NewRoute, ProcessType, RenamePlan, Scale
 from discovery.client import Store
 from discovery.types import Put
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 from hostd.types import Port, VolumeMount
-from router.client import LAST_ADDED_KEY, Routes, encode_route, route_key, update_settings
+from router.client import Routes, encode_route, route_key, update_settings
 from router.errors import RouteExists
+from router.tables import LAST_ADDED
 from router.types import EdgeSettings, Route
 from tests.controller.apps.test_restart import SERVER, deployed_app, up_ids
 from tests.controller.apps.test_rollout import wait_finished
@@ -160,10 +151,10 @@ def test_only_names_under_the_default_domain_change_and_lose_their_certificate(
 async def test_rename_is_refused_for_the_id_of_an_app_and_during_a_push_or_restore(store: ControllerStore) -> None:
     await store.create_app(APP)
     for key in (
-        keyspace.app("new"),
-        keyspace.trashed_app("new"),
-        PUSH_KEY_PREFIX + APP.id,
-        keyspace.restore_journal(APP.id),
+        tables.APPS.key("new"),
+        tables.TRASH.key("new"),
+        tables.PUSH_LOCKS.key(APP.id),
+        tables.RESTORE_JOURNALS.key(APP.id),
     ):
         await store.raw.put(key, b"{}")
         with pytest.raises(ServiceError, match=r"already exists|in progress"):
@@ -211,9 +202,9 @@ async def test_commit_respects_concurrent_changes(
     deployment = await rename.begin_rename(store, APP, "new")
     foreign = replace(route, id="2", owner="other", domain="new.c.test")
     writes = {
-        "app": [Put(keyspace.app(APP.id), encode(replace(APP, meta={"a": "b"})))],
+        "app": [Put(tables.APPS.key(APP.id), encode(replace(APP, meta={"a": "b"})))],
         "route": [Put(route_key(route), encode_route(replace(route, is_sticky=True)))],
-        "claim": [Put(route_key(foreign), encode_route(foreign)), Put(LAST_ADDED_KEY, b"2")],
+        "claim": [Put(route_key(foreign), encode_route(foreign)), Put(LAST_ADDED.key(), b"2")],
     }
     async with racing(discovery, *writes[change]) as slow, deploying(slow, host):
         await asyncio.sleep(3)
@@ -237,7 +228,7 @@ async def test_rename_is_refused_after_a_concurrent_push_and_above_the_route_lim
     with pytest.raises(ServiceError, match="more than 60 routes"):
         await rename.begin_rename(store, APP, "new")
     await store.raw.delete(route_key(routes[0]))
-    async with racing(discovery, Put(PUSH_KEY_PREFIX + APP.id, b"1")) as slow:
+    async with racing(discovery, Put(tables.PUSH_LOCKS.key(APP.id), b"1")) as slow:
         with pytest.raises(Conflict, match="changed while"):
             await rename.begin_rename(slow, APP, "new")
 
@@ -251,7 +242,7 @@ async def test_old_name_is_held_until_its_jobs_stop_and_a_busy_linking_app_is_st
     for id in ("busy", "unreleased"):
         await store.create_app(App(id=id, name=id, links=(Link(hostname="a", port=1, service="shop-web"),)))
         await report_jobs(host, web_job(id, {"app": id}))
-    await store.raw.put(keyspace.deployment_lock("busy"), b"other")
+    await store.raw.put(tables.DEPLOYMENT_LOCKS.key("busy"), b"other")
     deployment = await rename.begin_rename(store, app, "new")
     await report_jobs(
         host, web_job("old", is_up=True), web_job("new", {"release": deployment.new_release_id}, is_up=True)

@@ -10,17 +10,18 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.deployer import Deployer
 from controller.apps.restart import begin_restart
 from controller.apps.rollout import LAUNCH_TIMEOUT_S, begin, is_noop, plan
 from controller.daemon import ControllerDaemon
 from controller.errors import DeploymentInProgress
 from controller.scheduler.loop import Scheduler
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     App,
     AppChange,
@@ -494,7 +495,7 @@ async def test_concurrent_scaling_causes_a_new_plan(
     release = await store.create_release(replace(RELEASE, processes={"web": ProcessType()}))
     scaled = replace(await store.set_formation(APP.id, "r1", lambda _: {"web": 1}), processes={"web": 3})
     async with (
-        racing(discovery, Put(keyspace.formation(APP.id, "r1"), encode(scaled))) as slow,
+        racing(discovery, Put(tables.FORMATIONS.key(f"{APP.id}/r1"), encode(scaled))) as slow,
         tracking(store, host) as (_, hosts),
     ):
         if is_restart:

@@ -3,13 +3,14 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.status import AppStatusCache, app_statuses, process_state
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import Formation
-from router.client import POLICIES_PREFIX
+from router.tables import POLICIES, SLEEP_STATES
 from router.types import AppPolicy, SleepState
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import report_jobs, tracking, web_job
@@ -33,25 +34,29 @@ def test_every_process_type_must_have_its_healthy_jobs(up_counts: dict[str, int]
 async def test_state_follows_the_life_of_an_app(store: ControllerStore, host: FakeHost) -> None:
     deployed = replace(APP, release_id="r1")
     for release in (replace(RELEASE, id="settings"), replace(RELEASE, artifact_ids=("a",))):
-        await store.raw.put(keyspace.release(APP.id, release.id), encode(release))
+        await store.raw.put(tables.RELEASES.key(f"{APP.id}/{release.id}"), encode(release))
     await report_jobs(host, web_job("a"))
     async with tracking(store, host) as (_, hosts):
         get = partial(AppStatusCache(store, hosts).get, None, partial(app_statuses, store, hosts, {APP.id: "url"}))
         for key, value, state in (
-            (keyspace.app(APP.id), APP, "new"),
-            (keyspace.app(APP.id), replace(APP, release_id="settings"), "new"),
-            (keyspace.app(APP.id), deployed, "stopped"),
-            (keyspace.formation("x", "r1"), Formation(app_id="x", release_id="r1", processes={"x": 1}), "stopped"),
-            (keyspace.formation(APP.id, "r1"), Formation(app_id=APP.id, release_id="r1", processes={"web": 1}), "down"),
-            (keyspace.sleep_state(APP.id), SleepState(phase="asleep"), "asleep"),
-            (keyspace.sleep_state(APP.id), SleepState(phase="failing"), "down"),
-            (POLICIES_PREFIX + APP.id, AppPolicy(is_in_maintenance=True), "maintenance"),
-            (POLICIES_PREFIX + APP.id, AppPolicy(), "down"),
-            (keyspace.app(APP.id), replace(APP, meta={"appliance": "redis"}), "down"),
+            (tables.APPS.key(APP.id), APP, "new"),
+            (tables.APPS.key(APP.id), replace(APP, release_id="settings"), "new"),
+            (tables.APPS.key(APP.id), deployed, "stopped"),
+            (tables.FORMATIONS.key("x/r1"), Formation(app_id="x", release_id="r1", processes={"x": 1}), "stopped"),
+            (
+                tables.FORMATIONS.key(f"{APP.id}/r1"),
+                Formation(app_id=APP.id, release_id="r1", processes={"web": 1}),
+                "down",
+            ),
+            (SLEEP_STATES.key(APP.id), SleepState(phase="asleep"), "asleep"),
+            (SLEEP_STATES.key(APP.id), SleepState(phase="failing"), "down"),
+            (POLICIES.key(APP.id), AppPolicy(is_in_maintenance=True), "maintenance"),
+            (POLICIES.key(APP.id), AppPolicy(), "down"),
+            (tables.APPS.key(APP.id), replace(APP, meta={"appliance": "redis"}), "down"),
         ):
             await store.raw.put(key, encode(value))
             assert [(item.state, item.url) for item in await get()] == [(state, "url")], key
         await report_jobs(host, web_job("a", is_up=True))
         assert (await get())[0].state == "up"
-        await store.raw.put(keyspace.deployment_lock(APP.id), b"d")
+        await store.raw.put(tables.DEPLOYMENT_LOCKS.key(APP.id), b"d")
         assert (await get())[0].state == "deploying"

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.admin.backup.selection import portable_records
 from controller.apps import trash
 from controller.apps.cron import ScheduleStore
@@ -14,7 +15,6 @@ from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppExists, AppNotFound
 from controller.scheduler import gc
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import PLACEHOLDER_PROCESS, App, Link, NewApp, NewDeployment, NewRoute, NewSchedule, ProcessType
 from discovery.types import Delete, Put
@@ -24,6 +24,7 @@ from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
 from router.client import Certificates, Routes, certificate_record
 from router.errors import RouteExists
+from router.tables import SLEEP_STATES
 from router.types import CertificateRecord, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
@@ -64,14 +65,14 @@ async def test_deleted_app_stops_and_is_restored_with_everything(
     with pytest.raises(AppExists):
         await client.create_app(NewApp(name="thief", id=app.id))
     backup = portable_records((await raw.range("")).items)
-    assert [record.key for record in backup if app.id in f"{record.key}{record.value!r}"] == [keyspace.app(other.id)]
+    assert [record.key for record in backup if app.id in f"{record.key}{record.value!r}"] == [tables.APPS.key(other.id)]
     await asyncio.sleep(3 * gc.GC_INTERVAL_S)  # Several garbage collections run.
 
     await backend.trash.restore(app.id)
     await async_wait_until("it runs again", host.up_jobs)
     assert await state() == before
     assert await Certificates(raw).get(certificate.name) == certificate
-    assert not (await raw.range(keyspace.PARKED_PREFIX)).items
+    assert not (await raw.range(tables.PARKED.prefix)).items
 
 
 async def test_name_and_routes_can_be_reused(
@@ -111,7 +112,7 @@ async def test_deletion_cancels_a_deployment(
     restored = await controller.backend.trash.restore(app.id)
     formations = {formation.release_id: formation.processes for formation in await client.formations(app.id)}
     assert formations == {restored.app.release_id: {"web": 3}}
-    assert await controller.store.raw.get(keyspace.deployment_lock(app.id)) is None
+    assert await controller.store.raw.get(tables.DEPLOYMENT_LOCKS.key(app.id)) is None
 
 
 async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
@@ -121,7 +122,7 @@ async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
         raise Unavailable("the controller stopped after its transaction")
 
     async def is_finished() -> bool:
-        return not (await store.raw.range(keyspace.ROUTE_MOVES_PREFIX)).items
+        return not (await store.raw.range(tables.ROUTE_MOVES.prefix)).items
 
     async with running_controller(discovery) as first:
         app = await first.backend.provisioner.create_app(NewApp(name="example"))
@@ -179,7 +180,7 @@ async def test_restore_skips_the_cron_runs_that_were_due_in_the_trash(store: Con
 
 async def test_deletion_discards_the_sleep_state_and_webhook_builds(store: ControllerStore) -> None:
     await store.create_app(APP)
-    keys = keyspace.sleep_state(APP.id), keyspace.webhook_queue(APP.id), keyspace.webhook_outputs(APP.id) + "1"
+    keys = SLEEP_STATES.key(APP.id), tables.WEBHOOK_QUEUES.key(APP.id), tables.WEBHOOK_OUTPUTS.key(f"{APP.id}/") + "1"
     for key in keys:
         await store.raw.put(key, b"{}")
     await AppTrash(store).delete(APP.id, "alice")
@@ -249,10 +250,10 @@ async def test_restore_yields_to_a_concurrent_purge_or_claim_of_the_name(
 ) -> None:
     app = await store.create_app(App(id="1", name="shop"))
     await AppTrash(store).delete(app.id, "ann")
-    async with racing(discovery, Put(keyspace.app_name("shop"), b"2")) as slow:
+    async with racing(discovery, Put(tables.APP_NAMES.key("shop"), b"2")) as slow:
         with pytest.raises(AppExists):
             await AppTrash(slow).restore(app.id)
-    async with racing(discovery, Delete(keyspace.trashed_app(app.id))) as slow:
+    async with racing(discovery, Delete(tables.TRASH.key(app.id))) as slow:
         with pytest.raises(AppNotFound):
             await AppTrash(slow).restore(app.id, "other")
     assert await store.apps() == []

@@ -18,7 +18,6 @@ from controller.audit import storage
 from controller.audit.draft import AuditDraft
 from controller.audit.recorder import AuditRecorder
 from controller.model.audit import AuditEntry
-from controller.state import keyspace
 from discovery.client import Store
 from tests.controller.conftest import running_controller
 from tests.support.memory_store import MemoryDiscovery
@@ -45,7 +44,7 @@ async def test_pages_have_every_entry_once_despite_skewed_clocks_and_concurrent_
     for item in [*entries, entries[0]]:
         await storage.write_batch(raw_store, "history", [item])
     await asyncio.gather(*(storage.compact(raw_store, "history") for _ in range(3)))
-    assert len((await raw_store.range(keyspace.AUDIT_PREFIX + "segments/")).items) == 5
+    assert len((await raw_store.range(tables.AUDIT_SEGMENTS.prefix)).items) == 5
     for limit in (1, 3, 40):
         found = await read_all(raw_store, limit)
         assert sorted(item.actor for item in found) == sorted(item.actor for item in entries)
@@ -69,7 +68,7 @@ async def test_flood_keeps_the_history_and_causes_few_writes(
             await recorder.flush()
             for partition in storage.PARTITION_MAX_BYTES:
                 await storage.compact(raw_store, partition)
-    stored, found = await raw_store.range(keyspace.AUDIT_PREFIX), await read_all(raw_store)
+    stored, found = await raw_store.range("/controller/audit/"), await read_all(raw_store)
     assert found[-3:] == history[::-1]
     assert found[0].action == "omitted"
     assert sum(item.count for item in found if item.timestamp > 14_000) == 1000
@@ -81,7 +80,7 @@ async def test_entry_is_written_after_an_outage_and_is_part_of_backups(
     discovery: MemoryDiscovery, raw_store: Store
 ) -> None:
     recorder = AuditRecorder(raw_store)
-    await raw_store.put(keyspace.tombstone("history"), b"0")  # This ID is part of the entry's key.
+    await raw_store.put(tables.TOMBSTONES.key("history"), b"0")  # This ID is part of the entry's key.
     await discovery.stop()
     await recorder.record(entry(1))
     await discovery.start()
@@ -89,7 +88,7 @@ async def test_entry_is_written_after_an_outage_and_is_part_of_backups(
     await recorder.flush()
     assert await read_all(raw_store) == [entry(1)]
     records = portable_records((await raw_store.range("")).items)
-    assert any(record.key.startswith(keyspace.AUDIT_PREFIX) for record in records)
+    assert any(record.key.startswith("/controller/audit/") for record in records)
 
 
 async def test_client_cannot_avoid_the_entry_by_disconnecting(raw_store: Store) -> None:
@@ -116,7 +115,7 @@ async def test_buffered_entries_are_written_compacted_and_flushed_at_exit(
         recorder = controller.backend.audit
         assert recorder.add(entry(1, outcome="failed")) == "unsuccessful"
         await asyncio.sleep(3 * recorder_module.FLUSH_INTERVAL_S)
-        assert (await raw_store.range(keyspace.AUDIT_PREFIX + "segments/")).items
+        assert (await raw_store.range(tables.AUDIT_SEGMENTS.prefix)).items
         recorder.add(entry(2, actor="\x1b", credential="\n", error="é"))
     page = await storage.read_page(raw_store, lambda _: True, 2, since=1)
     assert (page.entries, page.next_cursor) == (

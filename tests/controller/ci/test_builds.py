@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.json import encode
 from starlette.requests import Request
 from starlette.responses import Response
 
 from controller.ci.builds import BUILD_SERVICE, CONNECT_TIMEOUT_S, BuildClient, is_branch
-from controller.state.store import encode
 from controller.types import BuildEvent, GitBranch, NewBuild
 from discovery.client import Services
 from discovery.types import Instance

@@ -19,7 +19,6 @@ from controller.edge.acme.names import select_names
 from controller.errors import WebhookNotFound
 from controller.model.audit import AuditPage
 from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
-from controller.state import keyspace
 from controller.state.store import ControllerStore
 from controller.types import REVIEW_TEMPLATE_META_KEY, App, BuildEvent, BuildOutcome, GitBranch, NewBuild
 from discovery.client import Services
@@ -187,7 +186,7 @@ async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(st
     await service.put(app, GitBranch(url=GIT.url, token="new"))
     assert await service.delivery_log(app.id, "1") == DeliveryLog(delivery=delivery, output="output")
     await service.change_queue(app.id, lambda _: DeliveryQueue())
-    assert await store.raw.get(keyspace.webhook_output(app.id, 1)) is None
+    assert await store.raw.get(tables.WEBHOOK_OUTPUTS.key(f"{app.id}/1")) is None
     await service.remove(app)
     await service.save_output(app.id, 1, "late")
     with pytest.raises(WebhookNotFound):

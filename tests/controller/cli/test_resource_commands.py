@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 
 from controller.model.resources import (
     ApplianceConfig,
@@ -20,7 +21,6 @@ from controller.model.resources import (
     database_digest,
 )
 from controller.resources import store_keys
-from controller.state.store import encode
 from controller.types import NewApp
 from discovery.wire import clock
 from hostd.types import MIB, JobSpec

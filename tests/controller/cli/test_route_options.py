@@ -14,7 +14,8 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from discovery.client import Store
-from router.client import POLICIES_PREFIX, Routes, basic_auth_digest, read_policy
+from router.client import Routes, basic_auth_digest, read_policy
+from router.tables import POLICIES
 from router.types import Route
 from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.conftest import KEY, running_controller
@@ -126,7 +127,7 @@ async def test_maintenance_mode_is_stored_and_shown(flynn: ThreadedFlynn, raw_st
     assert "maintenance" not in (await flynn("info")).out
     await flynn("maintenance on")
     await flynn("delete --purge -y")
-    assert not (await raw_store.range(POLICIES_PREFIX)).items
+    assert not (await raw_store.range(POLICIES.prefix)).items
 
 
 async def test_open_starts_the_browser_with_a_url_that_is_not_a_wildcard(

@@ -12,16 +12,17 @@ import pytest
 from cryptography import x509
 from cryptography.x509.verification import PolicyBuilder
 from cryptography.x509.verification import Store as TrustStore
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.edge.certificates import plan
 from controller.edge.certificates.cluster_ca import ensure_ca
 from controller.edge.certificates.manager import CertificateManager
 from controller.edge.certificates.plan import DAY_S
 from controller.edge.certificates.service import CertificateService
 from controller.scheduler.desired import DesiredState
-from controller.state.keyspace import CLUSTER_CA_KEY
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, NewApp, NewCertificate, NewRoute, RouteChange
 from discovery.client import Store
 from discovery.kit.informer import Informers
@@ -115,7 +116,7 @@ def test_public_records_are_not_removed_at_once_because_of_the_calendar() -> Non
 async def test_cluster_ca_certifies_routed_names_until_a_public_certificate_covers_them(
     client: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert await raw_store.get(CLUSTER_CA_KEY) is None
+    assert await raw_store.get(tables.CLUSTER_CA.key()) is None
     await client.create_app(NewApp(name="shop"))
     long_name = f"{'x' * 63}.shop.test"
     route = await client.add_route("shop", NewRoute(domain=long_name))
@@ -136,7 +137,7 @@ async def test_cluster_ca_certifies_routed_names_until_a_public_certificate_cove
     await client.remove_route("shop", route.id)
     await wait_for_names(raw_store, *default_names)
 
-    await raw_store.delete(CLUSTER_CA_KEY)
+    await raw_store.delete(tables.CLUSTER_CA.key())
     await wait_for_record(raw_store, "shop.localhost", lambda found: found.issuer != ca.name)
 
 
@@ -249,7 +250,7 @@ async def test_listing_shows_the_end_of_a_rate_limit_and_why_a_wildcard_is_not_o
         await client.add_route("shop", NewRoute(domain=name))
     end_s = clock.now_s() + DAY_S
     status = AcmeStatus(name="shop.org", error="rate limited", next_attempt_at=5, blocked_until={"https://ca": end_s})
-    await raw_store.put(ACME_STATUSES.prefix + status.name, msgspec.json.encode(status))
+    await raw_store.put(ACME_STATUSES.key(status.name), msgspec.json.encode(status))
     await update_acme_settings(raw_store, lambda _: AcmeSettings(cas=(AcmeCa(directory="https://ca"),)))
     infos = await client.certificates("shop")
     assert infos["shop.org"].next_attempt_at == end_s
@@ -260,7 +261,7 @@ async def test_listing_shows_the_last_acme_error(client: FullControllerClient, r
     await client.create_app(NewApp(name="shop"))
     await wait_for_names(raw_store, f"*.{DOMAIN}", "shop.localhost")
     status = AcmeStatus(name=f"*.{DOMAIN}", error="refused", error_kind="refused", next_attempt_at=5)
-    await raw_store.put(ACME_STATUSES.prefix + status.name, msgspec.json.encode(status))
+    await raw_store.put(ACME_STATUSES.key(status.name), msgspec.json.encode(status))
     errors = {name: (info.error, info.next_attempt_at) for name, info in (await client.certificates("shop")).items()}
     assert errors == {f"shop.{DOMAIN}": ("refused", 5), "shop.localhost": ("", 0)}
 
@@ -306,7 +307,7 @@ async def test_shared_certificate_in_one_file_serves_apps_and_acme_records_canno
     await service.add(None, NewCertificate(certificate=new.certificate + new.private_key, names=("*.C.test.",)))
     await Certificates(raw_store).put(record("b.c.test", "acme"))
     for name in ("*.c.test", "b.c.test"):
-        await raw_store.put(ACME_STATUSES.prefix + name, encode(AcmeStatus(name=name, error="x", renew_at=5)))
+        await raw_store.put(ACME_STATUSES.key(name), encode(AcmeStatus(name=name, error="x", renew_at=5)))
     infos = await service.describe([App(id=id, name=id) for id in "ab"], includes_shared=True)
     assert [(info.app, info.certificate_name, info.error, info.renew_at) for info in infos] == [
         ("", "*.c.test", "", 0),
@@ -341,7 +342,7 @@ async def test_manager_recovers_from_a_broken_ca_and_keeps_an_unrouted_certifica
     )
     for item in (*kept.values(), record("unrouted.test", "custom", APP.id)):
         await Certificates(store.raw).put(item)
-    await store.raw.put(CLUSTER_CA_KEY, b"malformed")
+    await store.raw.put(tables.CLUSTER_CA.key(), b"malformed")
     async with supervise() as supervisor:
         informers = Informers(store.raw, supervisor)
         CertificateManager(store.raw, DesiredState(informers)).start(supervisor, informers)
@@ -351,7 +352,7 @@ async def test_manager_recovers_from_a_broken_ca_and_keeps_an_unrouted_certifica
             ("certificates", "", "*.c.test"),
             (f"certificates/{APP.id}", "shop", "own.test"),
         ]
-        await store.raw.delete(CLUSTER_CA_KEY)
+        await store.raw.delete(tables.CLUSTER_CA.key())
         issued = (await wait_for_names(store.raw, *kept, "new.test", "unrouted.test"))["new.test"]
         assert (issued.issued_at, issued.expires_at) == pytest.approx(
             (clock.now_s() - 365 * DAY_S, clock.now_s() + 365 * DAY_S), abs=3600

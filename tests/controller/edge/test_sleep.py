@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -17,9 +18,8 @@ from controller.edge.load import LoadTracker
 from controller.errors import AppProtected
 from controller.scheduler.backoff import CrashHistory
 from controller.scheduler.diff import JobGroup
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     DEFAULT_SLEEP_AFTER_S,
     REVIEW_TEMPLATE_META_KEY,
@@ -41,8 +41,8 @@ from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import SUSPENSIONS
-from router.client import POLICIES_PREFIX, ROUTES_PREFIX, Routes, read_policy, update_policy
-from router.tables import LOAD_REPORTS
+from router.client import ROUTES_PREFIX, Routes, read_policy, update_policy
+from router.tables import LOAD_REPORTS, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -50,6 +50,7 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import leader_term, report_jobs, web_job
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
 
 LONGER_THAN_IDLE_S = 3.0
@@ -61,13 +62,11 @@ async def set_sleep(client: FullControllerClient, app: App, after_s: float) -> S
 
 async def report(store: Store, app: App, host_ip: str = "10.0.0.1", concurrent_requests: int = 0) -> None:
     load = ServiceLoad(app_id=app.id, concurrent_requests=concurrent_requests)
-    await store.put(
-        LOAD_REPORTS.prefix + host_ip, msgspec.json.encode(LoadReport(host_ip=host_ip, services={"web": load}))
-    )
+    await store.put(LOAD_REPORTS.key(host_ip), msgspec.json.encode(LoadReport(host_ip=host_ip, services={"web": load})))
 
 
 async def phase(store: Store, app: App) -> str:
-    item = await store.get(keyspace.sleep_state(app.id))
+    item = await store.get(SLEEP_STATES.key(app.id))
     return msgspec.json.decode(item.value)["phase"] if item else "awake"
 
 
@@ -84,7 +83,7 @@ async def put_to_sleep(
     await set_sleep(client, app, 1)
     await report(store, app)
     await wait_for_phase(store, app, "draining")
-    await store.delete(LOAD_REPORTS.prefix + "10.0.0.1")
+    await store.delete(LOAD_REPORTS.key("10.0.0.1"))
     await wait_for_phase(store, app, "asleep")
     await async_wait_until("the web jobs have stopped", lambda: len(host.running_jobs()) == remaining_count)
 
@@ -115,7 +114,7 @@ async def test_only_web_jobs_sleep_and_they_return_with_their_scale(
     await put_to_sleep(client, raw_store, host, app)
     assert await client._request("GET", "/apps/example/sleep", SleepStatus) == SleepStatus(after_s=1, is_asleep=True)
     assert len(host.running_jobs("worker")) == 1
-    await raw_store.delete(keyspace.sleep_state(app.id))
+    await raw_store.delete(SLEEP_STATES.key(app.id))
     await async_wait_until("the web jobs are back", lambda: len(host.running_jobs()) == 2)
     assert [spec.labels["type"] for spec in host.starts].count("worker") == 1
 
@@ -234,7 +233,7 @@ async def test_policy_that_is_removed_during_another_apps_write_does_not_stop_th
 
     await asyncio.sleep(0.5)  # Let the leader load the policy.
     monkeypatch.setattr(sleep.SleepManager, "_replace", slow_replace)
-    await raw_store.put(keyspace.sleep_state(first.id), msgspec.json.encode(sleep.FAILING))
+    await raw_store.put(SLEEP_STATES.key(first.id), msgspec.json.encode(sleep.FAILING))
     await wait_for_phase(raw_store, first, "awake")
     await put_to_sleep(client, raw_store, host, first, remaining_count=1)
 
@@ -261,7 +260,7 @@ async def test_review_apps_sleep_by_default_and_deletion_removes_the_state(
     assert (await read_policy(raw_store, review.id)).sleep_after_s == DEFAULT_SLEEP_AFTER_S
     await wait_for_phase(raw_store, review, "failing")
     await client.delete_app(review.id)
-    assert await raw_store.get(keyspace.sleep_state(review.id)) is None
+    assert await raw_store.get(SLEEP_STATES.key(review.id)) is None
 
 
 async def test_system_apps_and_invalid_idle_times_are_refused(
@@ -297,7 +296,7 @@ async def test_app_fails_only_in_a_recent_crash_loop_and_short_requests_keep_it_
             assert await phase(store.raw, APP) == expected
         for count in range(3):
             loads = {"web": ServiceLoad(app_id=APP.id, request_count=count)}
-            await store.raw.put(LOAD_REPORTS.prefix + "a", encode(LoadReport(host_ip="10.0.0.1", services=loads)))
+            await store.raw.put(LOAD_REPORTS.key("a"), encode(LoadReport(host_ip="10.0.0.1", services=loads)))
             await asyncio.sleep(2)
             assert await phase(store.raw, APP) == "awake"
         await wait_for_phase(store.raw, APP, "draining")
@@ -320,7 +319,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "admin-web": 1})
     await Routes(store.raw).add(Route(id="1", kind="http", owner=APP.id, service="shop-web", domain="a.test"))
     await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=6))
-    for prefix in (POLICIES_PREFIX, ROUTES_PREFIX):
+    for prefix in (POLICIES.prefix, ROUTES_PREFIX):
         await store.raw.put(prefix + "other", b"malformed")
     await report(store.raw, APP)
     await deployments.begin(app, DEPLOYMENT, [])
@@ -333,9 +332,9 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
         await store.set_formation(APP.id, "r1", lambda counts: {**counts, "web": 2})
         await report_jobs(host, web_job("crashing", {"type": "admin-web"}, created_at=clock.now_s()))
         assert [await phase_after(4), await phase_after(4)] == ["awake", "draining"]
-        await store.raw.delete(LOAD_REPORTS.prefix + "10.0.0.1")
+        await store.raw.delete(LOAD_REPORTS.key("10.0.0.1"))
         assert await phase_after(2) == "asleep"
-    assert [event.data for event in await store.list_of(keyspace.EVENTS_PREFIX, Event) if event.kind == "sleep"] == [
+    assert [event.data for event in await list_of(store.raw, tables.EVENTS.prefix, Event) if event.kind == "sleep"] == [
         {"phase": "asleep"}
     ]
 
@@ -347,7 +346,7 @@ async def test_idle_time_restarts_after_a_deployment_and_after_scaling(store: Co
         SUSPENSIONS.key(APP.id),
         tables.APPS.key("may-link-to-it"),
         ROUTES_PREFIX + "tcp/3000",
-        LOAD_REPORTS.prefix + "other-router",
+        LOAD_REPORTS.key("other-router"),
     ],
 )
 async def test_app_stays_awake_while_it_is_held_or_may_have_unknown_clients(

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -34,8 +35,7 @@ from controller.model.resources import (
 )
 from controller.resources import background, inventory, planner, planning, records, store_keys
 from controller.resources.inventory import InventoryStore
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import NewApp
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
@@ -364,7 +364,7 @@ async def test_member_runs_with_its_own_keys_until_its_database_is_removed(serve
     await servers.finish_pass()
     current = await servers.inventory.read()
     assert (current.appliances, "db" in current.resources) == ({}, False)
-    for key in (keyspace.app(appliance.id), store_keys.config_key(appliance.id), internal_route_key(appliance.port)):
+    for key in (tables.APPS.key(appliance.id), store_keys.config_key(appliance.id), internal_route_key(appliance.port)):
         assert await store.get(key) is None
 
 

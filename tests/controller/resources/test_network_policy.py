@@ -20,7 +20,7 @@ from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
 from hostd import cluster_version
 from hostd.tables import APP_NETWORKS, NETWORK_POLICY
-from hostd.types import BACKUP_CLIENT, NETWORK_POLICY_KEY, PLATFORM_CLIENT, NetworkPolicy, Port
+from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, NetworkPolicy, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.resources.inventories import add_appliance, add_resource
@@ -121,7 +121,7 @@ async def test_policy_follows_teams_and_rules(
     release = await new_release(client, shop, processes={"web": web})
     await client.create_deployment(shop.id, NewDeployment(release_id=release.id))
     await client.scale(shop.id, Scale(processes={"web": 1}))
-    assert await store.raw.get(NETWORK_POLICY_KEY) is None
+    assert await store.raw.get(NETWORK_POLICY.key()) is None
     ports = {5000, *range(57000, 57008)}
 
     async def expect(app: App, expected: set[int]) -> None:

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -37,7 +38,6 @@ from controller.resources.job.primary import PrimaryTasks, is_backup_due
 from controller.resources.providers.base import COPY_FINISHED, COPY_STARTED, LocalMember
 from controller.resources.providers.valkey import ValkeyProvider
 from controller.resources.reports import appliance_problems
-from controller.state.store import encode
 from discovery.client import Store, compare_exists
 from discovery.kit.supervisor import supervise
 from discovery.wire import clock

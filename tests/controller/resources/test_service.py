@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import dataclass
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -30,12 +31,12 @@ from controller.model.resources import (
 from controller.resources import records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.service import ResourceService
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, NewApp
 from discovery.client import Store
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
+from hostd.tables import VOLUMES
 from hostd.types import VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -237,7 +238,7 @@ async def test_new_database_avoids_dedicated_servers_and_a_shared_one_that_lost_
     for number, is_reused in ((1, True), (2, False)):
         volume = VolumeRecord(app_id=server.id, app_name=server.name, name=f"member-{number}", id=str(number) * 16)
         await shop.store.raw.put(
-            keyspace.volume(server.id, volume.name), encode(replace(volume, host_id="one", state="missing"))
+            VOLUMES.key(f"{server.id}.{volume.name}"), encode(replace(volume, host_id="one", state="missing"))
         )
         info = await shop.service.add(shop.app, replace(POSTGRES, variable=f"DB{number}_URL"))
         assert (info.appliance == server.name, info.is_dedicated, info.connections_max) == (is_reused, False, 50)

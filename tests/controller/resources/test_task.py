@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 
 from controller.model.resources import TaskRequest
 from controller.resources.job import task
 from controller.resources.providers.base import COPY_FINISHED
-from controller.state.store import encode
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.resources.programs import ScriptedPrograms
 from tests.controller.resources.programs import programs as programs

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -25,8 +26,7 @@ from controller.model.volume_backups import (
 from controller.resources import records
 from controller.resources.inventory import InventoryStore
 from controller.resources.volume_backups.service import VolumeBackupService, check_policy, select_backup
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, BucketAccess, NewApp
 from discovery.wire import clock
 from discovery.wire.cli import run_cli
@@ -158,7 +158,7 @@ async def test_volume_that_was_never_mounted_does_not_block_the_backups_of_other
     unused = msgspec.structs.replace(data, name="unused", id="f" * 16)
     shop.cluster.two.volumes.add(unused.name_on_host)
     shop.cluster.two.placeholders.add(unused.name_on_host)
-    await shop.store.raw.put(keyspace.volume(shop.app.id, "unused"), encode(unused))
+    await shop.store.raw.put(VOLUMES.key(f"{shop.app.id}.unused"), encode(unused))
     await shop.service.enable(shop.app, "unused", NewVolumeBackupPolicy())
 
     async def is_waiting() -> bool:
@@ -337,7 +337,7 @@ async def test_busy_volume_is_not_restored(store: ControllerStore) -> None:
         (DATA, replace(backup_state(), run=run_of("failover"))),
         (MOVING, backup_state()),
     ):
-        await store.raw.put(keyspace.volume(app.id, "data"), encode(volume))
+        await store.raw.put(VOLUMES.key(f"{app.id}.data"), encode(volume))
         await store.raw.put(tables.VOLUME_BACKUPS.key(app.id), encode(state))
         await service.enable(app, "data", NewVolumeBackupPolicy())
         with pytest.raises(Conflict, match="being moved" if volume.move else "already being restored"):
@@ -353,14 +353,14 @@ async def test_report_shows_whether_the_backups_share_the_disk_of_the_volume(sto
     repository = await inventory.update(lambda current: records.add_repository(current, server.name))
     policy = VolumeBackupPolicy(app_id="id", name="data", interval_s=60, repository=repository)
     await inventory.update(lambda current: current.volume_policies.update({"id.data": policy}))
-    await store.raw.put(keyspace.volume("id", "data"), encode(DATA))
+    await store.raw.put(VOLUMES.key("id.data"), encode(DATA))
     for host_id, state, expected in (
         ("one", "new", ("", False)),
         ("one", "ready", ("node one", True)),
         ("two", "ready", ("node two", False)),
     ):
         volume = replace(DATA, app_id=server.id, host_id=host_id, state=state)
-        await store.raw.put(keyspace.volume(server.id, "data"), encode(volume))
+        await store.raw.put(VOLUMES.key(f"{server.id}.data"), encode(volume))
         (report,) = await VolumeBackupService(store).reports(App(id="id", name="shop"))
         assert ((report.destination, report.shares_disk), report.is_in_bucket) == (expected, False)
 

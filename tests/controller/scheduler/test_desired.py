@@ -6,22 +6,23 @@ import asyncio
 
 from msgspec.structs import replace
 
+from controller import tables
 from controller.scheduler.desired import DesiredState
 from controller.scheduler.diff import JobGroup
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import RenamePlan
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
+from router.tables import SLEEP_STATES
 from tests.controller.state.test_store import APP, DEPLOYMENT, VOLUME
 
 
 async def test_new_term_forgets_what_was_deleted_in_between(store: ControllerStore) -> None:
     await store.create_app(APP)
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1, "worker": 2})
-    await store.raw.put(keyspace.formation(APP.id, "malformed"), b"{")
-    await store.raw.put(keyspace.sleep_state(APP.id), b'{"phase": "asleep"}')
+    await store.raw.put(tables.FORMATIONS.key(f"{APP.id}/malformed"), b"{")
+    await store.raw.put(SLEEP_STATES.key(APP.id), b'{"phase": "asleep"}')
     await DeploymentStore(store).begin(APP, replace(DEPLOYMENT, rename=RenamePlan(old_name="shop", new_name="new")), [])
     async with supervise() as supervisor:
         desired = DesiredState(Informers(store.raw, supervisor))

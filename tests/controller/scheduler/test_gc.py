@@ -14,7 +14,6 @@ from controller.daemon import ControllerDaemon
 from controller.errors import AppHasVolumes, ArtifactNotFound
 from controller.scheduler import gc
 from controller.scheduler.ports import PortReservations
-from controller.state import keyspace
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
 from controller.types import (
     BUILD_COMMAND,
@@ -43,6 +42,7 @@ from tests.controller.scheduler.test_hosts import (
 )
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
 
 
@@ -188,7 +188,7 @@ async def test_cleanup_waits_for_jobs_and_nodes_and_spares_other_data(
         host.end("last")
         await asyncio.sleep(2 * gc.GC_INTERVAL_S)
     assert host.volumes == others
-    assert (await store.raw.get(keyspace.tombstone(APP.id)) is None) == is_finished
+    assert (await store.raw.get(tables.TOMBSTONES.key(APP.id)) is None) == is_finished
 
 
 async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
@@ -227,7 +227,13 @@ async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
         await push("new")
         await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
         await collector.sweep()
-    assert {item.id for item in await store.all_artifacts()} == {"scaled", "previous", "current", "new", "uploaded"}
+    assert {item.id for item in await list_of(store.raw, tables.ARTIFACTS.prefix, Artifact)} == {
+        "scaled",
+        "previous",
+        "current",
+        "new",
+        "uploaded",
+    }
 
 
 async def test_only_old_finished_deployments_are_removed(store: ControllerStore, host: FakeHost) -> None:

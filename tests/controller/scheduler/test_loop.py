@@ -12,11 +12,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.scheduler import balance, gc, loop
 from controller.scheduler.diff import JobGroup
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from controller.types import AppJob, Artifact, Event, NewApp, NewDeployment, ProcessType, Scale
@@ -40,6 +40,7 @@ from tests.controller.scheduler.test_hosts import (
 )
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
 
 
@@ -326,7 +327,7 @@ async def test_state_changes_and_failed_release_commands_are_recorded(store: Con
         await report_jobs(
             host, web_job("b", one_off, status="crashed", exit_status=1), web_job("c", {"app": "", "type": ""})
         )
-        events = await store.list_of(keyspace.EVENTS_PREFIX, Event)
+        events = await list_of(store.raw, tables.EVENTS.prefix, Event)
         assert sorted(event.object_id for event in events if event.kind == "job") == ["a", "a", "b"]
         assert (await store.history(APP.id))[0].outcome == ""
         await report_jobs(host, web_job("d", command, status="crashed", exit_status=1))
@@ -354,7 +355,7 @@ async def test_only_routes_that_stay_without_an_app_are_removed(store: Controlle
     routes, owners = Routes(store.raw), {"", APP.id, "parking", "orphan"}
     for owner in owners:
         await routes.add(Route(id=f"r{owner}", kind="tcp", service="shop-web", owner=owner))
-    await store.raw.put(keyspace.route_move("parking"), b"1")
+    await store.raw.put(tables.ROUTE_MOVES.key("parking"), b"1")
     async with scheduling(store, host):
         assert host.starts[0].ports[0].check.kind == "tcp"
         await asyncio.sleep(gc.SWEEP_INTERVAL_S / 2)

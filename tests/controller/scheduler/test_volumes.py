@@ -8,20 +8,20 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
 from controller.scheduler import volume_manager
 from controller.scheduler.volumes import AppVolumes, mounted_together, problem_of
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, AppVolume, NewApp, NewDeployment, NewJob, ProcessType
 from discovery.client import Store
 from discovery.wire.errors import Conflict, DeadlineExceeded, Invalid, NotFound
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.errors import NodeHasVolumes
-from hostd.tables import PROBLEMS
+from hostd.tables import PROBLEMS, VOLUMES
 from hostd.types import DATABASE_MEMBER_PREFIX, Node, Volume, VolumeMount, VolumeMove, VolumeRecord
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller
@@ -373,7 +373,7 @@ async def test_volume_with_data_is_never_mounted_empty_or_during_a_move(store: C
             (replace(VOLUME, move=MOVE), "being moved"),
             (replace(VOLUME, host_id="two"), "on node two"),
         ):
-            await store.raw.put(keyspace.volume(APP.id, "data"), encode(volume))
+            await store.raw.put(VOLUMES.key(f"{APP.id}.data"), encode(volume))
             with pytest.raises(VolumeUnavailable, match=reason):
                 await AppVolumes(store, hosts).attach(APP, "one", web_job("a").spec, [QUALIFIED_MOUNT.name])
             host.volumes.add(VOLUME.name_on_host)
@@ -384,7 +384,7 @@ async def test_only_lost_data_of_a_scaled_type_prevents_a_deployment(store: Cont
     async with tracking(store, host) as (_, hosts):
         volumes = AppVolumes(store, hosts)
         for host_id, state, count in (("two", "ready", 1), ("removed", "new", 1), ("removed", "ready", 0)):
-            await store.raw.put(keyspace.volume(APP.id, "data"), encode(replace(VOLUME, host_id=host_id, state=state)))
+            await store.raw.put(VOLUMES.key(f"{APP.id}.data"), encode(replace(VOLUME, host_id=host_id, state=state)))
             await volumes.check_deployable(APP, release, {"web": count})
         with pytest.raises(VolumeUnavailable):
             await volumes.check_deployable(APP, release, {"web": 1})

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.errors import DeploymentInProgress
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from discovery.types import Put
 from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, racing
 from tests.support.memory_store import MemoryDiscovery
@@ -54,13 +55,13 @@ async def test_finish_records_the_outcome_and_drops_unused_formations(
     await deployments.begin(app, deployment, [])
     await deployments.finish(deployment, release_id="" if error else new_id, error=error)
     assert [item.release_id for item in await store.formations(app.id)] == [current_id, "scaled"]
-    prefix = keyspace.outcomes(app.id)
+    prefix = tables.RELEASE_OUTCOMES.key(f"{app.id}/")
     assert [item.key.removeprefix(prefix) for item in (await store.raw.range(prefix)).items] == outcomes
 
 
 async def test_finish_keeps_a_concurrent_change_of_the_app(store: ControllerStore, discovery: MemoryDiscovery) -> None:
     await DeploymentStore(store).begin(await store.create_app(APP), DEPLOYMENT, [])
-    async with racing(discovery, Put(keyspace.app(APP.id), encode(replace(APP, meta={"a": "b"})))) as slow:
+    async with racing(discovery, Put(tables.APPS.key(APP.id), encode(replace(APP, meta={"a": "b"})))) as slow:
         await DeploymentStore(slow).finish(DEPLOYMENT, release_id="r2")
     app = await store.app(APP.id)
     assert (app.meta, app.release_id) == ({"a": "b"}, "r2")

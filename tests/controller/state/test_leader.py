@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from controller.state import keyspace
 from controller.state.leader import (
     DEFER_DELAY_S,
     LAST_RESORT_TERM_S,
@@ -29,7 +28,7 @@ from discovery.wire.errors import Unavailable
 from hostd import cluster_version
 from hostd.client import HostClient
 from hostd.errors import StaleLeader
-from hostd.tables import PROBLEMS
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
 from hostd.types import Condition, Job, JobSpec
 from tests.controller.conftest import running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
@@ -55,7 +54,7 @@ async def leadership_term(store: Store, holder: str = "old", reason_to_defer: st
 
 async def wait_for_leader(raw_store: Store, holder: str) -> None:
     async def is_leader() -> bool:
-        entry = await raw_store.get(keyspace.LEADER_KEY)
+        entry = await raw_store.get(CONTROLLER_LEADER.key())
         return entry is not None and entry.value.decode() == holder
 
     await async_wait_until(f"{holder} is the leader", is_leader)
@@ -70,7 +69,7 @@ async def test_host_unaware_of_the_new_leader_rejects_the_old_one(
         leadership_term(raw_store) as term,
     ):
         await client.start(SPEC)
-        await raw_store.put(keyspace.LEADER_KEY, b"new", lease=await raw_store.lease_grant(60))
+        await raw_store.put(CONTROLLER_LEADER.key(), b"new", lease=await raw_store.lease_grant(60))
         term.valid_until_s += 3600  # as in a paused virtual machine, whose clock did not advance
         with pytest.raises(StaleLeader, match="node one rejected"):
             await client.stop("job")
@@ -103,7 +102,7 @@ async def test_the_store_rejects_writes_of_a_deposed_leader(discovery: MemoryDis
     async with FencedStore(discovery.address) as store:
         async with leadership_term(store) as term:
             await store.put("/key", b"during the term")
-            await raw_store.put(keyspace.LEADER_KEY, b"new", lease=await raw_store.lease_grant(60))
+            await raw_store.put(CONTROLLER_LEADER.key(), b"new", lease=await raw_store.lease_grant(60))
             with pytest.raises(StaleLeader):
                 await store.delete("/key")
             assert term.lost.is_set()
@@ -148,7 +147,7 @@ async def test_a_leader_that_cannot_write_steps_down_until_it_can(discovery: Mem
             await async_wait_until("the leader steps down", term.lost.is_set, 10)
         next_campaign = supervisor.start("election", campaign)
         assert not (await asyncio.wait([next_campaign], timeout=1.0))[0]
-        assert await raw_store.get(keyspace.LEADER_KEY) is None
+        assert await raw_store.get(CONTROLLER_LEADER.key()) is None
         store.is_read_only = False
         await asyncio.wait_for(next_campaign, 10)
 
@@ -173,12 +172,12 @@ async def test_a_controller_on_an_unhealthy_node_leads_only_if_no_other_can(
 async def test_term_lasts_until_the_key_is_lost_and_is_released_on_exit(raw_store: Store) -> None:
     async with leadership_term(raw_store) as term:
         pass
-    assert (term.is_valid(), fencing_token(), await raw_store.get(keyspace.LEADER_KEY)) == (False, 0, None)
-    await raw_store.put(keyspace.LEADER_KEY, b"old")  # Its own earlier term does not block a controller.
+    assert (term.is_valid(), fencing_token(), await raw_store.get(CONTROLLER_LEADER.key())) == (False, 0, None)
+    await raw_store.put(CONTROLLER_LEADER.key(), b"old")  # Its own earlier term does not block a controller.
     async with asyncio.timeout(60), leadership_term(raw_store) as term:
         await asyncio.sleep(30)
         assert term.is_valid()
-        await raw_store.put(keyspace.LEADER_KEY, b"new")
+        await raw_store.put(CONTROLLER_LEADER.key(), b"new")
         await asyncio.sleep(RENEW_INTERVAL_S + 1)
         assert term.lost.is_set()
 

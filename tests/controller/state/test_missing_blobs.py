@@ -7,12 +7,12 @@ import hashlib
 from pathlib import Path
 
 import pytest
+from msgspec.json import encode
 
 from controller import tables
 from controller.blobstore import daemon
-from controller.state import keyspace
 from controller.state.missing_blobs import MissingBlobs, find_missing, read_records
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import App, Artifact, Release
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise
@@ -24,17 +24,17 @@ from hostd.types import Condition, LayerRef
 from tests.controller.fake_host import LAYERS
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, job_environment
 from tests.support.memory_store import MemoryDiscovery
-from tests.support.records import bundle_chain
+from tests.support.records import bundle_chain, list_of
 
 
 async def test_current_slug_bundles_and_lfs_objects_are_reported(raw_store: Store) -> None:
     layers = (LayerRef(digest="slug", size_bytes=1, url="https://blobstore.discoverd/slug"), *LAYERS)
     for key, value in {
-        keyspace.app("1"): App(id="1", name="shop", release_id="r"),
-        keyspace.release("1", "r"): Release(id="r", app_id="1", number=1, artifact_ids=("a",)),
-        keyspace.artifact("a"): Artifact(id="a", kind="slug", layers=layers),
-        tables.REPOSITORIES.prefix + "1": bundle_chain("bundle", lfs_digests="edcba"),
-        keyspace.app("0"): "unreadable",
+        tables.APPS.key("1"): App(id="1", name="shop", release_id="r"),
+        tables.RELEASES.key("1/r"): Release(id="r", app_id="1", number=1, artifact_ids=("a",)),
+        tables.ARTIFACTS.key("a"): Artifact(id="a", kind="slug", layers=layers),
+        tables.REPOSITORIES.key("1"): bundle_chain("bundle", lfs_digests="edcba"),
+        tables.APPS.key("0"): "unreadable",
     }.items():
         await raw_store.put(key, encode(value))
     records = await read_records(raw_store)
@@ -50,7 +50,7 @@ async def test_report_needs_a_blob_store_and_ends_with_the_need_or_the_checks(
     store: ControllerStore, discovery: MemoryDiscovery, tmp_path: Path
 ) -> None:
     async def need(*digests: str) -> None:
-        await store.raw.put(tables.REPOSITORIES.prefix + "1", encode(bundle_chain(lfs_digests=digests)))
+        await store.raw.put(tables.REPOSITORIES.key("1"), encode(bundle_chain(lfs_digests=digests)))
 
     tls_dir, stored = ensure_tls_dir(tmp_path / "tls"), hashlib.sha256(b"a").hexdigest()
     blob = tmp_path / "blobs" / "sha256" / stored[:2] / stored
@@ -69,7 +69,7 @@ async def test_report_needs_a_blob_store_and_ends_with_the_need_or_the_checks(
             async with daemon.running(environment | job_environment(tls_dir, "blobstore"), "127.0.0.1") as port:
                 await services.register(Instance(id="a", service="blobstore", host="127.0.0.1", port=port))
                 await asyncio.sleep(35)
-                ((problem,),) = await store.list_of(PROBLEMS.key("blobs"), list[Condition])
+                ((problem,),) = await list_of(store.raw, PROBLEMS.key("blobs"), list[Condition])
                 assert (problem.app, problem.subject) == ("shop", "Git LFS objects")
                 assert problem.message.endswith("(a, b, c)")
                 await need()

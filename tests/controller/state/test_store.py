@@ -7,31 +7,24 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
+from controller import tables
 from controller.apps.cron import ScheduleStore
 from controller.apps.trash import AppTrash
 from controller.errors import AppExists, AppNotFound, ArtifactNotFound, ReleaseNotFound
-from controller.state import keyspace
 from controller.state.deployments import DeploymentStore
 from controller.state.leader import FencedStore
-from controller.state.store import ControllerStore, encode, event_put, outcome_put
-from controller.types import (
-    PUSH_KEY_PREFIX,
-    REPOSITORY_KEY_PREFIX,
-    App,
-    Artifact,
-    Deployment,
-    Formation,
-    NewSchedule,
-    Release,
-    RenamePlan,
-)
+from controller.state.store import ControllerStore, event_put, outcome_put
+from controller.types import App, Artifact, Deployment, Formation, NewSchedule, Release, RenamePlan
 from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict
+from hostd.tables import APP_LOG_DRAINS, VOLUMES
 from hostd.types import VolumeRecord
-from router.client import POLICIES_PREFIX
+from router.tables import POLICIES, SLEEP_STATES
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
 
 APP = App(id="id-shop", name="shop")
 OTHER_APP = App(id="id-blog", name="blog")
@@ -42,7 +35,7 @@ DEPLOYMENT = Deployment(id="d", app_id=APP.id, old_release_id="r1", new_release_
 
 async def stored_keys(store: ControllerStore) -> set[str]:
     """Return all keys except those of events."""
-    return {item.key for item in (await store.raw.range("/")).items if not item.key.startswith(keyspace.EVENTS_PREFIX)}
+    return {item.key for item in (await store.raw.range("/")).items if not item.key.startswith(tables.EVENTS.prefix)}
 
 
 async def test_purge_removes_every_record_of_one_app_only(store: ControllerStore) -> None:
@@ -51,31 +44,31 @@ async def test_purge_removes_every_record_of_one_app_only(store: ControllerStore
         rename = RenamePlan(old_name=app.name, new_name=f"new-{app.name}")
         await DeploymentStore(store).begin(app, replace(DEPLOYMENT, id=app.name, app_id=app.id, rename=rename), [])
         single = (
-            keyspace.route_move,
-            keyspace.release_number,
-            keyspace.log_drains,
-            keyspace.webhook,
-            keyspace.webhook_queue,
-            keyspace.sleep_state,
+            tables.ROUTE_MOVES.key,
+            tables.RELEASE_NUMBERS.key,
+            APP_LOG_DRAINS.key,
+            tables.WEBHOOKS.key,
+            tables.WEBHOOK_QUEUES.key,
+            SLEEP_STATES.key,
         )
         named = (
-            keyspace.release,
-            keyspace.outcomes,
-            keyspace.formation,
-            keyspace.schedule,
-            keyspace.autoscale_rule,
-            keyspace.volume,
+            tables.RELEASES,
+            tables.RELEASE_OUTCOMES,
+            tables.FORMATIONS,
+            tables.SCHEDULES,
+            tables.AUTOSCALE_RULES,
+            VOLUMES,
         )
-        keys = [POLICIES_PREFIX + app.id, keyspace.parked(app.id, "/x"), keyspace.webhook_output(app.id, 1)]
-        keys += [key(app.id) for key in single] + [key(app.id, "x") for key in named]
+        keys = [POLICIES.key(app.id), tables.PARKED.key(f"{app.id}/x"), tables.WEBHOOK_OUTPUTS.key(f"{app.id}/1")]
+        keys += [key(app.id) for key in single] + [table.key(f"{app.id}{table.separator}x") for table in named]
         await store.raw.txn([], [Put(key, b"{}") for key in keys])
 
     await populate(replace(OTHER_APP, id=APP.id + "2"))
     others = await stored_keys(store)
     await populate(APP)
     await store.delete_app(APP)
-    assert await stored_keys(store) == others | {keyspace.tombstone(APP.id), keyspace.volume(APP.id, "x")}
-    await store.raw.put(POLICIES_PREFIX + APP.id, b"{}")
+    assert await stored_keys(store) == others | {tables.TOMBSTONES.key(APP.id), VOLUMES.key(f"{APP.id}.x")}
+    await store.raw.put(POLICIES.key(APP.id), b"{}")
     await store.purge_deleted_app(APP.id)
     assert await stored_keys(store) == others
 
@@ -143,11 +136,11 @@ async def test_release_is_removed_only_while_nothing_can_use_it(store: Controlle
     await store.set_formation(APP.id, "r1", lambda _: {"web": 1})
     assert not await store.remove_release(APP, "r1")
     await store.set_formation(APP.id, "r1", lambda _: {})
-    await store.raw.put(keyspace.deployment_lock(APP.id), b"d")
+    await store.raw.put(tables.DEPLOYMENT_LOCKS.key(APP.id), b"d")
     assert not await store.remove_release(APP, "r1")
-    await store.raw.delete(keyspace.deployment_lock(APP.id))
+    await store.raw.delete(tables.DEPLOYMENT_LOCKS.key(APP.id))
     assert await store.remove_release(APP, "r1")
-    assert await stored_keys(store) == before | {keyspace.release_number(APP.id)}
+    assert await stored_keys(store) == before | {tables.RELEASE_NUMBERS.key(APP.id)}
     with pytest.raises(ReleaseNotFound):
         await store.release(APP.id, "r1")
 
@@ -171,11 +164,11 @@ async def test_volume_records_are_swapped_together_or_not_at_all(store: Controll
 
 
 async def test_repository_is_not_reset_during_a_push(store: ControllerStore) -> None:
-    await store.raw.put(PUSH_KEY_PREFIX + APP.id, b"1")
+    await store.raw.put(tables.PUSH_LOCKS.key(APP.id), b"1")
     with pytest.raises(Conflict):
         await store.reset_repository(APP)
     await store.reset_repository(OTHER_APP)
-    assert [item["bundles"] for item in await store.list_of(REPOSITORY_KEY_PREFIX, dict[str, object])] == [[]]
+    assert [item["bundles"] for item in await list_of(store.raw, tables.REPOSITORIES.prefix, dict[str, object])] == [[]]
 
 
 async def test_events_resume_after_an_id_and_are_filtered_by_app(store: ControllerStore) -> None:
@@ -215,12 +208,15 @@ async def test_deletion_frees_both_names_of_a_concurrent_rename(
     await store.create_app(APP)
     deployment = replace(DEPLOYMENT, rename=RenamePlan(old_name="shop", new_name="new"))
     writes: dict[str, list[WriteOperation]] = {
-        "begins": [Put(keyspace.deployment_lock(APP.id), b"d"), Put(keyspace.deployment("d"), encode(deployment))],
-        "ends": [Put(keyspace.app(APP.id), encode(replace(APP, name="new"))), Delete(keyspace.app_name("shop"))],
+        "begins": [
+            Put(tables.DEPLOYMENT_LOCKS.key(APP.id), b"d"),
+            Put(tables.DEPLOYMENTS.key("d"), encode(deployment)),
+        ],
+        "ends": [Put(tables.APPS.key(APP.id), encode(replace(APP, name="new"))), Delete(tables.APP_NAMES.key("shop"))],
     }
-    async with racing(discovery, Put(keyspace.app_name("new"), APP.id.encode()), *writes[rename]) as slow:
+    async with racing(discovery, Put(tables.APP_NAMES.key("new"), APP.id.encode()), *writes[rename]) as slow:
         await (slow.delete_app(APP) if is_purged else AppTrash(slow).delete(APP.id, "ann"))
-    assert await stored_keys(store) == {(keyspace.tombstone if is_purged else keyspace.trashed_app)(APP.id)}
+    assert await stored_keys(store) == {(tables.TOMBSTONES.key if is_purged else tables.TRASH.key)(APP.id)}
 
 
 async def test_slug_and_release_that_come_into_use_during_their_removal_are_kept(
@@ -230,12 +226,12 @@ async def test_slug_and_release_that_come_into_use_during_their_removal_are_kept
     slug = await store.create_artifact(Artifact(id="a", kind="slug", layers=()))
     image = await store.create_artifact(Artifact(id="b", kind="image", layers=()))
     release = replace(RELEASE, artifact_ids=("a",))
-    async with racing(discovery, Put(keyspace.release(APP.id, "r1"), encode(release))) as slow:
+    async with racing(discovery, Put(tables.RELEASES.key(f"{APP.id}/r1"), encode(release))) as slow:
         await slow.delete_unused_slugs({"a", "b"})
-    assert await store.all_artifacts() == [slug, image]
+    assert await list_of(store.raw, tables.ARTIFACTS.prefix, Artifact) == [slug, image]
     for key, value in (
-        (keyspace.app(APP.id), replace(APP, release_id="r1")),
-        (keyspace.formation(APP.id, "r1"), Formation(app_id=APP.id, release_id="r1", processes={"web": 1})),
+        (tables.APPS.key(APP.id), replace(APP, release_id="r1")),
+        (tables.FORMATIONS.key(f"{APP.id}/r1"), Formation(app_id=APP.id, release_id="r1", processes={"web": 1})),
     ):
         async with racing(discovery, Put(key, encode(value))) as slow:
             assert not await slow.remove_release(await store.app(APP.id), "r1")
@@ -246,6 +242,6 @@ async def test_finished_rename_does_not_free_a_name_that_another_app_has_taken(s
     for app in (APP, OTHER_APP):
         await store.create_app(app)
     finished = replace(DEPLOYMENT, rename=RenamePlan(old_name="blog", new_name="shop"), finished_at=1)
-    await store.raw.put(keyspace.deployment("d"), encode(finished))
+    await store.raw.put(tables.DEPLOYMENTS.key("d"), encode(finished))
     await store.delete_app(APP)
     assert await store.app("blog") == OTHER_APP

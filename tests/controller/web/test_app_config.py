@@ -8,6 +8,7 @@ from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
+from msgspec.json import encode
 from playwright.async_api import Page, expect
 
 from controller.daemon import ControllerDaemon
@@ -16,7 +17,7 @@ from controller.model.resources import ImageStatus, MemberReport, NewResource, R
 from controller.resources import store_keys
 from controller.resources.inventory import InventoryStore
 from controller.resources.store_keys import INVENTORY_PREFIX
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     REVIEW_TEMPLATE_META_KEY,
     CertificateInfo,

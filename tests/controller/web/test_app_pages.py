@@ -10,18 +10,19 @@ from functools import partial
 from typing import Any
 
 import pytest
+from msgspec.json import encode
 from playwright.async_api import Page, expect
 
 from controller.apps import log_drains
 from controller.daemon import ControllerDaemon
 from controller.model.audit import AuditPage
 from controller.model.auth import RoleGrant
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import LogDrainInfo, NewApp, NewDeployment, NewJob, ProcessType, Release
 from controller.web.history import AppHistory
 from discovery.wire.tls.certificates import create_ca
-from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogDrainProgress
+from hostd.types import LogDrain, LogDrainProgress
+from router.tables import SLEEP_STATES
 from router.types import SleepState
 from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
@@ -29,6 +30,7 @@ from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient, PageReply
+from tests.support.records import list_of
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 
@@ -256,7 +258,9 @@ async def test_drain_is_kept_only_if_the_nodes_can_connect(
     web: PageClient, client: FullControllerClient, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def stored() -> list[LogDrain]:
-        return [drain for drains in await store.list_of(LOG_DRAINS_PREFIX, list[LogDrain]) for drain in drains]
+        return [
+            drain for drains in await list_of(store.raw, "/controller/log_drains/", list[LogDrain]) for drain in drains
+        ]
 
     async def list_drains(*_: object) -> list[LogDrainInfo]:
         progress = {
@@ -297,7 +301,7 @@ async def test_process_page_shows_maintenance_autoscaling_and_sleep(
         text = (await web.get(APP)).text
         assert ("Maintenance mode is on" in text) == bool(is_enabled)
     assert ('href="http://example.' in text, "Asleep" in text) == (True, False)
-    await controller.store.raw.put(keyspace.sleep_state(app.id), encode(SleepState(phase="asleep")))
+    await controller.store.raw.put(SLEEP_STATES.key(app.id), encode(SleepState(phase="asleep")))
     rows = re.findall(r'<tr id="type-(\w+)(.*?)</tr>', (await web.get(APP)).text, re.DOTALL)
     assert {type: "Asleep" in row for type, row in rows} == {"web": True, "worker": False}
     await web.post(f"{APP}/scale", {"type": "worker", "count": 0})  # Measuring its CPU use would need real time.

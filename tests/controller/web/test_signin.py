@@ -15,8 +15,10 @@ from urllib.parse import urlencode
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from playwright.async_api import Page, Route, expect
 
+from controller import tables
 from controller.auth.signin import links
 from controller.auth.signin.worker import SigninWorkers
 from controller.cli import config
@@ -28,8 +30,6 @@ from controller.errors import SigninExpired, SigninFailed
 from controller.model.audit import AuditPage
 from controller.model.auth import User
 from controller.model.signin import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
-from controller.state.keyspace import OIDC_PROVIDER_KEY
-from controller.state.store import encode
 from discovery.wire.errors import Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY
@@ -153,7 +153,7 @@ async def test_invited_user_signs_in_the_cli_through_a_provider(
     config.path().unlink()
 
     with running_oidc_provider(tmp_path, web.origin) as provider:
-        await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(provider))
+        await controller.store.raw.put(tables.OIDC_PROVIDER.key(), encode(provider))
         await page.goto(re.findall(r"https://\S+#\S+", invitation)[0])
         await press(page, "Use Example ID")
         await page.locator("[name=login]").fill("subject-1")
@@ -205,7 +205,7 @@ async def test_provider_account_signs_in_its_one_user_who_can_approve_the_cli(
         started = await web.post("/signin/oidc", {"link": link, "next": "/cli?a=b"})
         query = await asyncio.to_thread(authorize, provider, started.headers["HX-Redirect"], "subject")
         if later_provider:
-            await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(later_provider))
+            await controller.store.raw.put(tables.OIDC_PROVIDER.key(), encode(later_provider))
         cookie = f"__Host-oidc={cookies_of(started)['oidc']}; __Host-session={session}"
         return await web.get(f"/signin/oidc/callback?{urlencode(query)}", {"Cookie": cookie})
 
@@ -214,7 +214,7 @@ async def test_provider_account_signs_in_its_one_user_who_can_approve_the_cli(
         monkeypatch.delenv(name, raising=False)
     web, ann, bob = replace(web, token=""), User(id="1", name="ann"), User(id="2", name="bob")
     with running_oidc_provider(tmp_path, web.origin) as provider:
-        await controller.store.raw.put(OIDC_PROVIDER_KEY, encode(provider))
+        await controller.store.raw.put(tables.OIDC_PROVIDER.key(), encode(provider))
         assert provider.name in (await web.get("/signin")).text
         assert "needs a password" in (await web.post("/signin/oidc", {"link": await link_for(None)})).text
         for user in (ann, bob):

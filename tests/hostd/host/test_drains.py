@@ -25,7 +25,7 @@ from hostd.host.drains.senders import BatchRejected, HttpSender, SyslogSender
 from hostd.jobs.records import JobRecords
 from hostd.jobs.store import JobStore
 from hostd.logs.logs import LogManager
-from hostd.types import LOG_DRAINS_PREFIX, LogDrain, LogDrainProgress, LogLine, Node
+from hostd.types import LogDrain, LogDrainProgress, LogLine, Node
 from tests.hostd.stand_in import StandInNode, make_job
 from tests.hostd.test_daemon import open_host
 from tests.support.waiting import async_wait_until
@@ -67,7 +67,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
         await records.add(make_job(app, labels={"app": app}))
     context = cast(Any, SimpleNamespace(config=config, records=records, logs=logs, cluster=None))
     drain = LogDrain(id="d", app_id="shop", url="http://logs.test/in")
-    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", msgspec.json.encode([drain]))
+    await stand_in.store.put("/controller/log_drains/apps/shop", msgspec.json.encode([drain]))
 
     async def write(text: str) -> None:
         for app in ("shop", "bank"):
@@ -78,7 +78,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     manager = LogDrainManager(context)
     task = start_drains(stand_in, manager)
     await async_wait_until("the drain runs", manager.progress)
-    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", b"[{")  # The drain must keep running.
+    await stand_in.store.put("/controller/log_drains/apps/shop", b"[{")  # The drain must keep running.
     await write("first")
     accepted_requests = receiver.changes()
     receiver.responses["POST /in"] = Unavailable("overloaded")
@@ -92,7 +92,7 @@ async def test_new_lines_of_the_app_are_sent_once_across_an_outage_and_a_restart
     receiver.requests.clear()
     start_drains(stand_in, LogDrainManager(context))
     await asyncio.sleep(2)  # Its position must survive a restart with the unreadable record.
-    await stand_in.store.put(LOG_DRAINS_PREFIX + "apps/shop", msgspec.json.encode([drain]))
+    await stand_in.store.put("/controller/log_drains/apps/shop", msgspec.json.encode([drain]))
     await asyncio.sleep(2)
     batches = [json.loads(request.removeprefix("POST /in ")) for request in accepted_requests + receiver.requests]
     lines = [(line["job"], line["message"].removeprefix("hostd: ")) for batch in batches for line in batch]
@@ -181,9 +181,9 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
         return (await manager.progress()).get("d")
 
     await write("web", b"before the drain\n")
-    await stand_in.store.put(LOG_DRAINS_PREFIX + "corrupt", b"{")
+    await stand_in.store.put("/controller/log_drains/corrupt", b"{")
     await stand_in.store.put(
-        LOG_DRAINS_PREFIX + "cluster", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
+        "/controller/log_drains/cluster", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
     )
     start_drains(stand_in, manager)
     await asyncio.sleep(1)
@@ -206,7 +206,7 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
         "d": replace(sent, pending_bytes=6, dropped_bytes=15, error="the receiver did not respond in time")
     }
     assert len(receiver.dialed) == 2
-    await stand_in.store.delete(LOG_DRAINS_PREFIX + "cluster")
+    await stand_in.store.delete("/controller/log_drains/cluster")
     assert (await write("web", b"late\n"), checkpoint.exists(), logs.on_output) == (None, False, None)
 
 

@@ -22,19 +22,13 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.tls.certificates import create_self_signed
 from router import tables
 from router.certs import loader
-from router.client import (
-    CERTIFICATE_PEM_MAX_BYTES,
-    CERTIFICATES_PREFIX,
-    Certificates,
-    Routes,
-    read_problems,
-    update_settings,
-)
+from router.client import CERTIFICATE_PEM_MAX_BYTES, Certificates, Routes, read_problems, update_settings
 from router.daemon import RouterDaemon
 from router.haproxy import runtime_api
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
 from router.table import RoutingTable
+from router.tables import CERTIFICATES
 from router.types import CertificateRecord, EdgeSettings
 from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
 from tests.support.memory_store import memory_discovery
@@ -194,7 +188,7 @@ async def test_bad_records_are_reported_and_affect_no_other(rig: CertificateRig,
     ]
 
     async def store_records() -> None:
-        await rig.store.put(CERTIFICATES_PREFIX + "json.test", b"{")
+        await rig.store.put(CERTIFICATES.key("json.test"), b"{")
         await rig.put(*bad_records, replace(good, name="a b\n.test"), good)
 
     await Routes(rig.store).add(route("web", "mismatch.test"))

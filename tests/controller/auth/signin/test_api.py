@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 import pytest
 
+from controller import tables
 from controller.admin import signin as root_command
 from controller.auth.signin import accounts, factors, links, service, throttle
 from controller.auth.signin.worker import SigninWorkers
@@ -29,7 +30,6 @@ from controller.errors import (
     WeakPassword,
 )
 from controller.model.signin import UserCredentials
-from controller.state import keyspace
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
@@ -177,7 +177,7 @@ async def test_counters_are_bounded_and_expire(raw_store: Store, monkeypatch: py
         await limiter.admit("192.0.2.99")
 
     async def is_empty() -> bool:
-        return not (await raw_store.range(keyspace.SIGNIN_PREFIX)).items
+        return not (await raw_store.range("/controller/signin/")).items
 
     await asyncio.sleep(throttle.PER_ADDRESS.window_s)
     await async_wait_until("the counters expire", is_empty, 30)
@@ -218,7 +218,7 @@ async def test_link_ends_with_its_time_its_creator_or_its_user(
         await api(f"DELETE /users/{name}", KEY)
     await api("/users", KEY, name="dave")
     assert await outcomes(*(api("/signin/link", link=link) for link in (from_alice, for_dave))) == {SigninExpired: 2}
-    assert not (await raw_store.range(keyspace.CREDENTIALS_PREFIX)).items
+    assert not (await raw_store.range(tables.CREDENTIALS.prefix)).items
 
     step_wall_clock(links.INVITATION_LIFETIME_S + 1)
     with pytest.raises(SigninExpired):

@@ -15,8 +15,8 @@ from controller.state.store import ControllerStore
 from controller.types import NewApp
 from hostd.tables import PROBLEMS
 from hostd.types import JobSpec
-from router.client import ACME_JOB_KEY, ACME_WORK_PREFIX, Routes, update_acme_settings
-from router.tables import ACME_TASKS
+from router.client import ACME_WORK_PREFIX, Routes, update_acme_settings
+from router.tables import ACME_JOB, ACME_TASKS
 from router.types import AcmeCa, AcmeSettings, AcmeTask
 from tests.controller.apps.test_jobs import app_with_code
 from tests.controller.client import FullControllerClient
@@ -41,7 +41,7 @@ async def test_one_job_runs_across_leaders_and_is_replaced_when_it_fails_or_is_o
         )
         assert len(host.up_jobs()) == 1
         spec: JobSpec = jobs[0].spec
-        stored_id = await store.raw.get(ACME_JOB_KEY)
+        stored_id = await store.raw.get(ACME_JOB.key())
         assert stored_id
         assert stored_id.value.decode() == spec.id
         seen_ids.append(spec.id)

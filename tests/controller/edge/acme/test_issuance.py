@@ -27,7 +27,7 @@ from router import client
 from router.certs.acme.renewal import certificate_id
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
-from router.tables import ACME_ORDERS, ACME_STATUSES
+from router.tables import ACME_JOB, ACME_ORDERS, ACME_STATUSES
 from router.types import AcmeJobRequest, AcmeSettings, AcmeStatus, CertificateRecord, Route
 from tests.controller.edge.acme.test_manager import manage_certificates
 from tests.router.helpers import route, running_discovery
@@ -69,7 +69,7 @@ class SubprocessRunner:
             self.serial, job_id = settings.serial, f"acme-{len(self.processes)}"
             request = AcmeJobRequest(job_id=job_id, settings=settings, http_port=self.http_port, dns_port=self.dns_port)
             (self.directory / job_id).write_bytes(msgspec.json.encode(request))
-            await self.store.put(client.ACME_JOB_KEY, job_id.encode())
+            await self.store.put(ACME_JOB.key(), job_id.encode())
             command = [sys.executable, "-m", "router.certs.acme.job", str(self.directory / job_id)]
             self.processes.append(subprocess.Popen(command, env=os.environ | {"STORE_URL": self.store.address}))  # noqa: ASYNC220
 
@@ -194,7 +194,7 @@ async def test_name_is_ordered_once_dns_is_right_and_renewed_by_ari(cluster: Acm
 
     await async_wait_until("the job exits", cluster.runner.is_idle, TIMEOUT_S)
     assert cluster.runner.processes[-1].returncode == 0
-    assert [item.key for item in (await cluster.store.range(client.ACME_WORK_PREFIX)).items] == [client.ACME_JOB_KEY]
+    assert [item.key for item in (await cluster.store.range(client.ACME_WORK_PREFIX)).items] == [ACME_JOB.key()]
     await cluster.command("disable")
 
     async def has_stopped_answering() -> bool:
@@ -363,7 +363,7 @@ async def test_order_with_an_expired_authorization_is_abandoned(cluster: AcmeClu
     await cluster.enable(ca)
     await cluster.add_route("shop.test")
     await cluster.failure("shop.test", "the authorization is expired")
-    assert await cluster.store.get(ACME_ORDERS.prefix + "shop.test") is None
+    assert await cluster.store.get(ACME_ORDERS.key("shop.test")) is None
 
 
 async def test_certificate_without_its_status_is_renewed_by_ari_despite_already_replaced(cluster: AcmeCluster) -> None:
@@ -381,7 +381,7 @@ async def test_certificate_without_its_status_is_renewed_by_ari_despite_already_
     await cluster.add_route(name)
     first, settings = await cluster.certificate(name), await client.read_acme_settings(cluster.store)
     await asyncio.to_thread(ca.revoke, first.certificate, settings.account_key, settings.cas[0].account_url)
-    await cluster.store.delete(ACME_STATUSES.prefix + name)  # as after `hostd restore --app`
+    await cluster.store.delete(ACME_STATUSES.key(name))  # as after `hostd restore --app`
     await cluster.certificate(name, other_than=first)
     assert (len(refusals), ca.logged_order_count()) == (1, 2)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.edge.acme.manager import (
@@ -17,7 +18,7 @@ from controller.edge.acme.manager import (
     AcmeManager,
 )
 from controller.edge.acme.planning import ORDERS_PER_APP_MAX
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
@@ -32,6 +33,7 @@ from tests.controller.edge.acme.test_planning import PUBLIC, WITH_DNS, failed, r
 from tests.controller.resources.test_primary import in_background
 from tests.controller.scheduler.test_hosts import running_loop
 from tests.router.helpers import route
+from tests.support.records import list_of
 from tests.support.virtual_time import step_wall_clock
 from tests.support.waiting import async_wait_until
 
@@ -68,8 +70,8 @@ async def test_certificate_is_ordered_once_dns_changes_then_installed_and_renewe
         return [msgspec.json.decode(item.value, type=AcmeTask) for item in items]
 
     async def answer(result: AcmeResult, name: str = name) -> None:
-        put = Put(ACME_RESULTS.prefix + name, encode(result))
-        await raw_store.txn([], [Delete(ACME_TASKS.prefix + name), put])
+        put = Put(ACME_RESULTS.key(name), encode(result))
+        await raw_store.txn([], [Delete(ACME_TASKS.key(name)), put])
 
     async def problems() -> bytes:
         return b"".join(item.value for item in (await raw_store.range(PROBLEMS.key(PROBLEMS_SOURCE))).items)
@@ -119,8 +121,8 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
         AcmeStatus(name="gone.org"),
         AcmeStatus(name="limited.org", owner="app", error="refused", ordered_at=(now_s,) * ORDERS_PER_APP_MAX),
     ):
-        await raw_store.put(ACME_STATUSES.prefix + status.name, encode(status))
-    await raw_store.put(ACME_ORDERS.prefix + "gone.org", b"{}")
+        await raw_store.put(ACME_STATUSES.key(status.name), encode(status))
+    await raw_store.put(ACME_ORDERS.key("gone.org"), b"{}")
     await raw_store.put(ACME_SETTINGS.prefix, b"malformed")
     async with running_loop(manage_certificates(raw_store, runner)):
         await raw_store.put(ACME_SETTINGS.prefix, encode(WITH_DNS))
@@ -135,7 +137,7 @@ async def test_obsolete_records_are_removed_and_an_app_over_its_limit_starts_no_
         "new.org": "postponed",
     }
     assert list(await client.Certificates(raw_store).list()) == ["*.a.org"]
-    assert not await raw_store.get(ACME_ORDERS.prefix + "gone.org")
+    assert not await raw_store.get(ACME_ORDERS.key("gone.org"))
     assert not runner.is_requested
     assert await PROBLEMS.get(raw_store, PROBLEMS_SOURCE) is None
 
@@ -146,11 +148,11 @@ async def test_first_order_names_blocked_cas_and_ignores_the_cluster_cas_certifi
     await client.update_settings(store.raw, lambda _: EdgeSettings(domain="new.org", previous_domains=("old.org",)))
     await client.Routes(store.raw).add(route("web", "a.org", owner="app"))
     await client.Certificates(store.raw).put(replace(record("a.org", "cluster_ca"), certificate="PEM"))
-    await store.raw.put(ACME_STATUSES.prefix + "a.org", encode(status))
-    await store.raw.put(ACME_RESULTS.prefix + "b.org", encode(failed("refused")))
+    await store.raw.put(ACME_STATUSES.key("a.org"), encode(status))
+    await store.raw.put(ACME_RESULTS.key("b.org"), encode(failed("refused")))
     await store.raw.put(ACME_SETTINGS.prefix, encode(PUBLIC))
     async with running_loop(manage_certificates(store.raw, runner)):
-        assert await store.list_of(ACME_TASKS.prefix, AcmeTask) == [
+        assert await list_of(store.raw, ACME_TASKS.prefix, AcmeTask) == [
             AcmeTask(name="a.org", blocked_directories=("https://busy",), cluster_domains=("new.org", "old.org"))
         ]
         assert not runner.problem, "any result shows that the job works"
@@ -173,7 +175,7 @@ async def test_dns_lookups_are_limited_and_names_take_turns(
     due = AcmeStatus(name="", error_kind="precheck", ordered_at=(clock.now_s(),))
     statuses = [replace(due, name=f"due{index}.org", owner=str(index % app_count)) for index in range(expected + 1)]
     others = [replace(due, name="a.org", failure_count=9), replace(due, name="b.org", error_kind="refused")]
-    await raw_store.txn([], [Put(ACME_STATUSES.prefix + item.name, encode(item)) for item in statuses + others])
+    await raw_store.txn([], [Put(ACME_STATUSES.key(item.name), encode(item)) for item in statuses + others])
     await raw_store.put(ACME_SETTINGS.prefix, encode(PUBLIC))
     async with in_background(manage_certificates(raw_store, IdleRunner())):
         await async_wait_until("the first round has begun", lambda: names)

@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
@@ -18,8 +19,7 @@ from controller.edge.autoscaling.records import AutoscaleRules
 from controller.edge.autoscaling.sampling import AutoscaledType
 from controller.edge.load import LoadTracker
 from controller.errors import AppNotFound, AutoscaleRuleNotFound, NoRelease, UnknownProcessType
-from controller.state import keyspace
-from controller.state.store import ControllerStore, encode
+from controller.state.store import ControllerStore
 from controller.types import (
     App,
     AutoscaleRule,
@@ -37,8 +37,8 @@ from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.tables import SUSPENSIONS
 from hostd.types import VolumeMount
-from router.client import POLICIES_PREFIX, Routes, read_policy
-from router.tables import LOAD_REPORTS
+from router.client import Routes, read_policy
+from router.tables import LOAD_REPORTS, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad, SleepState
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
@@ -70,9 +70,7 @@ async def web_status(http: HttpClient) -> AutoscaleStatus:
 
 async def report_requests(store: Store, app: App, count: int) -> None:
     services = {"example-web": ServiceLoad(app_id=app.id, concurrent_requests=count)}
-    await store.put(
-        LOAD_REPORTS.prefix + "one", msgspec.json.encode(LoadReport(host_ip="127.0.0.1", services=services))
-    )
+    await store.put(LOAD_REPORTS.key("one"), msgspec.json.encode(LoadReport(host_ip="127.0.0.1", services=services)))
 
 
 async def wait_for_jobs(host: FakeHost, count: int) -> None:
@@ -96,7 +94,7 @@ async def test_count_follows_requests_and_each_change_has_a_reason(
     await http.request("DELETE", "/apps/example/autoscaling/web")
 
     async def has_no_policy() -> bool:
-        return await raw_store.get(POLICIES_PREFIX + app.id) is None
+        return await raw_store.get(POLICIES.key(app.id)) is None
 
     await async_wait_until("the routers stop reporting", has_no_policy)
     with pytest.raises(AutoscaleRuleNotFound):
@@ -184,7 +182,7 @@ async def test_sleeping_app_returns_to_its_minimum_without_being_woken(
     await client.scale(app.id, Scale(processes={"web": 4}))
     await wait_for_jobs(host, 4)
     await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
-    await store.raw.put(keyspace.sleep_state(app.id), msgspec.json.encode(SleepState(phase="asleep")))
+    await store.raw.put(SLEEP_STATES.key(app.id), msgspec.json.encode(SleepState(phase="asleep")))
 
     async def is_at_minimum() -> bool:
         return (await web_status(http)).count == 2
@@ -203,9 +201,9 @@ async def test_decision_is_not_applied_after_a_concurrent_change(
     rules, rule = AutoscaleRules(store), await autoscale(http, down_after_s=3600)
     assert not await rules.apply(rule, app.release_id, 2, 3, "the count is outdated")
     assert not await rules.apply(msgspec.structs.replace(rule, max_count=9), app.release_id, 1, 9, "outdated rule")
-    await store.raw.put(keyspace.deployment_lock(app.id), b"id")
+    await store.raw.put(tables.DEPLOYMENT_LOCKS.key(app.id), b"id")
     assert not await rules.apply(rule, app.release_id, 1, 2, "a deployment has begun")
-    await store.raw.delete(keyspace.deployment_lock(app.id))
+    await store.raw.delete(tables.DEPLOYMENT_LOCKS.key(app.id))
     assert await rules.apply(rule, app.release_id, 1, 2, "nothing has changed")
     assert [change.reason for change in await rules.changes(rule)] == ["nothing has changed"]
 
@@ -215,7 +213,7 @@ async def test_deleting_the_app_removes_its_rules(
 ) -> None:
     await autoscale(http, metric="requests", target=5)
     await client.delete_app(app.id, purges=True)
-    assert not (await raw_store.range(keyspace.AUTOSCALE_RULES_PREFIX)).items
+    assert not (await raw_store.range(tables.AUTOSCALE_RULES.prefix)).items
 
 
 async def test_invalid_rules_are_refused(http: HttpClient, client: FullControllerClient) -> None:
@@ -259,25 +257,28 @@ async def test_unusable_records_do_not_stop_autoscaling_and_policies_are_repaire
             app_id=id, type="web", min_count=2, max_count=4, metric="cpu" if id == "system" else "requests"
         )
         values = {
-            "app": (keyspace.app(id), App(id=id, name=id, release_id=id, meta={id: "true"})),
+            "app": (tables.APPS.key(id), App(id=id, name=id, release_id=id, meta={id: "true"})),
             "formation": (
-                keyspace.formation(id, id),
+                tables.FORMATIONS.key(f"{id}/{id}"),
                 Formation(app_id=id, release_id=id, processes={"web": 1, "clock": 1}),
             ),
-            "release": (keyspace.release(id, id), replace(RELEASE, id=id, app_id=id, processes={"web": ProcessType()})),
-            "rule": (keyspace.autoscale_rule(id, "web"), rule),
+            "release": (
+                tables.RELEASES.key(f"{id}/{id}"),
+                replace(RELEASE, id=id, app_id=id, processes={"web": ProcessType()}),
+            ),
+            "rule": (tables.AUTOSCALE_RULES.key(f"{id}/web"), rule),
         }
         await store.raw.txn(
             [], [Put(key, encode(value)) for kind, (key, value) in values.items() if id != f"no-{kind}"]
         )
     for id in ("no-app", "other"):
-        await store.raw.put(POLICIES_PREFIX + id, b"malformed")
-    await store.raw.put(POLICIES_PREFIX + "unruled", encode(AppPolicy(reports_load=True)))
+        await store.raw.put(POLICIES.key(id), b"malformed")
+    await store.raw.put(POLICIES.key("unruled"), encode(AppPolicy(reports_load=True)))
     async with leader_term(store, host) as term:
         Autoscaler(store, term.desired, term.hosts, LoadTracker(term.informers)).start(term.supervisor, term.informers)
         await asyncio.sleep(1)
         assert await reporting_ids() == ["working"]
-        await store.raw.delete(POLICIES_PREFIX + "working")
+        await store.raw.delete(POLICIES.key("working"))
         await asyncio.sleep(15)
         assert await reporting_ids() == ["working"]
     assert [(await store.formations(id))[0].processes for id in ids[-2:]] == [
@@ -345,7 +346,7 @@ async def test_new_rule_keeps_the_count_and_starts_nothing_during_a_deployment(
     await autoscale(http)
     assert (await web_status(http)).count == 3
     await client.scale(app.id, Scale(processes={"web": 0}))
-    await store.raw.put(keyspace.deployment_lock(app.id), b"id")
+    await store.raw.put(tables.DEPLOYMENT_LOCKS.key(app.id), b"id")
     await autoscale(http)
     assert (await web_status(http)).count == 0
 
@@ -353,7 +354,7 @@ async def test_new_rule_keeps_the_count_and_starts_nothing_during_a_deployment(
 async def test_app_that_fails_to_wake_is_not_reported_as_asleep(http: HttpClient, app: App, raw_store: Store) -> None:
     await autoscale(http)
     await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
-    await raw_store.put(keyspace.sleep_state(app.id), msgspec.json.encode(SleepState(phase="failing")))
+    await raw_store.put(SLEEP_STATES.key(app.id), msgspec.json.encode(SleepState(phase="failing")))
     assert not (await web_status(http)).pause_reason
 
 

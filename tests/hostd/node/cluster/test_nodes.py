@@ -24,8 +24,8 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.cluster import roster_exchange
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import authorize_with
-from hostd.tables import NODES, ROSTER
-from hostd.types import ROUTED_PORTS_PREFIX, ROUTED_UDP_PORTS_PREFIX, ClusterRecord, GreetingReply, Node, Roster
+from hostd.tables import NODES, ROSTER, ROUTED_UDP_PORTS
+from hostd.types import ROUTED_PORTS_PREFIX, ClusterRecord, GreetingReply, Node, Roster
 from tests.hostd.stand_in import StandInNode, create_identity
 from tests.support.waiting import async_wait_until
 
@@ -221,7 +221,7 @@ async def test_route_ports_of_this_node_are_followed(rig: ViewRig) -> None:
     )
     assert await changes.get() == ([80], "tcp")
     await store.put(ROUTED_PORTS_PREFIX + "192.0.2.2", b"[81]")
-    await store.put(ROUTED_UDP_PORTS_PREFIX + "127.0.0.1", b"[53]")
+    await store.put(ROUTED_UDP_PORTS.key("127.0.0.1"), b"[53]")
     await store.delete(ROUTED_PORTS_PREFIX + "127.0.0.1")
     assert [await changes.get(), await changes.get()] == [([53], "udp"), ([], "tcp")]
 

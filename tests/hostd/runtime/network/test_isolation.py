@@ -14,7 +14,7 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from hostd.runtime.network.isolation import JobIsolation, isolation_rules, network_app_id
 from hostd.tables import APP_NETWORKS, NETWORK_POLICY
-from hostd.types import BACKUP_CLIENT, NETWORK_POLICY_KEY, AppNetwork, NetworkPolicy
+from hostd.types import BACKUP_CLIENT, AppNetwork, NetworkPolicy
 from netns.nat import IsolationRules, Nat, PortGrant
 from netns.nat_backends import open_nat
 from tests.hostd.stand_in import StandInNode
@@ -107,13 +107,13 @@ async def test_rules_follow_the_last_valid_policy_which_survives_a_restart(stand
         await asyncio.sleep(1)
         assert addresses_in_rules() == set()
         for suffix, value in (("", msgspec.json.encode(POLICY)), ("_other", b"{}"), ("", b"invalid")):
-            await stand_in.store.put(NETWORK_POLICY_KEY + suffix, value)
+            await stand_in.store.put(NETWORK_POLICY.key() + suffix, value)
             await asyncio.sleep(1)
             assert addresses_in_rules() == {A}
         restarted = JobIsolation(stand_in.config)
         restarted.add("new", "b", B)
         await restarted.install(nat, MEMBERS)
         assert addresses_in_rules() == {B}
-        await stand_in.store.delete(NETWORK_POLICY_KEY)
+        await stand_in.store.delete(NETWORK_POLICY.key())
         await asyncio.sleep(2)
         assert addresses_in_rules() == set()

@@ -15,8 +15,7 @@ from discovery.wire.tls.certificates import create_key_pem
 from router.certs.acme.attempt import CertificateAttempt
 from router.certs.acme.dns01 import ChallengeRecords
 from router.certs.acme.work import NameWork
-from router.client import ACME_JOB_KEY
-from router.tables import ACME_RESULTS, ACME_TASKS
+from router.tables import ACME_JOB, ACME_RESULTS, ACME_TASKS
 from router.types import AcmeJobRequest, AcmeResult, AcmeSettings, AcmeTask, PendingOrder
 from tests.router.certs.acme.stand_in_ca import NOW_S, StandInCa, running_ca
 from tests.support.acme import KnotServer, running_knot
@@ -50,7 +49,7 @@ class AcmeJobHarness:
 
     async def add_task(self, name: str = NAME, **fields: Any) -> AcmeTask:
         task = AcmeTask(name=name, **fields)
-        await self.store.put(ACME_TASKS.prefix + name, msgspec.json.encode(task))
+        await self.store.put(ACME_TASKS.key(name), msgspec.json.encode(task))
         return task
 
     async def attempt(self, name: str = NAME, **fields: Any) -> AcmeResult:
@@ -60,9 +59,9 @@ class AcmeJobHarness:
         return await self.result(name)
 
     async def result(self, name: str = NAME) -> AcmeResult:
-        item = await self.store.get(ACME_RESULTS.prefix + name)
+        item = await self.store.get(ACME_RESULTS.key(name))
         assert item is not None
-        assert await self.store.get(ACME_TASKS.prefix + name) is None
+        assert await self.store.get(ACME_TASKS.key(name)) is None
         return msgspec.json.decode(item.value, type=AcmeResult)
 
     async def order(self) -> PendingOrder | None:
@@ -84,7 +83,7 @@ def ca() -> Iterator[StandInCa]:
 async def job(ca: StandInCa, tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[AcmeJobHarness]:
     settings = AcmeSettings(serial=7, account_key=ACCOUNT_KEY, cas=(ca.settings,), has_precheck=False)
     async with memory_discovery(tmp_path_factory.mktemp("acme")) as discovery, Store(discovery.address) as store:
-        await store.put(ACME_JOB_KEY, b"job-1")
+        await store.put(ACME_JOB.key(), b"job-1")
         yield AcmeJobHarness(store, AcmeJobRequest(job_id="job-1", settings=settings))
 
 

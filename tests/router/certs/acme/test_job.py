@@ -9,8 +9,7 @@ import pytest
 from discovery.wire import clock
 from router.certs.acme.job import LINGER_S, process_tasks
 from router.certs.acme.work import WorkLost
-from router.client import ACME_JOB_KEY
-from router.tables import ACME_RESULTS, ACME_TASKS
+from router.tables import ACME_JOB, ACME_RESULTS, ACME_TASKS
 from router.types import AcmeResult
 from tests.router.certs.acme.conftest import NAME, AcmeJobHarness
 from tests.router.certs.acme.stand_in_ca import StandInCa
@@ -37,15 +36,15 @@ async def test_replaced_job_stops_and_leaves_its_order_to_its_successor(job: Acm
     await job.add_task()
     running = asyncio.ensure_future(process_tasks(job.store, job.request))
     await async_wait_until("the order is polled", lambda: len(ca.payloads["order"]) > 4)
-    await job.store.put(ACME_JOB_KEY, b"job-2")
+    await job.store.put(ACME_JOB.key(), b"job-2")
     await asyncio.wait_for(running, 1)
     order = await job.order()
     assert (order and order.url, len(ca.payloads["finalize"])) == (f"{ca.url}/order/0", 1)
-    assert await job.store.get(ACME_TASKS.prefix + NAME)
+    assert await job.store.get(ACME_TASKS.key(NAME))
 
 
 async def test_replaced_job_cannot_order(job: AcmeJobHarness, ca: StandInCa) -> None:
-    await job.store.put(ACME_JOB_KEY, b"job-2")
+    await job.store.put(ACME_JOB.key(), b"job-2")
     with pytest.raises(WorkLost):
         await job.attempt()
     assert (ca.orders, await job.order()) == ([], None)
@@ -54,11 +53,11 @@ async def test_replaced_job_cannot_order(job: AcmeJobHarness, ca: StandInCa) -> 
 async def test_withdrawn_task_gets_no_result(job: AcmeJobHarness) -> None:
     with pytest.raises(WorkLost):
         await job.work().finish(AcmeResult(settings_serial=7), None)
-    assert await job.store.get(ACME_RESULTS.prefix + NAME) is None
+    assert await job.store.get(ACME_RESULTS.key(NAME)) is None
 
 
 async def test_job_without_its_key_processes_nothing(job: AcmeJobHarness, ca: StandInCa) -> None:
     await job.add_task()
-    await job.store.delete(ACME_JOB_KEY)
+    await job.store.delete(ACME_JOB.key())
     await process_tasks(job.store, job.request)
     assert not ca.payloads

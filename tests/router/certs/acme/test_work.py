@@ -9,8 +9,7 @@ import pytest
 
 from discovery.client import Store
 from router.certs.acme.work import NameWork, WorkLost
-from router.client import ACME_JOB_KEY
-from router.tables import ACME_TASKS
+from router.tables import ACME_JOB, ACME_TASKS
 from router.types import AcmeResult, PendingOrder
 from tests.support.memory_store import memory_discovery
 from tests.support.virtual_time import VirtualTimeLoop
@@ -20,10 +19,10 @@ def test_only_the_current_job_writes_and_only_while_its_task_exists(tmp_path: Pa
     async def scenario() -> None:
         order = PendingOrder(directory="ca", private_key="key")
         async with memory_discovery(tmp_path) as discovery, Store(discovery.address) as store:
-            await store.put(ACME_JOB_KEY, b"new")
+            await store.put(ACME_JOB.key(), b"new")
             work = NameWork(store, "new", "a.test")
             for kept_order in (order, None):
-                await store.put(ACME_TASKS.prefix + "a.test", b"{}")
+                await store.put(ACME_TASKS.key("a.test"), b"{}")
                 with pytest.raises(WorkLost):
                     await NameWork(store, "old", "a.test").save_order(order)
                 await work.finish(AcmeResult(settings_serial=1), kept_order)
