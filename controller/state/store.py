@@ -55,6 +55,8 @@ EVENT_FIELD_MAX_BYTES = 2048
 CACHE_ENTRIES_MAX = 512
 DEFAULT_VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
+_DEPLOYMENT_DELETES_MAX = 22
+"""How many deployments the transaction that deletes an app may include. It is limited to 128 operations."""
 _OUTLIVE_THE_APP = (
     tables.TOMBSTONES,
     VOLUMES,
@@ -268,7 +270,9 @@ class ControllerStore:
                 raise AppNotFound(f"{app.name} has just been {'restored or purged' if is_trashed else 'deleted'}")
             names = set() if is_trashed else {(await require_app(transaction, app.id)).name}
             await transaction.exists(tables.DEPLOYMENT_LOCKS, app.id)  # A rename that begins now reserves another name.
-            deployments = await self.deployments(app.id)
+            deployments = sorted(await self.deployments(app.id), key=lambda item: not item.finished_at)
+            while len(deployments) > _DEPLOYMENT_DELETES_MAX:  # The leader has not pruned the finished ones yet.
+                await self.raw.txn([], deployment_deletes([deployments.pop(0)]))
             for name in sorted(names.union(*map(reserved_names, deployments))):
                 transaction.delete(tables.APP_NAMES, name)
             await transaction.put(tables.TOMBSTONES, app.id, clock.now_s())
