@@ -27,6 +27,7 @@ from controller.types import (
     Schedule,
 )
 from hostd.types import MIB, VolumeMount
+from router.tables import SETTINGS
 from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
@@ -186,6 +187,7 @@ async def test_review_apps_are_enabled_and_listed(
 async def test_deleted_app_is_restored_and_purged(
     web: PageClient, controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
+    await async_wait_until("the leader has stored the domain", lambda: SETTINGS.get(controller.store.raw))
     app = await client.create_app(NewApp(name="example"))
     await controller.backend.trash.delete(app.id, "alice")
     await client.create_app(NewApp(name="example"))
