@@ -315,6 +315,8 @@ class Scheduler:
         if process.is_singleton and (delay_s := self._hosts.singleton_delay_s()):
             self._queue.add_after(group.app_id, delay_s)
             return "it may still be running on a recently lost node"
+        if any(job.is_singleton and job.group.type == group.type for job in fleet.jobs_of(group.app_id)):
+            return "it is a singleton, and its job of another release has not ended"
         for _ in range(action.count):
             # All jobs of a volume that is being created must go to the same host.
             new_volume_hosts = {name: start.job.host_id for start in starts for name in start.volume_names}
