@@ -235,7 +235,7 @@ class GarbageCollector:
     # Routes and ports
 
     async def _collect_routes(self) -> float | None:
-        """Remove the routes that stay without an app. An app's default route is created just before the app."""
+        """Remove the routes that stay without an app. Version 0.3.0 creates a default route before its app."""
         await self._routes.synced.wait()
         await self._desired.wait_synced()
         orphans = {
@@ -272,7 +272,7 @@ class GarbageCollector:
         """Remove the logs of an app that does not exist, and its other data once its last job has ended."""
         await self._hosts.wait_reported()
         if not self._desired.exists(app_id) and await self._store.is_purged(app_id):
-            await self._remove_logs(app_id)
+            await self._remove_jobs(app_id)
         if app_id not in self._desired.deleted_apps or self._hosts.fleet.jobs_of(app_id):
             return None
         if await tables.TOMBSTONES.get(self._store.raw, app_id) is None:
@@ -283,12 +283,19 @@ class GarbageCollector:
         await self._store.purge_deleted_app(app_id)
         return None
 
-    async def _remove_logs(self, app_id: str) -> None:
-        """Remove an app's ended jobs with their logs. This also covers a node that returns later."""
+    async def _remove_jobs(self, app_id: str) -> None:
+        """Remove an app's ended jobs with their logs. This also covers a node that returns later.
+
+        By then the tombstone may be gone, without which the scheduler does not stop one-off jobs.
+        """
         for host in [host for host in self._hosts.by_id.values() if host.is_current]:
             for job in list(host.jobs_by_app.get(app_id, {}).values()):
-                if job.status in TERMINAL_JOB_STATUSES and {"app_name", "release"} <= job.spec.labels.keys():
+                if not {"app_name", "release"} <= job.spec.labels.keys():
+                    continue
+                if job.status in TERMINAL_JOB_STATUSES:
                     await host.client.remove_job(job.spec.id)
+                elif job.status != "stopping" and not job.spec.labels.get("type"):
+                    await host.client.stop(job.spec.id)
 
     async def _remove_volumes(self, app_id: str) -> bool:
         """Delete an app's volumes from all reachable hosts. Return whether none remains on a cluster member."""
@@ -296,6 +303,8 @@ class GarbageCollector:
         ids = {record.id for record in records} | {record.move.id for record in records if record.move}
         obsolete = {name for record in records for name in record.obsolete_copies}
         host_ids = {record.host_id for record in records if record.host_id and record.state != "missing"}
+        host_ids.update(record.move.host_id for record in records if record.move)
+        host_ids.update(host_id for record in records for host_id in record.obsolete_copies.values())
         is_done = all(self._hosts.node_state(host_id) != "down" for host_id in host_ids)
         for host in [host for host in self._hosts.by_id.values() if host.is_current]:
             try:

@@ -11,7 +11,7 @@ import pytest
 
 from controller.daemon import ControllerDaemon
 from controller.errors import VolumeUnavailable
-from controller.scheduler import balance
+from controller.scheduler import balance, gc
 from controller.scheduler.hosts import SINGLETON_GRACE_S
 from controller.types import BUILD_COMMAND, App, NewApp, NewDeployment, NewJob, ProcessType, Scale
 from discovery.client import Store
@@ -370,3 +370,57 @@ async def test_apps_with_one_job_are_rebalanced_to_a_node_that_rejoins(
     await asyncio.sleep(balance.STABLE_AFTER_S + 2 * balance.CHECK_INTERVAL_S)  # allow time for an unexpected move
     assert (len(host.starts), len(other_host.starts)) == (8, 3)
     assert not any(spec.volumes for spec in other_host.starts)
+
+
+async def test_replacement_is_kept_while_the_stop_of_the_job_it_replaces_is_in_flight(
+    controller: ControllerDaemon,
+    client: FullControllerClient,
+    host: FakeHost,
+    other_host: FakeHost,
+    nodes: NodeRecords,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    await deploy_app(client, "example", 2)
+    await async_wait_until("each host runs a job", lambda: up_counts(host, other_host) == (1, 1))
+    stop = controller.hosts.stop
+
+    async def undrain_and_stop(job_id: str) -> None:
+        if job_id in other_host.jobs:
+            await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=False))
+            await asyncio.sleep(2)
+        await stop(job_id)
+
+    monkeypatch.setattr(controller.hosts, "stop", undrain_and_stop)
+    await nodes.change("two", lambda node: msgspec.structs.replace(node, is_draining=True))
+    await async_wait_until("the stop has arrived", lambda: other_host.stops)
+    assert not host.stops
+
+
+async def test_restored_singleton_waits_for_the_job_of_a_cancelled_deployment(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await deploy_app(client, "example", 1, is_singleton=True)
+    await async_wait_until("the singleton is up", host.up_jobs)
+    release = await new_release(client, app, processes={"job": ProcessType(args=("serve",), is_singleton=True)})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await async_wait_until("the new release starts", lambda: len(host.starts) == 2)
+    host.stop_delay_s = 3
+    await client.delete_app(app.id)
+    await controller.backend.trash.restore(app.id)
+    await async_wait_until("the old release starts again", lambda: len(host.starts) == 3)
+    assert host.jobs[host.starts[1].id].status in TERMINAL_JOB_STATUSES
+
+
+async def test_one_off_job_of_a_purged_app_is_stopped_when_its_node_returns(
+    controller: ControllerDaemon, client: FullControllerClient, other_host: FakeHost, registration: AsyncExitStack
+) -> None:
+    app = await client.app((await deploy_app(client, "example", 0)).id)
+    _, spec = await controller.jobs.place(app, NewJob(args=("serve",), is_detached=True))
+    await controller.jobs.start("two", spec)
+    await registration.aclose()
+    await async_wait_until("the node is lost", lambda: "two" not in controller.hosts.by_id)
+    await controller.store.delete_app(app)
+    await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    await registration.enter_async_context(other_host.register())
+    await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    assert other_host.stops == [spec.id]

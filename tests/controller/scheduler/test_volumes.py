@@ -12,7 +12,7 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller.errors import VolumeNotFound, VolumeUnavailable
-from controller.scheduler import volume_manager
+from controller.scheduler import gc, volume_manager
 from controller.scheduler.volumes import AppVolumes, mounted_together, problem_of
 from controller.state.store import ControllerStore
 from controller.types import App, AppVolume, NewApp, NewDeployment, NewJob, ProcessType
@@ -495,3 +495,21 @@ async def test_failed_copy_restores_the_original_and_a_failed_listing_loses_noth
     assert (data.id, data.host_id, data.move, logs) == (VOLUME.id, "one", None, unlisted)
     assert reason in data.error
     assert host.volumes == {VOLUME.name_on_host}
+
+
+async def test_purge_waits_for_a_down_node_that_has_a_replaced_copy(
+    cluster: FakeCluster, client: FullControllerClient, shop: App, store: ControllerStore
+) -> None:
+    cluster.one.pull_can_finish.clear()
+    await client.move_volume("shop", "data", "one")
+    await async_wait_until("the copy has begun", lambda: cluster.one.pulls)
+    cluster.two.has_stuck_volumes = True
+    cluster.one.pull_can_finish.set()
+    await wait_for_volume(client, lambda volume: volume.host_id == "one")
+    await cluster.stop_node_two()
+    await store.delete_app(shop)
+    await asyncio.sleep(3 * gc.GC_INTERVAL_S)
+    cluster.two.has_stuck_volumes = False
+    await cluster.start_node_two()
+    await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    assert not cluster.one.volumes | cluster.two.volumes
