@@ -18,7 +18,7 @@ C2. No deployment, lock, move or cleanup remains unfinished.
 C3. Exactly the desired jobs run, all of the current release.
 C4. Every acknowledged app, route and scale is in effect, and every app has its name and its default route.
 C5. The latest data of each volume is where its record says, and there is no other copy.
-C6. A purged app leaves no record, name, route or volume.
+C6. A purged app leaves no record, name, route, volume or unfinished task. An ended task is kept for ten minutes.
 """
 
 from __future__ import annotations
@@ -198,6 +198,9 @@ class Invariants:
         for route in self._cluster.records(ROUTES).values():
             if route.owner not in apps:
                 yield f"C6: the route {route.domain} has no app"
+        for name, task in self._cluster.records(tables.TASKS).items():
+            if task.owner and task.owner not in restorable_ids and not task.has_ended:
+                yield f"C6: the task {name} is {task.state}"
         for table in tables.CATALOG:
             if table.owner is Owner.APP:
                 for name in self._cluster.records(table):

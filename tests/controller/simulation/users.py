@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from controller.types import NewArtifact, NewRelease, ProcessType
-from discovery.wire.errors import ServiceError
+from discovery.wire.errors import AlreadyExists, ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount
 from tests.controller.conftest import KEY
@@ -24,6 +24,7 @@ log = logging.getLogger(__name__)
 
 BYSTANDER_JOB_COUNT = 2
 _WEB_COMMANDS = (("serve",), ("serve",), ("up-after", "3"), ("launch-after", "2"), ("crash", "1"), ("never-up",))
+_JOB_COMMANDS = (("killed-after", "5"), ("serve",))
 _OTHER_PROCESSES = {
     "data": ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data", is_exclusive=True),)),
     "clock": ProcessType(args=("serve",), is_singleton=True),
@@ -151,11 +152,14 @@ class SimulatedUsers:
         app.domains[(await self._request("POST", f"/apps/{app.id}/routes", {"domain": domain}))["id"]] = domain
 
     async def schedule(self, app: AppModel) -> None:
-        body = {"name": "tick", "cron_expression": "* * * * *", "args": ["killed-after", "5"]}
-        await self._request("POST", f"/apps/{app.id}/schedules", body)
+        body = {"name": "tick", "cron_expression": "* * * * *", "args": self._random.choice(_JOB_COMMANDS)}
+        with suppress(AlreadyExists):
+            await self._request("POST", f"/apps/{app.id}/schedules", body)
+        await self._request("POST", f"/apps/{app.id}/schedules/tick/runs")
 
     async def run_job(self, app: AppModel) -> None:
-        await self._request("POST", f"/apps/{app.id}/jobs", {"args": ["killed-after", "5"], "is_detached": True})
+        body = {"args": self._random.choice(_JOB_COMMANDS), "is_detached": True}
+        await self._request("POST", f"/apps/{app.id}/jobs", body)
 
     async def add_database(self, app: AppModel) -> None:
         provider = self._random.choice(("postgres", "redis"))
