@@ -56,6 +56,7 @@ class Deployer:
     async def _execute(self, deployment: Deployment) -> None:
         rollout_class = RestartRollout if deployment.restart else RenameRollout if deployment.rename else Rollout
         await self._hosts.wait_reported()
+        await self._deployments.fence(deployment)  # An earlier attempt must not commit what this one rolls back.
         try:
             await rollout_class(self._store, self._hosts, self._scheduler, deployment).run()
         except (AppNotFound, DeploymentNotFound, DeploymentInProgress) as error:

@@ -108,6 +108,7 @@ async def begin_rename(store: ControllerStore, app: App, name: str) -> Deploymen
         tables.TRASH.key(name): name_error,
         tables.PUSH_LOCKS.key(app.id): busy_error,
         tables.RESTORE_JOURNALS.key(app.id): busy_error,
+        tables.ROUTE_MOVES.key(app.id): busy_error,  # A parked route would not be checked for conflicts.
     }.items():
         if await store.raw.get(key):
             raise error

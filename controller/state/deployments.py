@@ -22,7 +22,7 @@ from controller.state.store import (
     reserved_names,
 )
 from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
-from discovery.client import compare_exists, compare_missing, compare_revision
+from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.kit.table import Transaction, transact
 from discovery.types import Compare, Put
 from discovery.wire import clock
@@ -98,6 +98,11 @@ class DeploymentStore:
             self.event(deployment, status=deployment.status),
             event_put("deployment", app.id, deployment.id, deployment),
         )
+
+    async def fence(self, deployment: Deployment) -> None:
+        """Rewrite a deployment's lock, so that none of its unacknowledged writes can be applied afterwards."""
+        key, value = tables.DEPLOYMENT_LOCKS.key(deployment.app_id), tables.DEPLOYMENT_LOCKS.encode(deployment.id)
+        await self._store.raw.txn([compare_value(key, value)], [Put(key, value)])
 
     def event(self, deployment: Deployment, status: DeploymentStatus, **details: str) -> Put:
         """Build the write that records a deployment event. `details` are additional fields of the event."""

@@ -23,6 +23,7 @@ from controller.errors import (
     ArtifactNotFound,
     DeploymentInProgress,
     ReleaseNotFound,
+    ReleaseOutdated,
     SshKeyExists,
     SshKeyNotFound,
 )
@@ -50,6 +51,7 @@ from hostd.types import MIB, VolumeMount, VolumeRecord
 from router.tables import SLEEP_STATES
 
 T = TypeVar("T")
+CountsChange = Callable[[dict[str, int]], dict[str, int]]
 EVENTS_MAX = 1000
 EVENT_FIELD_MAX_BYTES = 2048
 CACHE_ENTRIES_MAX = 512
@@ -176,6 +178,23 @@ async def add_app(transaction: Transaction, app: App) -> App:
     await transaction.put(tables.APP_NAMES, app.name, app.id)
     transaction.add(event_put("app", app.id, app.id, app))
     return app
+
+
+async def _scale(
+    transaction: Transaction, app_id: str, release_id: str, change: CountsChange, deployment_id: str
+) -> Formation:
+    name = f"{app_id}/{release_id}"
+    stored = await transaction.get(tables.FORMATIONS, name)
+    before = stored or Formation(app_id=app_id, release_id=release_id)
+    counts = {type: count for type, count in change(dict(before.processes)).items() if count > 0}
+    if stored and stored.processes == counts:
+        return stored
+    await require_lock(transaction, app_id, deployment_id)
+    await require_app(transaction, app_id)
+    formation = msgspec.structs.replace(before, processes=counts, updated_at=clock.now_s())
+    await transaction.put(tables.FORMATIONS, name, formation)
+    transaction.add(event_put("scale", app_id, release_id, {"processes": counts}))
+    return formation
 
 
 class ControllerStore:
@@ -474,7 +493,7 @@ class ControllerStore:
         self,
         app_id: str,
         release_id: str,
-        change: Callable[[dict[str, int]], dict[str, int]],
+        change: CountsChange,
         *,
         deployment_id: str = "",
     ) -> Formation:
@@ -482,20 +501,18 @@ class ControllerStore:
 
         Raises `DeploymentInProgress` unless `deployment_id` holds the app's lock, or is empty and the app is unlocked.
         """
-        name = f"{app_id}/{release_id}"
+        return await transact(
+            self.raw, lambda transaction: _scale(transaction, app_id, release_id, change, deployment_id)
+        )
+
+    async def scale(self, app: App, change: CountsChange) -> Formation:
+        """Update the process counts of an app's current release. Raises `DeploymentInProgress` or `ReleaseOutdated`."""
 
         async def scale(transaction: Transaction) -> Formation:
-            stored = await transaction.get(tables.FORMATIONS, name)
-            before = stored or Formation(app_id=app_id, release_id=release_id)
-            counts = {type: count for type, count in change(dict(before.processes)).items() if count > 0}
-            if stored and stored.processes == counts:
-                return stored
-            await require_lock(transaction, app_id, deployment_id)
-            await require_app(transaction, app_id)
-            formation = msgspec.structs.replace(before, processes=counts, updated_at=clock.now_s())
-            await transaction.put(tables.FORMATIONS, name, formation)
-            transaction.add(event_put("scale", app_id, release_id, {"processes": counts}))
-            return formation
+            await require_lock(transaction, app.id, "")  # During a rollout, even unchanged counts would not last.
+            if (await require_app(transaction, app.id)).release_id != app.release_id:
+                raise ReleaseOutdated(f"a new release of {app.name} has just been deployed", hint="try again")
+            return await _scale(transaction, app.id, app.release_id, change, "")
 
         return await transact(self.raw, scale)
 

@@ -33,7 +33,10 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
         await store.check_services(app, ownership.services_of([release]))  # It may be from before a rename.
     counts = validation.validate_scale(scale, release, app, {})
     async with request.backend.admission.changing(app, lambda old: old.settled().scaled(release.id, counts), release):
-        formation = await store.set_formation(app.id, release.id, lambda old_counts: old_counts | counts)
+        if release.id == app.release_id:
+            formation = await store.scale(app, lambda old_counts: old_counts | counts)
+        else:
+            formation = await store.set_formation(app.id, release.id, lambda old_counts: old_counts | counts)
     if any(is_web(type) and count for type, count in scale.processes.items()):
         await store.wake(app.id)
     return formation

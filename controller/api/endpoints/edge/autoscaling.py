@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+from contextlib import suppress
 
 from controller import tables
 from controller.admission.usage import AppFootprint
@@ -13,6 +14,7 @@ from controller.auth.permissions import Permission
 from controller.edge.autoscaling.loop import pause_reason
 from controller.edge.autoscaling.records import AutoscaleRules, validate_rule
 from controller.edge.autoscaling.sampling import AutoscaledType, LoadSampler
+from controller.errors import DeploymentInProgress, ReleaseOutdated
 from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
 from router.client import read_load
 from router.tables import SLEEP_STATES
@@ -73,9 +75,8 @@ async def set_autoscale_rule(request: ApiRequest[NewAutoscaleRule]) -> Autoscale
 
     async with request.backend.admission.changing(app, autoscale, release):
         await AutoscaleRules(store).put(app, release, type, request.body)
-        is_deploying = await tables.DEPLOYMENT_LOCKS.get(store.raw, app.id) is not None
-        if not is_deploying:  # A deployment also takes the old release's counts to 0.
-            await store.set_formation(app.id, release.id, lambda counts: {type: rule.min_count} | counts)
+        with suppress(DeploymentInProgress, ReleaseOutdated):  # A deployment also takes the old release's counts to 0.
+            await store.scale(app, lambda counts: {type: rule.min_count} | counts)
     return rule
 
 

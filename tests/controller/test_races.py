@@ -1,0 +1,135 @@
+"""Rare orders of events. A seed of the simulation cannot pin one, since each commit changes its run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+import pytest
+
+from controller import tables
+from controller.apps.provisioning import AppProvisioner
+from controller.apps.rename import begin_rename
+from controller.apps.trash import AppTrash
+from controller.daemon import ControllerDaemon
+from controller.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseOutdated
+from controller.state.store import ControllerStore
+from controller.types import NewApp, NewDeployment, NewRoute, Scale
+from discovery.client import Store
+from discovery.types import Compare, TransactionResult, WriteOperation
+from discovery.wire.errors import Conflict, Unavailable
+from router.client import Routes
+from router.tables import ROUTES
+from tests.controller.apps.test_rollout import wait_finished
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import DOMAIN, new_release, running_app
+from tests.controller.fake_host import FakeHost
+
+Commit = Callable[[], Awaitable[TransactionResult]]
+
+
+def intercept_write(store: Store, prefix: str, handler: Callable[[Commit], Awaitable[object]]) -> None:
+    """Call `handler` before the next write under `prefix`. It gets a function that sends that write."""
+    txn = store.txn
+
+    async def intercepted(compares: Sequence[Compare], then: Sequence[WriteOperation]) -> TransactionResult:
+        if any(write.key.startswith(prefix) for write in then):
+            store.txn = txn  # type: ignore[method-assign]
+            await handler(lambda: txn(compares, then))
+        return await txn(compares, then)
+
+    store.txn = intercepted  # type: ignore[method-assign]
+
+
+def fail_write(store: Store, prefix: str) -> asyncio.Future[Commit]:
+    """Fail the next write under `prefix`. The future's result applies it late."""
+    late_write: asyncio.Future[Commit] = asyncio.Future()
+
+    async def fail(commit: Commit) -> None:
+        late_write.set_result(commit)
+        raise Unavailable("the connection to the store was lost")
+
+    intercept_write(store, prefix, fail)
+    return late_write
+
+
+@pytest.fixture
+def provisioner(store: ControllerStore) -> AppProvisioner:
+    return AppProvisioner(store, Routes(store.raw), DOMAIN)
+
+
+async def test_interrupted_creation_leaves_no_route(store: ControllerStore, provisioner: AppProvisioner) -> None:
+    fail_write(store.raw, tables.APPS.prefix)
+    with pytest.raises(Unavailable):
+        await provisioner.create_app(NewApp(name="shop"))
+    assert not await Routes(store.raw).list()
+
+
+async def test_app_restored_during_a_creation_with_its_name_gets_its_route(
+    store: ControllerStore, provisioner: AppProvisioner
+) -> None:
+    app, trash = await provisioner.create_app(NewApp(name="shop")), AppTrash(store)
+    await trash.delete(app.id, "ann")
+    intercept_write(store.raw, tables.APPS.prefix, lambda _: trash.restore(app.id, skips_conflicts=True))
+    with pytest.raises(AppExists):
+        await provisioner.create_app(NewApp(name="shop"))
+    assert [route.owner for route in await Routes(store.raw).list()] == [app.id]
+
+
+async def test_route_is_not_added_to_an_app_that_was_just_deleted(
+    store: ControllerStore, provisioner: AppProvisioner
+) -> None:
+    app = await provisioner.create_app(NewApp(name="shop"))
+    intercept_write(store.raw, ROUTES.prefix, lambda _: AppTrash(store).delete(app.id, "ann"))
+    with pytest.raises(AppNotFound):
+        await provisioner.add_route(app, NewRoute(domain="www.example.test"))
+    assert not await Routes(store.raw).list()
+
+
+async def test_app_is_not_renamed_until_its_routes_are_restored(
+    store: ControllerStore, provisioner: AppProvisioner
+) -> None:
+    app, trash = await provisioner.create_app(NewApp(name="shop")), AppTrash(store)
+    await trash.delete(app.id, "ann")
+    fail_write(store.raw, ROUTES.prefix)
+    with pytest.raises(Unavailable):
+        await trash.restore(app.id)
+    with pytest.raises(Conflict, match="restore of shop is in progress"):
+        await begin_rename(store, app, "new")
+    await trash.move_routes(app.id)
+    await begin_rename(store, app, "new")
+
+
+async def test_scale_does_not_revive_a_release_that_was_just_replaced(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost
+) -> None:
+    app = await running_app(client, host)
+    release = await new_release(client, app, "up-after", "1")
+    deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    with pytest.raises(DeploymentInProgress):  # The old release's counts say nothing about the outcome.
+        await client.scale(app.id, Scale(processes={"web": 2}))
+    await wait_finished(client, deployment)
+    with pytest.raises(ReleaseOutdated):
+        await controller.store.scale(app, lambda _: {"web": 3})
+    assert [formation.release_id for formation in await controller.store.formations(app.id)] == [release.id]
+
+
+@pytest.mark.parametrize("is_rename", [False, True])
+async def test_late_commit_does_not_switch_to_a_release_that_is_being_rolled_back(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, is_rename: bool
+) -> None:
+    app, raw = await running_app(client, host, 1), controller.store.raw
+    release = await new_release(client, app)
+    late_write = fail_write(raw, tables.APPS.prefix)
+    if is_rename:
+        deployment = await client.rename(app.id, "new")
+    else:
+        deployment = await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    commit = await asyncio.wait_for(late_write, 60)
+    await asyncio.sleep(1)  # The rollout has resumed, and checks again that its job stays up.
+    intercept_write(raw, tables.FORMATIONS.prefix, lambda _: commit())
+    host.end(host.starts[-1].id)
+    finished, _ = await wait_finished(client, deployment)
+    assert finished.status == "failed"
+    after = await client.app(app.id)
+    assert (after.name, after.release_id) == (app.name, app.release_id)
