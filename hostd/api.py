@@ -624,6 +624,7 @@ class MergedLog:
         self._labels = labels
         self._line_count = line_count
         self._stream = stream
+        self._tail = LogTail(line_count or 0)
         self._readers: dict[str, LogReader] = {}
         self._active_ids: set[str] = set()
         self._backlog_sent = asyncio.Event()
@@ -653,14 +654,13 @@ class MergedLog:
                 key=lambda line: line.timestamp if line.timestamp < max_timestamp_s else 0,
             )
         )
-        tail = LogTail(self._line_count or 0)
         async for batch in _read_batches(lambda: _next_batch(lines)):
             if self._line_count is None:
                 yield list(filter(self._matches, batch))
                 continue
             for line in filter(self._matches, batch):
-                tail.append(line)
-        remaining_lines = iter(tail)
+                self._tail.append(line)
+        remaining_lines = iter(self._tail)
         async for batch in _read_batches(lambda: _next_batch(remaining_lines)):
             yield batch
 
@@ -673,6 +673,7 @@ class MergedLog:
             self._open()
             async for batch in self._stored_lines():
                 yield batch
+            self._tail.close()
             self._backlog_sent.set()
             while follow:
                 item = await self._queue.get()
@@ -680,6 +681,7 @@ class MergedLog:
                     raise item
                 yield item
         finally:
+            self._tail.close()
             for reader in self._readers.values():
                 reader.close()
 

@@ -10,10 +10,11 @@ import operator
 import posixpath
 import re
 import signal
+import sys
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Address, IPv4Network
-from typing import Annotated, Literal, NamedTuple, NewType
+from typing import Annotated, ClassVar, Literal, NamedTuple, NewType
 
 import msgspec
 
@@ -826,11 +827,19 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 LOG_TAIL_MAX_BYTES = 32 * MIB
-_LOG_LINE_OVERHEAD_BYTES = 512
+LOG_TAIL_MIN_BYTES = MIB // 4
+ALL_LOG_TAILS_MAX_BYTES = 96 * MIB
+_LOG_LINE_OVERHEAD_BYTES = 464
 
 
 class LogTail:
-    """The last `line_count` lines of a log, or as many as fit into about `LOG_TAIL_MAX_BYTES` of memory."""
+    """The last `line_count` lines of a log, or as many as fit into about `LOG_TAIL_MAX_BYTES` of memory.
+
+    While the tails of this process exceed `ALL_LOG_TAILS_MAX_BYTES`, a growing one gets only `LOG_TAIL_MIN_BYTES`.
+    The caller must close it.
+    """
+
+    _total_bytes: ClassVar[int] = 0
 
     def __init__(self, line_count: int) -> None:
         self._line_count = line_count
@@ -844,10 +853,23 @@ class LogTail:
             self._has_dropped = True
             return
         self._lines.append(line)
-        self._size_bytes += len(line.text) + _LOG_LINE_OVERHEAD_BYTES
-        while len(self._lines) > self._line_count or self._size_bytes > LOG_TAIL_MAX_BYTES:
-            self._size_bytes -= len(self._lines.popleft().text) + _LOG_LINE_OVERHEAD_BYTES
+        self._resize(sys.getsizeof(line.text) + _LOG_LINE_OVERHEAD_BYTES)
+        while len(self._lines) > self._line_count or (len(self._lines) > 1 and self._is_too_large()):
+            self._resize(-sys.getsizeof(self._lines.popleft().text) - _LOG_LINE_OVERHEAD_BYTES)
             self._has_dropped = True
+
+    def _is_too_large(self) -> bool:
+        is_memory_short = LogTail._total_bytes > ALL_LOG_TAILS_MAX_BYTES
+        return self._size_bytes > (LOG_TAIL_MIN_BYTES if is_memory_short else LOG_TAIL_MAX_BYTES)
+
+    def _resize(self, change_bytes: int) -> None:
+        self._size_bytes += change_bytes
+        LogTail._total_bytes += change_bytes
+
+    def close(self) -> None:
+        """Drop the lines, and leave their memory to other tails."""
+        self._lines.clear()
+        self._resize(-self._size_bytes)
 
     def __iter__(self) -> Iterator[LogLine]:
         """Yield the lines. If some did not fit, a warning without a job ID comes first."""

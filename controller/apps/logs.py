@@ -92,6 +92,7 @@ async def history(
     sources = [(times_s[host.id], read(host)) for host in tracked_hosts if host.id in times_s]
     tail = LogTail(lines or 0)
     async with AsyncExitStack() as stack:
+        stack.callback(tail.close)
         for _, source in sources:
             stack.push_async_callback(source.aclose)
         async for line in await stack.enter_async_context(aclosing(merge(sources))):
@@ -99,8 +100,8 @@ async def history(
                 yield line
             else:
                 tail.append(line)
-    for line in (*tail, *map(missing_node_warning, missing_nodes)):
-        yield line
+        for line in (*tail, *map(missing_node_warning, missing_nodes)):
+            yield line
 
 
 async def search_page(hosts: HostTracker, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[list[LogLine]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack, closing
 
 from controller.apps import logs
 from controller.state.store import ControllerStore
@@ -54,5 +54,18 @@ def test_tail_that_does_not_fit_keeps_the_newest_lines_and_warns_once() -> None:
     for line in on_host:
         on_controller.append(line)
     warning, *lines = on_controller
+    on_host.close()
+    on_controller.close()
     assert "only the last 31 lines" in warning.text
     assert [line.sequence for line in lines] == list(range(69, 100))
+
+
+def test_concurrent_tails_share_one_budget_until_they_are_closed() -> None:
+    line = LogLine(job_id="a", sequence=0, timestamp=0, stream=1, text="x" * MIB)
+    for _ in range(2):
+        with ExitStack() as stack:
+            tails = [stack.enter_context(closing(LogTail(30))) for _ in range(6)]
+            for tail in tails:
+                for _ in range(30):
+                    tail.append(line)
+            assert [list(tail).count(line) for tail in tails] == [30, 30, 30, 5, 1, 1]
