@@ -55,6 +55,8 @@ CountsChange = Callable[[dict[str, int]], dict[str, int]]
 EVENTS_MAX = 1000
 EVENT_FIELD_MAX_BYTES = 2048
 CACHE_ENTRIES_MAX = 512
+CACHE_MAX_BYTES = 8 * MIB
+"""The stored size of the cached releases and artifacts. Decoded, they can be ten times as large."""
 DEFAULT_VOLUME_BYTES = 10240 * MIB
 """The size of an app's volume if its release does not specify one."""
 _DEPLOYMENT_DELETES_MAX = 22
@@ -203,21 +205,29 @@ class ControllerStore:
     def __init__(self, store: Store, *, volume_bytes: int = DEFAULT_VOLUME_BYTES) -> None:
         self.raw = store
         self.volume_bytes = volume_bytes
-        self._cache: dict[str, Any] = {}
+        self._cache: dict[str, tuple[Any, int]] = {}
+        self._cache_bytes = 0
 
     # Generic access
 
     async def _get_immutable(self, table: Table[T], name: str) -> T | None:
         key = table.key(name)
         if key not in self._cache:
-            record = await table.get(self.raw, name)
-            if record is None:
+            stored = await self.raw.get(key)
+            if stored is None:
                 return None
-            if len(self._cache) >= CACHE_ENTRIES_MAX:
-                self._cache.pop(next(iter(self._cache)))
-            self._cache[key] = record
-        cached: T = self._cache[key]
+            self._evict(key)  # A concurrent call may have added it.
+            self._cache[key] = table.decode(name, stored.value), len(stored.value)
+            self._cache_bytes += len(stored.value)
+            while self._cache_bytes > CACHE_MAX_BYTES or len(self._cache) > CACHE_ENTRIES_MAX:
+                self._evict(next(iter(self._cache)))
+        cached: T
+        cached, _ = self._cache[key]
         return cached
+
+    def _evict(self, key: str) -> None:
+        _, size_bytes = self._cache.pop(key, (None, 0))
+        self._cache_bytes -= size_bytes
 
     async def _add(self, table: Table[T], name: str, record: T, event: Put) -> bool:
         """Write a new record and its event. Return `False` if the key already exists."""
@@ -353,7 +363,7 @@ class ControllerStore:
                 if stored and tables.ARTIFACTS.decode(id, stored.value).kind == "slug":
                     deleted_values[id] = stored.value
                     await self.raw.delete(stored.key)
-                    self._cache.pop(stored.key, None)
+                    self._evict(stored.key)
             # A release may have been created concurrently. Any later one is rejected by `create_release`.
             unused_ids = await self._unused_artifacts(deleted_values)
         finally:
@@ -469,7 +479,7 @@ class ControllerStore:
             return True
 
         is_removed = await transact(self.raw, remove)
-        self._cache.pop(tables.RELEASES.key(name), None)
+        self._evict(tables.RELEASES.key(name))
         return is_removed
 
     # Formations
@@ -622,9 +632,11 @@ class ControllerStore:
                 event = _readable_event(item.key, item.value, item.mod_revision)
                 if event and event.id > since and app_id in ("", event.app_id):
                     yield event
-        async for change in self.raw.watch(tables.EVENTS.prefix, from_revision=stored.revision + 1):
+        revision = stored.revision
+        del stored  # A stream can stay open for days.
+        async for change in self.raw.watch(tables.EVENTS.prefix, from_revision=revision + 1):
             if change.is_current:
-                yield Event(id=stored.revision, timestamp=clock.now_s(), kind="current")
+                yield Event(id=revision, timestamp=clock.now_s(), kind="current")
             elif change.value is not None:
                 event = _readable_event(change.key, change.value, change.revision)
                 if event and app_id in ("", event.app_id):

@@ -103,3 +103,14 @@ async def test_records_that_all_teams_read_stay_small(client: FullControllerClie
         await client.create_app(NewApp(meta=dict.fromkeys("abcdefgh", "a" * 4096)))
     await client.create_app(NewApp(meta=dict.fromkeys("abcdefg", "a" * 4096)))
     assert max(len(item.value) for item in (await store.raw.range(tables.EVENTS.prefix)).items) < 1024
+
+
+async def test_large_releases_do_not_accumulate_in_memory(store: ControllerStore) -> None:
+    app = await store.create_app(App(id="a", name="example"))
+    large = Release(id="", app_id=app.id, number=0, created_at=0, artifact_ids=(), meta={"padding": "a" * 750_000})
+    loaded = []
+    for id in "abcdefghijkl":
+        await store.create_release(replace(large, id=id))
+        loaded.append(await store.release(app.id, id))
+    assert await store.release(app.id, "l") is loaded[-1]
+    assert await store.release(app.id, "a") is not loaded[0]
