@@ -13,6 +13,7 @@ from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from router.client import Routes, canonical_name, covers_alias_domain, read_settings
 from router.errors import RouteExists
+from router.tables import ROUTES
 from router.types import EdgeSettings, Route
 
 ROUTES_PER_APP_MAX = {"http": 2000, "tcp": 100, "udp": 16}
@@ -107,6 +108,8 @@ class AppProvisioner:
         settings = await self.edge_settings()
         routes = [route for route in await self._routes.list(app.id, kind="http") if route.path == "/"]
         defaults = [r for r in routes if canonical_name(r.domain, settings) == f"{app.name}.{settings.domain}"]
+        if not defaults:  # An unreadable route may be the protected one, so this raises `RecordUnreadable`.
+            (await ROUTES.list(self._store.raw, "http")).complete()
         return next((route for route in defaults or routes if route.basic_auth or route.allowed_networks), None)
 
     async def _find_app(self, name_or_id: str) -> App | None:

@@ -10,7 +10,9 @@ from controller.apps.provisioning import AppProvisioner
 from controller.errors import AppExists
 from controller.state.store import ControllerStore
 from controller.types import NewApp, NewRoute
+from discovery.errors import RecordUnreadable
 from router.client import Routes
+from router.tables import ROUTES
 
 
 async def test_failed_creation_removes_only_the_route_that_it_added(store: ControllerStore) -> None:
@@ -40,3 +42,12 @@ async def test_review_app_is_protected_like_the_main_route_of_its_parent(
     await provisioner.add_route(parent, NewRoute(domain="a.test", **protection))
     (route,) = await routes.list((await provisioner.create_app(NewApp(name="review"), parent)).id)
     assert bool(route.allowed_networks or route.basic_auth) == is_inherited
+
+
+async def test_review_app_is_not_public_because_the_route_of_its_parent_is_unreadable(store: ControllerStore) -> None:
+    provisioner = AppProvisioner(store, Routes(store.raw), "c.test")
+    shop, other = [await provisioner.create_app(NewApp(name=name)) for name in ("shop", "other")]
+    await store.raw.put(ROUTES.key("http/shop.c.test/"), b"{")
+    with pytest.raises(RecordUnreadable):
+        await provisioner.create_app(NewApp(name="review"), shop)
+    await provisioner.create_app(NewApp(name="review"), other)
