@@ -16,8 +16,10 @@ from controller.errors import ArtifactNotFound, ReleaseNotFound
 from controller.model.resources import Inventory
 from controller.scheduler.hosts import HostTracker, TrackedHost
 from controller.state import ownership
+from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
-from controller.types import App, Release
+from controller.types import App, ProcessType, Release
+from discovery.errors import RecordUnreadable
 from discovery.wire.errors import ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
 
@@ -34,7 +36,7 @@ class HostHoldings:
 
 @dataclass(frozen=True)
 class TeamFootprint:
-    """The usage of each app of a team by its ID, and the databases of the whole cluster."""
+    """The usage of each app of a team by its ID, and an inventory that includes their databases."""
 
     apps: dict[str, Amounts]
     inventory: Inventory
@@ -43,10 +45,17 @@ class TeamFootprint:
         return sum(self.apps.values(), database_usage(self.inventory, self.apps))
 
 
+def _is_slow_to_stop(job: Job) -> bool:
+    """Return whether a formation's job is stopping, and may take longer than by default. That can be a day."""
+    has_long_grace = job.spec.stop_grace_s > ProcessType().stop_grace_s
+    return job.status == "stopping" and bool(job.spec.labels.get("type")) and has_long_grace
+
+
 class FootprintReader:
     """Read footprints. An unreadable record of the app or the team raises `RecordUnreadable`."""
 
-    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+    def __init__(self, store: ControllerStore, hosts: HostTracker, records: RecordCheck) -> None:
+        self._records = records
         self._store = store
         self._hosts = hosts
 
@@ -89,6 +98,7 @@ class FootprintReader:
             deployment=deployment,
             autoscale_counts={rule.type: rule.max_count for rule in rules},
             one_offs=tuple(spec for spec in active_specs if not spec.labels.get("type")),
+            slow_stops=tuple(job.spec.resources for job in self._hosts.jobs_of(app.id) if _is_slow_to_stop(job)),
             node_count=max(1, len(self._hosts.by_id) + len(self._hosts.down_nodes())),
             is_deleted=latest_app is None,
         )
@@ -125,12 +135,19 @@ class FootprintReader:
 
     async def of_team(self, team_id: str, holdings: HostHoldings) -> TeamFootprint:
         """Return the footprint of a team. A record whose team cannot be read counts for none, or it would block all."""
-        apps = [*await self._store.apps(), *(deleted.app for deleted in await self._store.trashed_apps())]
-        inventory = Inventory(
-            resources=(await tables.RESOURCES.list(self._store.raw)).readable,
-            appliances=(await tables.APPLIANCES.list(self._store.raw)).readable,
-        )
-        return TeamFootprint(await self.usages([app for app in apps if app.team_id == team_id], holdings), inventory)
+        raw, apps, inventory = self._store.raw, [], Inventory(resources={}, appliances={})
+        app_ids, resource_names = await self._records.team_contents(team_id)
+        for app_id in app_ids:
+            if app := await tables.APPS.get(raw, app_id):
+                apps.append(app)
+            elif deleted := await tables.TRASH.get(raw, app_id):
+                apps.append(deleted.app)
+        for name in resource_names:
+            with suppress(RecordUnreadable):
+                resource = await tables.RESOURCES.get(raw, name)
+                if resource and (server := await tables.APPLIANCES.get(raw, resource.appliance)):
+                    inventory.resources[name], inventory.appliances[resource.appliance] = resource, server
+        return TeamFootprint(await self.usages(apps, holdings), inventory)
 
     async def usages(self, apps: Sequence[App], holdings: HostHoldings) -> dict[str, Amounts]:
         """Return the usage of each app by its ID."""

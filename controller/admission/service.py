@@ -21,6 +21,7 @@ from controller.model.quotas import DEFAULT_JOB_MAXIMUM, JobMaximum, Quota
 from controller.model.resources import Inventory
 from controller.scheduler.hosts import HostTracker
 from controller.state import validation
+from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore
 from controller.types import App, Release
 from discovery.client import compare_missing
@@ -39,8 +40,15 @@ class AppAdmission:
 
     def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
         self._store = store
-        self.footprints = FootprintReader(store, hosts)
+        self.records = RecordCheck(store.raw)
+        self.footprints = FootprintReader(store, hosts, self.records)
         self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    def check_team_bytes(self, team_id: str, *, is_listed: bool = False, is_recovery: bool = False) -> None:
+        """Check that a team may add records. `is_listed` stands for apps, routes and schedules."""
+        stored_bytes, listed_bytes = self.records.team_bytes(team_id)
+        reserve_bytes = usage.TEAM_STORE_RESERVE_BYTES if is_recovery else 0
+        usage.check_team_bytes(stored_bytes - reserve_bytes, listed_bytes - reserve_bytes if is_listed else 0)
 
     async def job_maximum(self) -> JobMaximum:
         return await tables.JOB_MAXIMUM.get(self._store.raw) or DEFAULT_JOB_MAXIMUM

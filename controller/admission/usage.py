@@ -28,6 +28,10 @@ Amounts = Counter[str]
 
 APP_STORE_MAX_BYTES = 16 * MIB
 APP_STORE_RESERVE_BYTES = 2 * MIB
+TEAM_STORE_MAX_BYTES = 256 * MIB
+TEAM_LISTED_MAX_BYTES = 16 * MIB
+"""The budget for the records that other teams' requests read too."""
+TEAM_STORE_RESERVE_BYTES = 8 * MIB
 APP_DATABASES_MAX = 20
 """Each dedicated server takes one of the cluster's 256 internal ports."""
 APP_BUDGETS = {
@@ -50,6 +54,7 @@ class AppFootprint:
         releases: By ID, the releases that `counts` and `deployment` refer to.
         artifact_bytes: By ID, the encoded size of their artifacts.
         autoscale_counts: The maximum count of each autoscaled process type.
+        slow_stops: The limits of the jobs that have left their formation, but may still run for a long time.
         volume_bytes: The size of each existing volume, by its name without the app's ID.
     """
 
@@ -60,6 +65,7 @@ class AppFootprint:
     deployment: Deployment | None = None
     autoscale_counts: Mapping[str, int] = field(default_factory=dict)
     one_offs: tuple[JobSpec, ...] = ()
+    slow_stops: tuple[Resources, ...] = ()
     volume_bytes: Mapping[str, int] = field(default_factory=dict)
     node_count: int = 1
     is_deleted: bool = False
@@ -98,6 +104,7 @@ class AppFootprint:
             if not is_platform_work(spec):
                 usage += job_usage(spec.resources) + Amounts(one_off_count=1, spec_bytes=_encoded_bytes(spec))
                 volume_bytes |= mount_sizes(self.app, spec.volumes)
+        usage = sum(map(job_usage, self.slow_stops), usage)
         del volume_bytes[BUILD_CACHE_VOLUME]
         return usage + Amounts(disk_bytes=volume_bytes.total(), volume_count=len(volume_bytes))
 
@@ -173,6 +180,17 @@ def check_budgets(app: App, before: Amounts, after: Amounts) -> None:
         if after[name] > max(limit, before[name]):
             amount, budget = format_amount(name, after[name]), format_amount(name, limit)
             raise BudgetExceeded(f"{app.name} would have {amount} {description}, and its budget is {budget}", hint=hint)
+
+
+def check_team_bytes(stored_bytes: int, listed_bytes: int) -> None:
+    """Raise `BudgetExceeded`."""
+    for subject, size_bytes, limit_bytes in (
+        ("records", stored_bytes, TEAM_STORE_MAX_BYTES),
+        ("apps, routes and schedules", listed_bytes, TEAM_LISTED_MAX_BYTES),
+    ):
+        if size_bytes >= limit_bytes:
+            hint = "delete and purge unused apps, or move some to another team"
+            raise BudgetExceeded(f"the team's {subject} have reached its budget of {limit_bytes // MIB} MiB", hint=hint)
 
 
 def _excess(limits: JobMaximum, before: Amounts, after: Amounts) -> tuple[str, str] | None:

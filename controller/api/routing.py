@@ -48,7 +48,6 @@ from controller.resources.volume_backups.service import VolumeBackupService
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.volumes import AppVolumes
 from controller.state.deployments import DeploymentStore
-from controller.state.record_check import RecordCheck
 from controller.state.store import ControllerStore, app_not_found
 from controller.types import App
 from discovery.kit.health import TaskHealth
@@ -100,7 +99,7 @@ class ApiBackend:
         self.provisioner = AppProvisioner(store, routes, domain)
         self.alert_channels = AlertChannels(store, self.provisioner)
         self.resources = ResourceService(store, hosts, jobs)
-        self.records = RecordCheck(store.raw)
+        self.records = self.admission.records
         self.review_apps = ReviewApps(store, self.provisioner.create_app)
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
@@ -144,8 +143,9 @@ class ApiRequest(Generic[BodyT]):
         """Return whether the caller holds a permission on an app, a team or the whole cluster."""
         return is_allowed(self.principal, permission, target)
 
-    def check_stored_bytes(self, *, is_recovery: bool = False) -> None:
+    def check_stored_bytes(self, *, is_listed: bool = False, is_recovery: bool = False) -> None:
         """Raise `BudgetExceeded` if the app may add no further records. Rollbacks and renewals have a reserve."""
+        self.backend.admission.check_team_bytes(self.app.team_id or "", is_listed=is_listed, is_recovery=is_recovery)
         stored_bytes = self.backend.records.stored_bytes(self.app.id)
         if stored_bytes >= APP_STORE_MAX_BYTES + (APP_STORE_RESERVE_BYTES if is_recovery else 0):
             raise BudgetExceeded(

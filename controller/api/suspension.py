@@ -9,6 +9,7 @@ from controller.auth.permissions import Permission, has_role
 from controller.errors import AppSuspended
 from controller.model.auth import RoleChoice
 from controller.state.validation import is_system
+from controller.types import App
 from hostd.tables import SUSPENSIONS
 
 _UNAFFECTED_PERMISSIONS = {Permission.MEMBER_WRITE, Permission.RESOURCE_ADMINISTER}
@@ -42,6 +43,13 @@ async def check_request(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> None
     app, is_read = request.target_app, endpoint.method == "GET" and endpoint.kind != "websocket"
     if app is None or is_read or is_system(app) or endpoint.permission in _UNAFFECTED_PERMISSIONS:
         return
+    await _check_app(endpoint, request, app)
+    if endpoint.permission is Permission.APP_DELETE:  # This purges the review apps.
+        for review_app in await request.backend.review_apps.list_review_apps(app):
+            await _check_app(endpoint, request, review_app)
+
+
+async def _check_app(endpoint: ApiEndpoint, request: ApiRequest[Any], app: App) -> None:
     if await request.backend.store.raw.get(SUSPENSIONS.key(app.id)) is None:
         return
     hint = f"the cluster's operator can run `hostd resume {app.name}` as root on a node"

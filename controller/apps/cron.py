@@ -11,11 +11,14 @@ The syntax and the handling of daylight saving time follow Debian's crontab(5).
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
+from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -31,7 +34,7 @@ from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.state import validation
 from controller.state.store import ControllerStore, event_put, require_app
-from controller.types import App, NewJob, NewSchedule, Schedule, ScheduleRun
+from controller.types import BUILD_COMMAND, App, NewJob, NewSchedule, Schedule, ScheduleRun
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import Attempt, StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
@@ -102,6 +105,8 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     """Validate a new schedule and compute its first due time. Raises `Invalid`."""
     if not _SCHEDULE_NAME_PATTERN.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
+    if new.args == BUILD_COMMAND:
+        raise Invalid("this command is reserved for builds", hint="run a command of the app")
     validation.check_job(NewJob(args=new.args), app)
     specs.check_one_off(app, None, NewJob(args=new.args))
     if len(msgspec.json.encode([new.cron_expression, *new.args])) > COMMAND_MAX_BYTES:
@@ -236,11 +241,13 @@ class Cron:
         self._clock_offset_s = clock.now_s() - clock.monotonic_s()
         self._paused_until_s = 0.0
         self._skipped_app_ids: set[str] = set()
+        self._slots = asyncio.Semaphore(4 * SCHEDULES_MAX)
+        self._tenant_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
 
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
-        """Start a queue of schedules. It has many workers, so that a slow node or one app blocks no others."""
+        """Start a queue of schedules. It has many workers, so that a slow node or one team blocks no others."""
         self._informer = informers.of(tables.SCHEDULES)
-        self._queue = supervisor.queue("cron", self._reconcile, concurrency=4 * SCHEDULES_MAX)
+        self._queue = supervisor.queue("cron", self._reconcile_in_turn, concurrency=sys.maxsize)
         self._informer.subscribe(self._queue.add)
         self._desired.subscribe(self._resume_app)
         self._informer.subscribe(supervisor.loop("cron clock", self._check_clock).wake)
@@ -262,6 +269,15 @@ class Cron:
             for name in self._informer.readable:
                 self._queue.add(name)
         return clock.until_tick_s(CLOCK_CHECK_INTERVAL_S) if self._informer.readable else None
+
+    async def _reconcile_in_turn(self, name: str) -> float | None:
+        """Give a team at most a quarter of the workers. Under a quota, its runs wait for each other's admission."""
+        await self._desired.wait_synced()
+        app_id = tables.SCHEDULES.owner_id(name)
+        app = self._desired.apps.get(app_id)
+        tenant_slots = self._tenant_slots.setdefault((app and app.team_id) or app_id, asyncio.Semaphore(SCHEDULES_MAX))
+        async with tenant_slots, self._slots:
+            return await self._reconcile(name)
 
     async def _reconcile(self, name: str) -> float | None:
         await self._hosts.wait_reported()

@@ -8,10 +8,12 @@ adds its databases. It sleeps when it is idle. Its route starts with the users a
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -89,6 +91,7 @@ class ReviewApps:
     def __init__(self, store: ControllerStore, create_app: Callable[[NewApp, App], Awaitable[App]]) -> None:
         self._store = store
         self._create_app = create_app
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     async def list_review_apps(self, parent: App) -> list[App]:
         return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
@@ -102,6 +105,12 @@ class ReviewApps:
         """
         if REVIEW_TEMPLATE_META_KEY not in parent.meta:
             raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
+        if REVIEW_PARENT_META_KEY in parent.meta:  # They would be neither moved nor deleted with the first parent.
+            raise Conflict(f"{parent.name} is a review app", hint="push the branch to its parent")
+        async with self._locks.setdefault(parent.id, asyncio.Lock()):
+            return await self._ensure(parent, branch)
+
+    async def _ensure(self, parent: App, branch: str) -> App:
         review_apps = await self.list_review_apps(parent)
         app = next((review for review in review_apps if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
         if app is not None and app.release_id:

@@ -31,6 +31,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
+from hostd.tables import SUSPENSIONS
 from router.client import Routes
 from router.tables import SETTINGS
 
@@ -138,6 +139,8 @@ class DeliveryRunner:
     async def _close(self, app: App, delivery: Delivery) -> Delivery:
         for review in await self._review_apps.list_review_apps(app):
             if review.meta.get(REVIEW_BRANCH_META_KEY) == delivery.branch:
+                if await self._store.raw.get(SUSPENSIONS.key(review.id)):
+                    return replace(delivery, state="skipped", message=f"{review.name} is suspended")
                 await self._store.delete_app(review)
                 await self._routes.remove_owned(review.id)
                 await self._record_commit(app, review, "")

@@ -46,6 +46,8 @@ COMMANDS_PER_APP_MAX = 16
 """The number of starts, and of stops, that one app may have in flight."""
 START_BURST, START_INTERVAL_S = 50, 0.1
 """An app may start this many jobs without a delay, and then one per interval."""
+SPARE_STOPPING_JOBS = 4
+QUOTA_RECHECK_DELAY_S = 60.0
 RECHECK_DELAY_S = 0.25
 MISSING_RECORD_DELAY_S = 10.0
 """When to look for a missing release or artifact again, because they are not watched."""
@@ -83,12 +85,13 @@ class Scheduler:
         self._apps: dict[str, AppSchedule] = {}
         self._global_app_ids: set[str] = set()
         self._replaced_job_ids: set[str] = set()
-        self.ports = PortReservations(store.raw)
+        self.ports = PortReservations(store.raw, desired.apps)
         self.waiting_reasons: dict[str, dict[JobGroup, str]] = {}
         """By app ID, the groups whose missing jobs cannot start, with the reason."""
         self.waiting_changes: Subscribers[[str]] = Subscribers()
 
     def start(self, supervisor: Supervisor, informers: Informers) -> None:
+        self._quotas = informers.of(tables.QUOTAS)
         self._queue = supervisor.queue("scheduler", self._reconcile)
         volumes = VolumeManager(self._store, self._desired, self._hosts)
         volumes.start(supervisor)
@@ -204,10 +207,24 @@ class Scheduler:
                 self._queue.add_after(app_id, RECHECK_DELAY_S)
                 return
             plan = self._plan(app_id, counts)
-        self._start_all(app_id, plan.starts, templates)
+        if plan.starts and self._has_too_many_stopping_jobs(app_id, counts):
+            reason = "too many of the app's jobs are still stopping, and its team has a quota"
+            self._set_waiting_reasons(app_id, {start.group: reason for start in plan.starts})
+            self._queue.add_after(app_id, QUOTA_RECHECK_DELAY_S)
+        else:
+            self._start_all(app_id, plan.starts, templates)
         self._stop(app_id, plan.stops)
         if not counts and schedule.budget_refilled_s <= clock.monotonic_s():
             del self._apps[app_id]
+
+    def _has_too_many_stopping_jobs(self, app_id: str, counts: Mapping[JobGroup, int]) -> bool:
+        """Replacing a job needs no quota, so jobs that ignore their stop signal could otherwise fill the nodes."""
+        app = self._desired.apps.get(app_id)
+        if app is None or app.team_id not in self._quotas.revisions:
+            return False
+        desired_count = sum(counts.values()) * (len(self._fleet.hosts) if app_id in self._global_app_ids else 1)
+        stopping_count = sum(job.state == "stopping" for job in self._fleet.jobs_of(app_id) if job.group.type)
+        return stopping_count > 2 * desired_count + SPARE_STOPPING_JOBS
 
     def _process_of(self, group: JobGroup) -> ProcessType | None:
         return self._apps[group.app_id].processes.get(group) if group.app_id in self._apps else None

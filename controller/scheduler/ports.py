@@ -19,7 +19,7 @@ import logging
 import math
 import secrets
 from collections import Counter
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 from contextlib import suppress
 
 import msgspec
@@ -27,6 +27,7 @@ import msgspec
 from controller import tables
 from controller.errors import BudgetExceeded
 from controller.model.apps import PortReservation
+from controller.types import App
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Transaction, transact
@@ -50,10 +51,11 @@ def block_count(ports: Iterable[Port], host_job_count: int) -> int:
 
 
 class PortReservations:
-    """The cluster's port reservations, which the controller leader manages."""
+    """The cluster's port reservations, which the controller leader manages. `apps` is its cache of the apps."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, apps: Mapping[str, App] | None = None) -> None:
         self._store = store
+        self._apps = {} if apps is None else apps
         self._cache: dict[int, PortReservation] = {}
         self._unreadable: dict[str, RecordUnreadable] = {}
         self._lock = asyncio.Lock()
@@ -163,8 +165,18 @@ class PortReservations:
                 f"{len(free_starts) * PORTS_PER_BLOCK} that are free",
                 hint="scale a process type to 0; its ports are released after two minutes, if every node is up",
             )
+        if len(free_starts) <= len(starts) // 8 and self._team_block_count(app_id, counts) > len(starts) // 2:
+            raise BudgetExceeded(
+                "the app's team holds most of the cluster's ports, and the last eighth is kept for others",
+                hint="scale unused apps to 0; their ports are released after two minutes, if every node is up",
+            )
         first = min(free_starts)
         await self._reserve(PortReservation(first=first, last=first + PORTS_PER_BLOCK - 1, app_id=app_id, type=type))
+
+    def _team_block_count(self, app_id: str, block_counts: Counter[str]) -> int:
+        team_ids = {id: self._apps[id].team_id for id in (app_id, *block_counts) if id in self._apps}
+        own_team_id = team_ids.get(app_id)
+        return sum(block_counts[id] for id, team_id in team_ids.items() if team_id and team_id == own_team_id)
 
     async def _largest_holder(self, block_counts: Counter[str]) -> str:
         for app_id, count in block_counts.most_common(1):

@@ -1,4 +1,4 @@
-"""Follow the whole store, to report the unreadable records and to count each app's bytes.
+"""Follow the whole store, to report the unreadable records, to count each app's bytes and to index the teams.
 
 Every controller does this, so the report depends on no leader and on no particular record. Values are not retained.
 """
@@ -10,19 +10,29 @@ import heapq
 import logging
 import sys
 from collections import Counter
+from typing import Any
 
 from controller import tables
+from controller.model.resources import Resource
 from controller.state.owned_records import owning_app_id
+from controller.types import App, DeletedApp
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
+from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table
 from hostd.problems import report_conditions
 from hostd.types import Condition
+from router.tables import ROUTES
 
 log = logging.getLogger(__name__)
 
 REPORTED_KEYS_MAX = 50
 _TEXT_CHARS_MAX = 800
+_CATCH_UP_TIMEOUT_S = 1.0
+_GROUPED_TABLES: tuple[Table[Any], ...] = (tables.APPS, tables.TRASH, tables.RESOURCES)
+_LISTED_PREFIXES = (tables.APPS.prefix, tables.TRASH.prefix, tables.SCHEDULES.prefix, ROUTES.prefix)
+"""The tables that tenants fill, and that requests or caches read as a whole."""
 
 
 def printable(text: str) -> str:
@@ -34,11 +44,22 @@ def _excerpt(text: str) -> str:
     return printable(text[:_TEXT_CHARS_MAX])[:_TEXT_CHARS_MAX]
 
 
+def _groups_of(record: object) -> list[str]:
+    """Return the team of an app, or the apps of a resource."""
+    if isinstance(record, Resource):
+        return [f"app {app_id}" for app_id in record.attachments or [record.last_app_id]]
+    app = record.app if isinstance(record, DeletedApp) else record
+    return [f"team {app.team_id}"] if isinstance(app, App) and app.team_id else []
+
+
 class _CheckedRecords:
     """What the check remembers about the records."""
 
     def __init__(self) -> None:
         self.bytes_by_app: Counter[str] = Counter()
+        self.listed_bytes_by_app: Counter[str] = Counter()
+        self._groups_by_key: dict[str, list[str]] = {}
+        self._names_by_group: dict[str, dict[str, str]] = {}
         self._owners_and_sizes: dict[str, tuple[str, int]] = {}
         self._app_ids_by_name: dict[str, str] = {}
         self._unreadable: dict[str, tuple[bool, str, str]] = {}
@@ -61,7 +82,8 @@ class _CheckedRecords:
             app_id = owning_app_id(table, name, record) or (previous_app_id if record is None else "")
             if app_id:
                 self._owners_and_sizes[key] = sys.intern(app_id), len(key) + len(value)
-                self.bytes_by_app[app_id] += len(key) + len(value)
+                self._count(key, app_id, len(key) + len(value))
+        self._regroup(key, name, _groups_of(record))
         if table is tables.APP_NAMES:
             self._app_ids_by_name.pop(name, None)
             if record is not None:
@@ -70,10 +92,30 @@ class _CheckedRecords:
 
     def _subtract(self, key: str) -> str:
         app_id, size_bytes = self._owners_and_sizes.pop(key, ("", 0))
-        self.bytes_by_app[app_id] -= size_bytes
-        if not self.bytes_by_app[app_id]:
-            del self.bytes_by_app[app_id]
+        self._count(key, app_id, -size_bytes)
         return app_id
+
+    def _count(self, key: str, app_id: str, size_bytes: int) -> None:
+        listed_bytes = size_bytes if key.startswith(_LISTED_PREFIXES) else 0
+        for counter, amount in ((self.bytes_by_app, size_bytes), (self.listed_bytes_by_app, listed_bytes)):
+            counter[app_id] += amount
+            if not counter[app_id]:
+                del counter[app_id]
+
+    def _regroup(self, key: str, name: str, groups: list[str]) -> None:
+        for group in self._groups_by_key.pop(key, ()):
+            del self._names_by_group[group][key]
+            if not self._names_by_group[group]:
+                del self._names_by_group[group]
+        for group in groups:
+            self._groups_by_key[key] = groups
+            self._names_by_group.setdefault(group, {})[key] = name
+
+    def app_ids_of(self, team_id: str) -> set[str]:
+        return set(self._names_by_group.get(f"team {team_id}", {}).values())
+
+    def resource_names_of(self, app_id: str) -> set[str]:
+        return set(self._names_by_group.get(f"app {app_id}", {}).values())
 
     def conditions(self) -> list[Condition]:
         """Describe the unreadable records. Derived ones come last, so that a job's reports cannot hide the others."""
@@ -101,6 +143,8 @@ class RecordCheck:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._index = _CheckedRecords()
+        self._revision = 0
+        self._progress = ChangeNotifier()
 
     def stored_bytes(self, app_id: str) -> int:
         """Return the size of the keys and values that belong to an app, as `owning_app_id` defines them.
@@ -108,6 +152,27 @@ class RecordCheck:
         The count lags slightly behind the store, and is 0 until this controller has read the store once.
         """
         return self._index.bytes_by_app[app_id]
+
+    def team_bytes(self, team_id: str) -> tuple[int, int]:
+        """Return the sum of `stored_bytes` for a team, and the part of it that is apps, routes and schedules."""
+        index, app_ids = self._index, self._index.app_ids_of(team_id)
+        return sum(index.bytes_by_app[id] for id in app_ids), sum(index.listed_bytes_by_app[id] for id in app_ids)
+
+    async def team_contents(self, team_id: str) -> tuple[list[str], list[str]]:
+        """Return the IDs of a team's readable apps, including deleted ones, and the names of their resources.
+
+        The result does not lag. If the index does not catch up with the store, the tables are read instead.
+        """
+        revision = (await self._store.range(tables.QUOTAS.key(team_id))).revision
+        if await self._progress.wait_until(lambda: self._revision >= revision, _CATCH_UP_TIMEOUT_S):
+            index = self._index
+        else:
+            index = _CheckedRecords()
+            for table in _GROUPED_TABLES:
+                for item in (await self._store.range(table.prefix)).items:
+                    index.apply(item.key, item.value)
+        app_ids = sorted(index.app_ids_of(team_id))
+        return app_ids, sorted({name for app_id in app_ids for name in index.resource_names_of(app_id)})
 
     def start(self, supervisor: Supervisor, controller_id: str) -> None:
         """Start to follow the store and to publish the unreadable records as problems."""
@@ -125,9 +190,13 @@ class RecordCheck:
                 first_revision = first_revision or page.revision
                 for item in page.items:
                     index.apply(item.key, item.value)
-        self._index = index
+        self._index, self._revision = index, first_revision
         self._report.wake()
         async with contextlib.aclosing(self._store.watch("/", from_revision=first_revision + 1)) as events:
             async for event in events:
-                if not event.is_current and index.apply(event.key, event.value):
+                if event.is_current:
+                    continue
+                if index.apply(event.key, event.value):
                     self._report.wake()
+                self._revision = event.revision
+                self._progress.notify()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import UNSET
+from msgspec import UNSET, json
 from msgspec.structs import replace
 
 from controller.api.endpoints.edge.routes import URLS_QUERY, urls_of
@@ -70,6 +70,7 @@ async def create_app(request: ApiRequest[NewApp]) -> App:
     team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
     check_permission(request.principal, Permission.APP_CREATE, team)
     team_id = team.id if team else ""
+    request.backend.admission.check_team_bytes(team_id, is_listed=True)
     if (project := request.body.meta.get(COMPOSE_PROJECT_META_KEY)) and not has_role(request.principal, ROOT_GRANT):
         # A user who sees both teams would deploy the project's code and secrets to this app.
         members = [
@@ -125,6 +126,8 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
         links = app.links if change.links is None else change.links or UNSET
         changed = replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
         validation.check_app_size(changed, app)
+        if len(json.encode(changed)) > len(json.encode(app)):
+            request.backend.admission.check_team_bytes(app.team_id or "", is_listed=True)
         return changed
 
     return await request.backend.store.change_app(request.app.id, apply_change)

@@ -24,6 +24,7 @@ async def list_review_apps(request: ApiRequest[None]) -> list[App]:
 async def ensure_review_app(request: ApiRequest[NewReviewApp]) -> App:
     """Get the review app of a branch, creating it and its resources if necessary."""
     backend = request.backend
+    backend.admission.check_team_bytes(request.app.team_id or "", is_listed=True, is_recovery=True)
     app = await backend.review_apps.ensure(request.app, request.body.branch)
     await ensure_review_resources(backend.resources, backend.store, request.app, app)
     return app

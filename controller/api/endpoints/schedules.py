@@ -22,6 +22,7 @@ async def list_schedules(request: ApiRequest[None]) -> list[Schedule]:
 @endpoints.add("POST", "/apps/{app}/schedules", Permission.SCHEDULE_WRITE)
 async def add_schedule(request: ApiRequest[NewSchedule]) -> Schedule:
     """Schedule a command."""
+    request.check_stored_bytes(is_listed=True)
     return await request.backend.schedules.add(request.app, request.body)
 
 

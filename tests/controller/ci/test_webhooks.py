@@ -26,6 +26,8 @@ from discovery.types import Instance
 from discovery.wire.errors import DeadlineExceeded, Invalid
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
+from hostd.tables import SUSPENSIONS
+from hostd.types import Suspension
 from router.client import Routes, read_settings
 from router.types import AcmeSettings
 from tests.controller.conftest import DOMAIN, KEY
@@ -164,7 +166,10 @@ async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
     assert build_requests == [("id-shop", "main", ""), ("id-shop", "main", "c1"), (review_id, "fix", "")]
     broken = pull_event("github", "opened", branch="broken", number=8)
     assert await deliver(broken) == ("failed", "the build failed\nfix it", output)
-    assert await deliver(pull_event("github", "closed", 2)) == ("deleted", "shop-review-fix", "")
+    await SUSPENSIONS.put(controller.store.raw, review_id, Suspension(app_name="shop-review-fix"))
+    assert await deliver(pull_event("github", "closed", 2)) == ("skipped", "shop-review-fix is suspended", "")
+    await SUSPENSIONS.delete(controller.store.raw, review_id)
+    assert await deliver(pull_event("github", "closed", 3)) == ("deleted", "shop-review-fix", "")
     assert {app.name for app in await controller.store.apps()} == {"gitreceive", "shop", "shop-review-broken"}
     assert review_id not in {route.owner for route in await controller.routes.list()}
     await http.request("PUT", "/apps/shop/webhook", body={"url": GIT.url, "branch": "other"})

@@ -174,3 +174,17 @@ async def test_unreadable_reservation_keeps_only_its_own_ports(raw_store: Store)
     assert min(reserved_ports_of(await reservations.assign(web_job_spec("a"), 1))) == 57008
     with pytest.raises(RecordUnreadable):
         await reservations.assign(web_job_spec("a", 81), 1)
+
+
+async def test_team_with_many_small_apps_leaves_ports_for_others(
+    raw_store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "APP_PORTS", range(57000, 57064))
+    apps = {id: App(id=id, name=id, team_id="blue" if id == "z" else "red") for id in "abcdefghz"}
+    reservations = PortReservations(raw_store, apps)
+    for app_id in "abcdefg":
+        await reservations.assign(web_job_spec(app_id), 1)
+    with pytest.raises(BudgetExceeded, match="kept for others"):
+        await reservations.assign(web_job_spec("h"), 1)
+    for app_id in "az":
+        await reservations.assign(web_job_spec(app_id), 1)

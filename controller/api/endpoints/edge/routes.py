@@ -85,7 +85,7 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
 @endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)
 async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
-    request.check_stored_bytes()
+    request.check_stored_bytes(is_listed=True)
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
     ownership.check_route_port(new)
@@ -111,7 +111,7 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     backend, change = request.backend, request.body
     route = await _find_route(backend, request.app, request.http.path["route"])
     if change.certificate or change.allowed_networks or any((change.basic_auth or {}).values()):
-        request.check_stored_bytes(is_recovery=True)
+        request.check_stored_bytes(is_listed=True, is_recovery=True)
     fields = {name: value for name, value in asdict(change).items() if value is not None}
     if change.service is not None:
         await backend.store.check_services(request.app, {change.service})
