@@ -227,4 +227,8 @@ class InstanceInformer:
             self.instances.pop((instance.service, instance.id), None)
         else:
             self.instances[instance.service, instance.id] = instance
-        self._on_change(InstanceEvent(kind=kind, instance=instance))
+        try:
+            self._on_change(InstanceEvent(kind=kind, instance=instance))
+        except Exception:
+            self.instances[instance.service, instance.id] = instance  # The next run then repeats a `down` event.
+            raise

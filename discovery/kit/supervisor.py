@@ -12,8 +12,11 @@ from discovery.kit.health import TaskHealth
 from discovery.kit.workqueue import Reconciler, WorkQueue
 from discovery.wire import clock
 
-STABLE_AFTER_S = 10.0
-"""How long a restarted task must run without an exception to count as recovered."""
+STABLE_AFTER_S, STABLE_AFTER_MAX_S = 10.0, 40.0
+"""A restarted task has recovered once it outlasts its failed attempt by the first time, or has run for the second.
+
+A fixed time would hide a task that always fails after a longer timeout.
+"""
 
 
 class Supervisor:
@@ -96,15 +99,18 @@ class Supervisor:
         return task
 
     async def _restart(self, name: str, key: str, run: Callable[[], Awaitable[object]], backoff: Backoff) -> None:
+        stable_after_s = STABLE_AFTER_S
         try:
             while True:
-                recovery = asyncio.get_running_loop().call_later(STABLE_AFTER_S, self.health.clear, name, key)
+                started_s = clock.monotonic_s()
+                recovery = asyncio.get_running_loop().call_later(stable_after_s, self.health.clear, name, key)
                 try:
                     failure_count = await self.health.attempt(name, key, run)
                 finally:
                     recovery.cancel()
                 if not failure_count:
                     return
+                stable_after_s = min(clock.monotonic_s() - started_s + STABLE_AFTER_S, STABLE_AFTER_MAX_S)
                 await asyncio.sleep(backoff.delay_s(failure_count))
         finally:
             self.health.clear(name, key)

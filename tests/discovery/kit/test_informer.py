@@ -10,7 +10,7 @@ from discovery.client import Services, Store
 from discovery.errors import NotSynced, RecordUnreadable
 from discovery.kit.informer import Informers, InstanceInformer, watch_name
 from discovery.kit.supervisor import supervise
-from discovery.types import Instance
+from discovery.types import Instance, InstanceEvent
 from tests.discovery.kit.tables import SAMPLES, TOTAL, SampleRecord
 from tests.support.task_faults import task_faults
 from tests.support.waiting import async_wait_until
@@ -73,3 +73,21 @@ async def test_restarted_watches_deliver_the_deletions_that_they_missed(store: S
             faults.set()
             await asyncio.gather(samples.synced.wait(), instances.synced.wait())
             assert (sorted(events), samples.get("a"), instances.instances) == (["a", "current", "down"], None, {})
+
+
+async def test_removal_of_an_instance_is_delivered_again_after_its_handler_raised(store: Store) -> None:
+    events: list[str] = []
+
+    def on_change(event: InstanceEvent) -> None:
+        events.append(event.kind)
+        if events == ["up", "current", "down"]:
+            raise ValueError
+
+    async with Services(store.address) as services, supervise() as supervisor:
+        await services.register(Instance(id="i", service="web", host="127.0.0.1", port=80))
+        instances = InstanceInformer(services, "web", on_change)
+        supervisor.start("instances", instances.run)
+        await instances.synced.wait()
+        await services.deregister("web", "i")
+        await async_wait_until("the watch restarts", lambda: events.count("current") == 2)
+        assert (events[3:], instances.instances) == (["down", "current"], {})

@@ -117,3 +117,39 @@ async def test_tasks_have_the_context_of_the_block() -> None:
         contextvars.Context().run(supervisor.loop, "task", run)
         await asyncio.sleep(1)
     assert seen == [1]
+
+
+async def test_task_that_always_fails_after_a_timeout_is_reported() -> None:
+    timeout_s: float | None = 30
+
+    async def run() -> None:
+        await asyncio.wait_for(asyncio.Event().wait(), timeout_s)
+
+    async with supervise() as supervisor:
+        supervisor.start("task", run)
+        await asyncio.sleep(110)
+        assert supervisor.health.problems()
+        timeout_s = None
+        await asyncio.sleep(110)
+        assert not supervisor.health.problems()
+
+
+async def test_delayed_requeue_resets_the_backoff_and_keeps_one_timer() -> None:
+    """See controller-runtime issue 392 and Kubernetes issue 83895."""
+    pass_count = 0
+
+    async def reconcile() -> float:
+        nonlocal pass_count
+        pass_count += 1
+        if pass_count % 2:
+            raise ValueError
+        return 1000
+
+    async with supervise() as supervisor:
+        loop = supervisor.loop("task", reconcile)
+        for _ in range(20):
+            loop.wake()
+            await asyncio.sleep(1)
+        assert (pass_count, supervisor.health.problems()) == (40, [])
+        await asyncio.sleep(1500)
+        assert pass_count == 42
