@@ -145,7 +145,10 @@ async def test_restore_dumps_all_rows_with_only_the_rights_of_the_owner(member: 
         f"""CREATE TABLE t AS SELECT 'marker' AS body;
         ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
         ALTER DATABASE {database.name} CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE {database.name} FROM current_role;
-        SET ROLE NONE; CREATE TABLE of_login AS SELECT 1""",
+        CREATE SCHEMA "a b"; CREATE TABLE "a b".u (id serial); SELECT lo_create(7); CREATE EXTENSION citext;
+        REVOKE ALL ON t, "a b".u, "a b".u_id_seq FROM current_role; REVOKE ALL ON SCHEMA "a b" FROM current_role;
+        REVOKE ALL ON LARGE OBJECT 7 FROM current_role;
+        SET ROLE NONE; CREATE TABLE of_login AS SELECT 1; REVOKE ALL ON of_login FROM current_role""",
     )
     await ensure(member, replace(database, logins=(records.new_login(database.name),)))
     env = await owner_env(client.socket_env(member.run_dir, member.ports[0]), database.name)

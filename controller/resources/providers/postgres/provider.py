@@ -122,6 +122,16 @@ SELECT format('GRANT %I TO restore_{name}', rolname) FROM pg_roles WHERE starts_
 GRANT CONNECT ON DATABASE {name} TO restore_{name};
 ALTER DATABASE {name} CONNECTION LIMIT -1;
 """
+_REGRANT_SQL = """
+SET search_path = pg_catalog;
+SELECT format('GRANT USAGE ON SCHEMA %I TO %s', nspname, nspowner::regrole) FROM pg_namespace
+WHERE pg_has_role(nspowner, 'USAGE') AND NOT has_schema_privilege(oid, 'USAGE') \\gexec
+SELECT format('GRANT SELECT ON %s TO %s', oid::regclass, relowner::regrole) FROM pg_class
+WHERE pg_has_role(relowner, 'USAGE') AND relpersistence <> 't' AND NOT has_table_privilege(oid, 'SELECT') \\gexec
+SELECT format('GRANT SELECT ON LARGE OBJECT %s TO %s', oid, lomowner::regrole) FROM pg_largeobject_metadata
+WHERE pg_has_role(lomowner, 'USAGE') AND lomacl IS NOT NULL \\gexec
+"""
+"""An owner can revoke its own privileges, and grant them again. `pg_read_all_data` would also expose `pg_authid`."""
 _MARKER_SQL = """
 CREATE TABLE IF NOT EXISTS marker (token text PRIMARY KEY, written_at timestamptz NOT NULL DEFAULT now());
 DELETE FROM marker WHERE written_at < now() - interval '1 day';
@@ -273,7 +283,9 @@ async def owner_env(admin_env: dict[str, str], database: str) -> dict[str, str]:
     The owner defines the objects that pg_dump reads. `SET ROLE` would not confine their code, which could reset it.
     """
     await query(admin_env, _RESTORE_LOGIN_SQL.format(name=database))
-    return admin_env | {"PGUSER": f"restore_{database}", "PGDATABASE": database, "PGOPTIONS": ""}
+    env = admin_env | {"PGUSER": f"restore_{database}", "PGDATABASE": database, "PGOPTIONS": ""}
+    await query(env, _REGRANT_SQL, timeout_s=TRANSFER_TIMEOUT_S)
+    return env
 
 
 def _dump_env(url: str) -> dict[str, str]:
