@@ -53,6 +53,7 @@ FAILOVER_GRACE_S = 30.0
 """How long a replicated server may have no primary before its members are restarted with new settings."""
 PROBLEM_GRACE_S = 30.0
 """How long a problem that a failover or a restart can cause must last before it is reported."""
+_DROPPED_RECORDS_MAX = 100
 _TRANSIENT_KINDS = (
     "database-down",
     "database-degraded",
@@ -160,7 +161,7 @@ class ResourceManager:
             await self._withdraw_reports(name)
             return None
         self._names_by_id[appliance.id] = name
-        if records.is_obsolete(inventory, appliance):
+        if _must_delete(inventory, appliance):
             await self._delete(name)
             return UNSETTLED_INTERVAL_S
         status = await self._inventory.status(appliance.id)
@@ -180,7 +181,7 @@ class ResourceManager:
     async def _delete(self, name: str) -> None:
         inventory = await self._inventory.read()  # The cache may lag, and another appliance may have the port by now.
         appliance = inventory.appliances.get(name)
-        if appliance is not None and records.is_obsolete(inventory, appliance):
+        if appliance is not None and _must_delete(inventory, appliance):
             log.info("deleting appliance %s", name)
             await self._deployer.delete(appliance)
             await self._inventory.update(partial(_drop_appliance, appliance))
@@ -286,7 +287,13 @@ def _set_waiting_reason(name: str, reason: str, inventory: Inventory) -> None:
         inventory.appliances[name] = replace(inventory.appliances[name], waiting_reason=reason)
 
 
+def _must_delete(inventory: Inventory, appliance: Appliance) -> bool:
+    return records.is_obsolete(inventory, appliance) and not records.is_orphaned(inventory, appliance)
+
+
 def _drop_appliance(appliance: Appliance, inventory: Inventory) -> None:
-    for resource in inventory.resources_in(appliance):
+    """Drop as many of an appliance's resources as fit in a transaction, and its own record with the last ones."""
+    for resource in inventory.resources_in(appliance)[:_DROPPED_RECORDS_MAX]:
         del inventory.resources[resource.name]
-    inventory.appliances.pop(appliance.name, None)
+    if not inventory.resources_in(appliance):
+        inventory.appliances.pop(appliance.name, None)

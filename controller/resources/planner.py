@@ -86,7 +86,9 @@ class ResourcePlanner:
         """Return whether an appliance must be left as it runs, because its desired or observed state is unknown."""
         if not status.is_complete or self._desired.is_held(appliance.id):
             return True
-        return records.may_hold_unreadable(inventory, appliance) and not planning.should_run(inventory, appliance)
+        if records.may_hold_unreadable(inventory, appliance):
+            return not planning.should_run(inventory, appliance)
+        return records.is_orphaned(inventory, appliance)
 
     def members(self, appliance: Appliance, status: ApplianceStatus) -> list[ObservedMember]:
         """Return the members of an appliance, and track how long they have been unhealthy."""
@@ -113,7 +115,7 @@ class ResourcePlanner:
             await self._inventory.update_async(
                 partial(self._plan, names[start : start + _BATCH_RECORD_COUNT], elapsed_s)
             )
-        await publish_problems(self._store.raw, "resources", self._unusable_records(before))
+        await publish_problems(self._store.raw, "resources", self._unusable_records(before) + _orphans(before))
         if names or len(observed.abandoned_hosts) < len(self._hosts.down_nodes()):
             return UNSETTLED_INTERVAL_S
         return max(1.0, self._last_expiry_s + EXPIRY_INTERVAL_S - clock.monotonic_s())
@@ -182,3 +184,17 @@ class ResourcePlanner:
             )
             for error in sorted(errors.difference(undecodable), key=str)[:_BATCH_RECORD_COUNT]
         ]
+
+
+def _orphans(inventory: Inventory) -> list[Condition]:
+    """Return a problem for each appliance whose last resource record is missing."""
+    return [
+        Condition(
+            "record",
+            f"The server {name} is frozen and keeps its data, because no resource record refers to it.",
+            'To restore the record or delete the server, see "Repair an unreadable record" in docs/troubleshooting.md.',
+            subject=tables.APPLIANCES.key(name),
+        )
+        for name, appliance in inventory.appliances.items()
+        if records.is_orphaned(inventory, appliance) and not records.may_hold_unreadable(inventory, appliance)
+    ]

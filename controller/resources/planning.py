@@ -291,4 +291,6 @@ def _expire(inventory: Inventory, observed: PlanningInput) -> None:
             expires_in_s = max(0.0, resource.expires_in_s - observed.elapsed_s)
             inventory.resources[name] = replace(resource, expires_in_s=expires_in_s)
         elif state == "deleted" and is_applied(resource, observed.statuses.get(resource.appliance, ApplianceStatus())):
-            del inventory.resources[name]
+            # The last records are the evidence for deleting the appliance, and are dropped together with it.
+            if not records.is_obsolete(inventory, inventory.appliances[resource.appliance]):
+                del inventory.resources[name]

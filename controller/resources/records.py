@@ -175,10 +175,15 @@ def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:
 
 
 def is_obsolete(inventory: Inventory, appliance: Appliance) -> bool:
-    """Return whether all databases of an appliance are deleted. This is final, and the appliance is deleted next."""
+    """Return whether an appliance has no database that is in use. It is deleted next, unless it `is_orphaned`."""
     if may_hold_unreadable(inventory, appliance):
         return False
     return all(resource.database.state == "deleted" for resource in inventory.resources_in(appliance))
+
+
+def is_orphaned(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an appliance has no readable resource, so that nothing says that its data may be deleted."""
+    return not inventory.resources_in(appliance)
 
 
 def disabled(resource: Resource) -> Resource:

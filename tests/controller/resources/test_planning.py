@@ -228,11 +228,15 @@ def test_record_is_dropped_only_after_the_server_has_dropped_the_database() -> N
     inventory = Inventory()
     appliance = add_appliance(inventory, is_shared=True)
     active = add_resource(inventory, appliance)
+    neighbor = add_resource(inventory, appliance, "neighbor")
     deleted = inventory.resources["db"] = records.deleted(active)
     plan(inventory, PlanningInput(statuses={appliance.name: applied_status(active)}))
     assert "db" in inventory.resources
     plan(inventory, PlanningInput(statuses={appliance.name: applied_status(deleted)}))
     assert "db" not in inventory.resources
+    last = inventory.resources["neighbor"] = records.deleted(neighbor)
+    plan(inventory, PlanningInput(statuses={appliance.name: applied_status(last)}))
+    assert not records.is_orphaned(inventory, appliance)
 
 
 def planned_destination(inventory: Inventory, members: list[ObservedMember], **observed: Any) -> tuple[str, str]:

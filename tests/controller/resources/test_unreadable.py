@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from functools import partial
 
 import pytest
@@ -133,3 +134,36 @@ async def test_more_removed_resources_than_fit_in_a_transaction_count_down(serve
     await asyncio.sleep(EXPIRY_INTERVAL_S + 5)
     times_s = [item.expires_in_s for item in (await servers.inventory.read()).resources.values() if item.expires_in_s]
     assert times_s == pytest.approx([RETENTION_S - EXPIRY_INTERVAL_S] * 130, abs=5)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_server_outlives_the_loss_of_its_last_resource_record(servers: ManagedServers, is_shared: bool) -> None:
+    store, appliance = servers.store.raw, await servers.add("db")
+    await servers.change(appliance, is_shared=is_shared)
+    config = await published_config(servers, appliance)
+    await tables.RESOURCES.delete(store, "db")
+    await asyncio.sleep(60)
+    assert (len(servers.jobs(appliance)), servers.host.stops) == (1, [])
+    assert await published_config(servers, appliance) == config
+    (problem,) = await PROBLEMS.get(store, "resources") or []
+    assert appliance.name in problem.message
+
+    database = {"name": "none", "state": "deleted", "logins": [{"username": "", "password": ""}]}
+    documented = {"name": "lost-db", "provider": "postgres", "appliance": appliance.name, "database": database}
+    await store.put(tables.RESOURCES.key("lost-db"), json.dumps(documented).encode())
+    await asyncio.sleep(5)
+    assert await servers.store.is_purged(appliance.id)
+    assert await PROBLEMS.get(store, "resources") is None
+
+
+async def test_server_with_more_deleted_resources_than_fit_in_a_transaction_is_deleted(servers: ManagedServers) -> None:
+    def add_deleted(names: list[str], current: Inventory) -> None:
+        for name in names:
+            current.resources[name] = records.deleted(add_resource(current, appliance, name, attachments={}))
+
+    appliance, names = await servers.add("db"), [*map(str, range(130)), "db"]
+    for batch in (names[:65], names[65:]):
+        await servers.inventory.update(partial(add_deleted, batch))
+    await asyncio.sleep(30)
+    inventory = await servers.inventory.read()
+    assert (inventory.appliances, inventory.resources_in(appliance), inventory.unreadable_resources) == ({}, [], {})
