@@ -36,8 +36,8 @@ from controller.state.missing_blobs import find_missing
 from controller.state.store import ControllerStore
 from discovery.wire.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
-from hostd import cluster_version
-from hostd.tables import NODES
+from hostd.cluster_version import TOLERANT_RECORDS, number_of
+from hostd.tables import CLUSTER_VERSION, NODES
 from hostd.types import (
     MIB,
 )
@@ -107,7 +107,8 @@ async def save(run_dir: Path, file: IO[bytes]) -> BackupIndex:
         _print_omitted_resources(readable_inventory(items))
         if names := [deleted.app.name for deleted in await ControllerStore(clients.store).trashed_apps()]:
             click.echo(f"Deleted apps are not included: {', '.join(names)}.", err=True)
-        version = await cluster_version.current(clients.store)
+        versions = CLUSTER_VERSION.decode_all(items)
+        version = TOLERANT_RECORDS if versions.unreadable else number_of(versions.readable.get(""))
         await archive.add("store", _encode_lines(records))
         for error in filter(None, map(tables.CATALOG.error_of, records)):
             archive.add_missing(

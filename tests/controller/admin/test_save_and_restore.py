@@ -26,7 +26,7 @@ from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
-from hostd.tables import VOLUMES
+from hostd.tables import CLUSTER_VERSION, VOLUMES
 from hostd.types import NODES_PREFIX, Node, VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
 from tests.controller.admin.test_backup_resources import add_resource
@@ -162,6 +162,12 @@ async def test_unreadable_records_and_unknown_keys_are_saved_and_do_not_stop_a_r
     assert undeclared_keys.pop() == unknown_key
     assert shop.stand_ins.databases == {"orders": b"rows"}
     assert await shop.is_started()
+
+
+async def test_unreadable_cluster_version_does_not_prevent_a_backup(shop: ShopCluster) -> None:
+    await shop.stand_ins.store.put(CLUSTER_VERSION.key(), b"{")
+    assert await shop.back_up() == 0
+    assert archive.verify(shop.path).format == archive.FORMAT_VERSION
 
 
 async def test_app_with_an_unreadable_record_in_the_backup_is_not_overwritten(shop: ShopCluster) -> None:
