@@ -6,8 +6,10 @@ from collections.abc import Iterator
 
 import msgspec
 
+from discovery.errors import RecordUnreadable
 from discovery.types import StoreMember
 from hostd.conditions import clock_condition
+from hostd.tables import PROBLEMS
 from hostd.types import (
     DATABASE_MEMBER_PREFIX,
     PLATFORM_SERVICES,
@@ -225,8 +227,8 @@ def pin_reason(spec: JobSpec) -> str:
 
 
 def decode_conditions(key: str, value: bytes) -> list[Condition]:
-    """Decode a value under `PROBLEMS_PREFIX`. A malformed value is itself reported as a condition."""
+    """Decode a value in the table `PROBLEMS`. A malformed value is itself reported as a condition."""
     try:
-        return msgspec.json.decode(value, type=list[Condition])
-    except ValueError as error:
-        return [Condition("store", f"The store key {key} is not a list of conditions: {error}.", "Delete the key.")]
+        return PROBLEMS.decode(key.removeprefix(PROBLEMS.prefix), value)
+    except RecordUnreadable:
+        return [Condition("store", f"The store key {key} is not a list of conditions.", "Delete the key.")]

@@ -1,6 +1,6 @@
 """Reject commands from a controller that is no longer the leader.
 
-The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER_KEY`. The host checks
+The fencing token of a leader is the ID of the lease that holds `CONTROLLER_LEADER`. The host checks
 every token with a linearizable read of that key, like the sequencer check of Chubby (Burrows 2006, section 2.4).
 
 The usual alternative is to store the highest token seen and reject lower ones. Checking the store is stronger:
@@ -29,7 +29,8 @@ from discovery.tables import INSTANCES
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Endpoint, EndpointHandler, RequestContext
 from hostd.errors import StaleLeader
-from hostd.types import CONTROLLER_LEADER_KEY, HOST_SERVICE
+from hostd.tables import CONTROLLER_LEADER
+from hostd.types import HOST_SERVICE
 
 log = logging.getLogger(__name__)
 CHECK_TIMEOUT_S = 8.0
@@ -85,7 +86,7 @@ class Fence:
         """
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S), self._check_lock:
-                leader = await self._store.get(CONTROLLER_LEADER_KEY)
+                leader = await self._store.get(CONTROLLER_LEADER.key())
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
                 f"node {self._host_id} cannot reach the store to check the controller's leadership",

@@ -28,18 +28,6 @@ JobId = NewType("JobId", str)
 _JOB_ID = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 API_VERSION = 1
 """Every API path is served both with and without the prefix `/v1`. Changes to `/v1` are backward compatible."""
-NODES_PREFIX = "/discoverd/nodes/"
-"""Key prefix of each `Node`, followed by its name."""
-ROUTED_PORTS_PREFIX = "/discoverd/routed_ports/"
-"""Key prefix, followed by a host's address, of a JSON list of the TCP route ports that its router listens on."""
-UPDATES_PREFIX = "/update/"
-"""The store prefix of the state of `hostd update`."""
-UPDATE_LOCK_KEY = UPDATES_PREFIX + "lock"
-"""The name of the node that is restarting, under a lease. Its database primaries hand over to a standby."""
-PROBLEMS_PREFIX = "/problems/"
-"""Key prefix under which each platform component publishes its problems, as a JSON list of `Condition`."""
-CONTROLLER_LEADER_KEY = "/controller/leader"
-"""Key that holds the job ID of the controller leader."""
 PLATFORM_SERVICES = {
     "controller": "apps cannot be deployed or scaled",
     "router": "apps are unreachable from outside the cluster",
@@ -987,7 +975,7 @@ class HostStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
-    """A host that belongs to the cluster, whether it is up or not. It is stored under `NODES_PREFIX`.
+    """A host that belongs to the cluster, whether it is up or not. It is stored in the table `NODES`.
 
     A node that `is_draining` gets no new jobs, and the controller moves its existing jobs. On a mesh, `mesh_key` is its
     WireGuard public key and `endpoint` is its UDP ADDRESS:PORT.
@@ -1084,7 +1072,7 @@ class StoreView(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the cluster, read from the store by a node that is in contact with a quorum.
 
     `services` maps `hostd` and each platform service to the nodes where it is up. `controller_leader` is a node name,
-    or empty. `problems` are the conditions stored under `PROBLEMS_PREFIX`.
+    or empty. `problems` are the conditions stored in the table `PROBLEMS`.
     """
 
     is_external: bool = False

@@ -8,7 +8,6 @@ from controller.cli import completion
 from controller.cli.deployment import watch_deployment
 from controller.cli.options import with_app
 from controller.cli.session import Session
-from controller.errors import NothingToRestart
 from controller.types import Deployment, NewRestart
 from discovery.wire import clock
 from discovery.wire.cli import CliCommand, CommandFailed
@@ -33,15 +32,6 @@ def restart(session: Session, target: str | None) -> None:
     if target == "":
         raise Invalid("the process type or job is empty", hint="omit it to restart all process types")
     _restart(session, target or "")
-
-
-def restart_app(session: Session, target: str = "") -> bool:
-    """Restart jobs and print each step. Return `False` if none is scaled up. Raises `CommandFailed`."""
-    try:
-        _restart(session, target)
-    except NothingToRestart:
-        return False
-    return True
 
 
 def _restart(session: Session, target: str) -> None:

@@ -9,7 +9,7 @@ records from there.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -59,16 +59,6 @@ def app_variables(inventory: Inventory) -> dict[str, dict[str, str]]:
             extra = provider.client_env(url) if variable == provider.variable else {}
             variables.setdefault(app_id, {}).update({**extra, variable: url})
     return variables
-
-
-def decode_inventory(items: Iterable[tuple[str, bytes]]) -> Inventory:
-    """Decode the records among the given keys and values. Raises `RecordUnreadable`."""
-    listings: dict[Table[Any], Listing[Any]] = {table: Listing({}, {}) for table in INVENTORY_TABLES}
-    for key, value in items:
-        for table, listing in listings.items():
-            if (name := table.name_of(key)) is not None:
-                listing.readable[name] = table.decode(name, value)
-    return _assemble(*listings.values()).complete()
 
 
 def cached_inventory(informers: Informers) -> Inventory:

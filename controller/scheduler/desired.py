@@ -167,9 +167,6 @@ class DesiredState:
     def active_deployment(self, app_id: str) -> Deployment | None:
         return self._active_deployments.get(app_id)
 
-    def active_deployments(self) -> list[Deployment]:
-        return list(self._active_deployments.values())
-
     def _deployment_changed(self, deployment_id: str) -> None:
         app_ids = {app_id for app_id, active in self._active_deployments.items() if active.id == deployment_id}
         for app_id in app_ids:

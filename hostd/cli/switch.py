@@ -31,7 +31,8 @@ from hostd.client import NodeRecords
 from hostd.config import SETTINGS, HostdConfig, load
 from hostd.node import compatibility, discovery_process, self_update, updates
 from hostd.node.cluster.roster import read_nodes
-from hostd.types import UPDATE_LOCK_KEY, HostStatus
+from hostd.tables import UPDATE_LOCK
+from hostd.types import HostStatus
 
 HOSTD_START_TIMEOUT_S = 30.0
 STORE_START_TIMEOUT_S = 20.0
@@ -236,11 +237,11 @@ class VersionSwitch:
             await _succeeds(lambda: self._store.lease_keep_alive(lease))
 
     async def _acquire_lock(self, lease: int) -> None:
-        owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK_KEY)
+        owner, current_lock = self._config.host_id.encode(), await self._store.get(UPDATE_LOCK.key())
         if current_lock and current_lock.value != owner:  # a lock in this node's name is stale and can be replaced
             raise Conflict(f"node {current_lock.value.decode()} is being updated")
         await self._store.replace(
-            UPDATE_LOCK_KEY, owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
+            UPDATE_LOCK.key(), owner, mod_revision=current_lock.mod_revision if current_lock else 0, lease=lease
         )
 
     async def _try_version(self) -> tuple[updates.UpdateOutcome, str]:

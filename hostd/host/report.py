@@ -18,15 +18,8 @@ from hostd.diagnosis import decode_conditions
 from hostd.jobs.context import HostContext
 from hostd.node import self_update
 from hostd.suspension import suspension_conditions
-from hostd.types import (
-    CONTROLLER_LEADER_KEY,
-    PLATFORM_SERVICES,
-    PROBLEMS_PREFIX,
-    ClusterReport,
-    Node,
-    NodeReport,
-    StoreView,
-)
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
+from hostd.types import PLATFORM_SERVICES, ClusterReport, Node, NodeReport, StoreView
 
 STORE_TIMEOUT_S = 3.0
 NODE_TIMEOUT_S = 5.0
@@ -64,14 +57,14 @@ async def node_report(context: HostContext) -> NodeReport:
 async def _store_view(address: str) -> StoreView:
     """Read the store. Raises `Unavailable` if this node cannot reach a quorum."""
     async with Store(address) as store, Services(address) as services, HttpClient(address) as client:
-        leader = await store.get(CONTROLLER_LEADER_KEY)  # linearizable, so the following reads are current
+        leader = await store.get(CONTROLLER_LEADER.key())  # linearizable, so the following reads are current
         status = await client.request("GET", "/status", into=StoreStatus)
         if not status.is_connected:  # An agent serves reads from its cache.
             raise ServiceError(f"the external store at {status.upstream_address} is not responding")
         instances = {name: await services.instances(name) for name in ("hostd", *PLATFORM_SERVICES)}
         problems = [
             entry
-            for item in (await store.range(PROBLEMS_PREFIX)).items
+            for item in (await store.range(PROBLEMS.prefix)).items
             for entry in decode_conditions(item.key, item.value)
         ]
         problems += await suspension_conditions(store)

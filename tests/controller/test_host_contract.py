@@ -28,8 +28,8 @@ from discovery.wire.http.server import iter_frames
 from hostd.api import HostApi
 from hostd.client import HostClient
 from hostd.errors import ImageNotFound, InvalidSpec, JobExists, JobNotFound, JobNotRunning, StaleLeader, VolumeInUse
+from hostd.tables import CONTROLLER_LEADER
 from hostd.types import (
-    CONTROLLER_LEADER_KEY,
     HOST_SERVICE,
     MIB,
     ExecSpec,
@@ -590,7 +590,7 @@ async def test_start_for_an_earlier_registration_is_rejected(host: HostUnderTest
 async def test_only_the_current_leader_can_send_commands(host: HostUnderTest) -> None:
     async with Store(host.store_address) as store:
         lease = await store.lease_grant(600)
-        await store.put(CONTROLLER_LEADER_KEY, b"leader", lease=lease)
+        await store.put(CONTROLLER_LEADER.key(), b"leader", lease=lease)
         async with HostClient(host.client.address, fencing_token=lambda: lease) as leader:
             await host.run("ended", "exit")
             await leader.start(host.spec("web"))

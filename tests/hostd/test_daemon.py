@@ -37,8 +37,8 @@ from hostd.runtime.launch import Launcher
 from hostd.runtime.network.manager import NetworkStep
 from hostd.runtime.spawner.client import Spawner
 from hostd.runtime.spawner.messages import SpawnerListing
-from hostd.tables import CLUSTER_VERSION, UPDATE_VERSION
-from hostd.types import HOST_SERVICE, MIB, NODE_SERIES, ROUTED_PORTS_PREFIX, JobSpec, LayerRef, Node
+from hostd.tables import CLUSTER_VERSION, ROUTED_TCP_PORTS, UPDATE_VERSION
+from hostd.types import HOST_SERVICE, MIB, NODE_SERIES, JobSpec, LayerRef, Node
 from rootfs.oci.importer import import_images
 from tests.hostd.stand_in import OLD, StandInNode, create_identity, make_job
 from tests.rootfs.ociimages import image, write_layout
@@ -188,7 +188,7 @@ async def test_daemon_follows_its_cluster_and_publishes_its_conditions(
             supervisor, Conditions("b")
         )
     )
-    await store.put(ROUTED_PORTS_PREFIX + config.host_ip, b"[25]")
+    await store.put(ROUTED_TCP_PORTS.key(config.host_ip), b"[25]")
     write_cgroup(stand_in, "jobs", {"memory.max": 100, "memory.current": 100})
     await async_wait_until("the other version is reported", lambda: context.conditions.has("version"))
     peer = await stand_in.add_peer("b", {"GET /images": []})

@@ -7,7 +7,8 @@ import json
 
 import pytest
 
-from hostd.types import CONTROLLER_LEADER_KEY, Job
+from hostd.tables import CONTROLLER_LEADER
+from hostd.types import Job
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -39,7 +40,7 @@ def jobs_on(machine: Machine, app: str) -> list[Job]:
 
 
 def leader_node(machines: list[Machine]) -> Machine | None:
-    request = {"key": base64.b64encode(CONTROLLER_LEADER_KEY.encode()).decode()}
+    request = {"key": base64.b64encode(CONTROLLER_LEADER.key().encode()).decode()}
     entries = machines[0].request("discovery/discovery.sock", "/v3/kv/range", dict, request).get("kvs")
     leader_job_id = base64.b64decode(entries[0]["value"]).decode() if entries else ""
     return next(

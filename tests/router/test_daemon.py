@@ -20,7 +20,8 @@ import pytest
 from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.conditions import Conditions
-from hostd.types import ROUTED_PORTS_PREFIX, Condition, RouteStats
+from hostd.tables import ROUTED_TCP_PORTS
+from hostd.types import Condition, RouteStats
 from router import tables
 from router.client import ROUTES_PREFIX, Routes, backend_ports, read_problems, request_backend_ports
 from router.daemon import RouterDaemon, connections_max
@@ -288,7 +289,7 @@ async def test_router_publishes_its_own_ports_and_reports_those_of_all_instances
             router = RouterDaemon(dataclasses.replace(settings, directory=short_dir), store, services, "10.0.0.1")
             task = group.create_task(router.run())
             item = await async_wait_until(
-                "the ports are published", lambda: store.get(ROUTED_PORTS_PREFIX + "10.0.0.1")
+                "the ports are published", lambda: store.get(ROUTED_TCP_PORTS.key("10.0.0.1"))
             )
             assert msgspec.json.decode(item.value) == [route.port]
             await request_backend_ports(store, "new")

@@ -16,7 +16,7 @@ import pytest
 
 from discovery.client import Services, Store
 from discovery.types import Instance
-from hostd.types import PROBLEMS_PREFIX
+from hostd.tables import PROBLEMS
 from router.client import INTERNAL_PORTS, Routes, internal_route_key, primary_key
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
@@ -111,7 +111,7 @@ class InternalRouteHarness:
         return session
 
     async def problems(self) -> str:
-        return "".join(item.value.decode() for item in (await self.store.range(PROBLEMS_PREFIX)).items)
+        return "".join(item.value.decode() for item in (await self.store.range(PROBLEMS.prefix)).items)
 
     async def close(self) -> None:
         for writer in self.writers:

@@ -38,8 +38,8 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
-from hostd.tables import APP_LOG_DRAINS, VOLUMES
-from hostd.types import NODES_PREFIX, JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
+from hostd.tables import APP_LOG_DRAINS, NODES, VOLUMES
+from hostd.types import JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
 from router import client as router
 from router.tables import CERTIFICATES, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, CertificateRecord, EdgeSettings, Route
@@ -304,7 +304,7 @@ async def test_volume_is_placed_by_tags_then_by_its_current_node_then_by_its_ori
     for id in ("one", "two"):
         await stand_ins.add_host(id)
     await put_values(
-        stand_ins, {NODES_PREFIX + id: Node(id=id, address="", tags={"disk": "ssd"}) for id in ("down", "one")}
+        stand_ins, {NODES.key(id): Node(id=id, address="", tags={"disk": "ssd"}) for id in ("down", "one")}
     )
     for current, tags, host_id, obsolete_copies in (
         (replace(DATA, host_id="down"), {}, "two", {}),

@@ -26,8 +26,8 @@ from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
-from hostd.tables import CLUSTER_VERSION, VOLUMES
-from hostd.types import NODES_PREFIX, Node, VolumeRecord
+from hostd.tables import CLUSTER_VERSION, NODES, VOLUMES
+from hostd.types import Node, VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
 from tests.controller.admin.test_backup_resources import add_resource
 
@@ -249,7 +249,7 @@ async def test_app_is_started_only_with_a_usable_database(
         (tables.APPS.key("c" * 32), App(id="c" * 32, name="shop"), "now belongs to another app"),
         (tables.DEPLOYMENT_LOCKS.key(SHOP.id), {}, "a deployment to shop is in progress"),
         (tables.PUSH_LOCKS.key(SHOP.id), {}, "a push to shop is in progress"),
-        (NODES_PREFIX + "one", Node(id="one", address="", is_draining=True), "a node that is up and not drained"),
+        (NODES.key("one"), Node(id="one", address="", is_draining=True), "a node that is up and not drained"),
     ],
 )
 async def test_app_that_cannot_be_replaced_now_is_left_unchanged(

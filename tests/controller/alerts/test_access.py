@@ -11,7 +11,8 @@ from controller.model.auth import RoleGrant
 from controller.types import App, NewApp
 from discovery.wire.errors import Forbidden
 from discovery.wire.http.client import HttpClient
-from hostd.types import PROBLEMS_PREFIX, Condition
+from hostd.tables import PROBLEMS
+from hostd.types import Condition
 from tests.controller.alerts.test_problems import wait_for_kinds
 from tests.support.users import sign_in
 
@@ -19,7 +20,7 @@ from tests.support.users import sign_in
 async def test_app_viewer_sees_only_the_problems_of_that_app(api: HttpClient, controller: ControllerDaemon) -> None:
     own, _ = [await api.request("POST", "/apps", body=NewApp(name=name), into=App) for name in ("own", "other")]
     conditions = [Condition("blob", "Missing.", app=name) for name in ("own", "other", "")]
-    await controller.store.raw.put(PROBLEMS_PREFIX + "test", encode(conditions))
+    await controller.store.raw.put(PROBLEMS.key("test"), encode(conditions))
     await wait_for_kinds(api, "blob", "blob", "blob")
     token = await sign_in(controller, "alice", RoleGrant(role="viewer", app_id=own.id))
     async with HttpClient(api.address, key=token) as http:

@@ -35,7 +35,8 @@ from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
-from hostd.types import PROBLEMS_PREFIX, Condition, Node, NodeReport
+from hostd.tables import PROBLEMS
+from hostd.types import Condition, Node, NodeReport
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
@@ -229,9 +230,9 @@ async def test_monitor_follows_stored_conditions_and_finished_webhook_deploys(
     async with leader_term(store, host) as term:
         ProblemMonitor(store, term.informers, term.hosts, "").start(term.supervisor)
         assert await kinds() == ["leader", "deploy-failed"]
-        await store.raw.put(PROBLEMS_PREFIX + "a", encode([Condition("disk", "")]))
+        await store.raw.put(PROBLEMS.key("a"), encode([Condition("disk", "")]))
         assert await kinds() == ["leader", "disk", "deploy-failed"]
-        await store.raw.txn([], [Delete(PROBLEMS_PREFIX + "a"), Delete(tables.WEBHOOK_QUEUES.key(APP.id))])
+        await store.raw.txn([], [Delete(PROBLEMS.key("a")), Delete(tables.WEBHOOK_QUEUES.key(APP.id))])
         assert await kinds() == ["leader"]
 
 

@@ -22,7 +22,8 @@ from controller.types import LogDrainInfo, NewApp, NewLogDrain
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext
-from hostd.types import PROBLEMS_PREFIX, Condition, LogDrain, LogDrainProgress
+from hostd.tables import PROBLEMS
+from hostd.types import Condition, LogDrain, LogDrainProgress
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import FakeHost
 from tests.controller.scheduler.test_hosts import leader_term
@@ -120,7 +121,7 @@ async def test_failing_drains_are_problems_until_they_are_removed(
     async def problems() -> dict[str, Condition]:
         await asyncio.sleep(35)
         return {
-            item.subject: item for items in await list_of(store.raw, PROBLEMS_PREFIX, list[Condition]) for item in items
+            item.subject: item for items in await list_of(store.raw, PROBLEMS.prefix, list[Condition]) for item in items
         }
 
     await store.create_app(APP)

@@ -12,7 +12,8 @@ from controller.types import App, NewApp, NewRoute
 from discovery.client import Store
 from discovery.wire import clock
 from hostd.client import NodeRecords
-from hostd.types import NODES_PREFIX, Node
+from hostd.tables import NODES
+from hostd.types import Node
 from router.client import Certificates, Routes, read_settings, update_settings
 from router.errors import RouteExists
 from router.types import CertificateRecord, EdgeSettings, Route
@@ -37,7 +38,7 @@ async def test_aliases_follow_the_nodes(raw_store: Store) -> None:
     await wait_for_aliases(raw_store, "10-0-0-5.sslip.io", "10.0.0.5.sslip.io")
     await nodes.change("a", lambda node: replace(node, endpoint="192.0.2.7:51820"))
     await wait_for_aliases(raw_store, "192-0-2-7.sslip.io", "192.0.2.7.sslip.io")
-    await raw_store.delete(NODES_PREFIX + "a")
+    await raw_store.delete(NODES.key("a"))
     await wait_for_aliases(raw_store)
     await update_settings(raw_store, lambda settings: replace(settings, alias_domains=("10-9-9-9.sslip.io",)))
     await wait_for_aliases(raw_store)

@@ -41,8 +41,8 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS
-from hostd.types import MIB, UPDATE_LOCK_KEY, Job, LayerRef, LogLine
+from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS, UPDATE_LOCK
+from hostd.types import MIB, Job, LayerRef, LogLine
 from router.client import internal_route_key, primary_prefix
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -351,7 +351,7 @@ async def test_member_runs_with_its_own_keys_until_its_database_is_removed(serve
     assert int(spec.env["MEMORY_BYTES"]) == spec.resources.memory_bytes == appliance.memory_bytes
     await store.put(store_keys.heartbeat_key(appliance.id, 1), encode(MemberReport(job_id=spec.id, role="primary")))
     assert (await published_config(servers, appliance)).leaving_members == ()
-    await store.put(UPDATE_LOCK_KEY, b"one")
+    await store.put(UPDATE_LOCK.key(), b"one")
     assert (await published_config(servers, appliance)).leaving_members == (1,)
     assert (await servers.inventory.status(appliance.id)).has_primary
     assert await store.get(internal_route_key(appliance.port))

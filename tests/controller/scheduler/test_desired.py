@@ -42,4 +42,5 @@ async def test_new_term_forgets_what_was_deleted_in_between(store: ControllerSto
     async with supervise() as supervisor:
         desired = DesiredState(Informers(store.raw, supervisor))
         await desired.wait_synced()
-        assert not any((desired.apps, desired.active_deployments(), desired.running_app_ids, desired.asleep_app_ids))
+        assert desired.active_deployment(APP.id) is None
+        assert not any((desired.apps, desired.running_app_ids, desired.asleep_app_ids))

@@ -8,7 +8,8 @@ from playwright.async_api import Page, expect
 
 from controller.daemon import ControllerDaemon
 from controller.types import NewRoute
-from hostd.types import PROBLEMS_PREFIX, Condition, UsageSums
+from hostd.tables import PROBLEMS
+from hostd.types import Condition, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
@@ -47,7 +48,7 @@ async def test_overview_follows_the_cluster(
     await page.evaluate(SET_HIDDEN, True)
     await async_wait_until("the hidden tab has disconnected", lambda: not streams)
     condition = Condition("app-failing", "<script>It</script> fails.", "See `flynn log`.", app="shop")
-    await controller.store.raw.put(PROBLEMS_PREFIX + "test", msgspec.json.encode([condition]))
+    await controller.store.raw.put(PROBLEMS.key("test"), msgspec.json.encode([condition]))
     await page.evaluate(SET_HIDDEN, False)
     await expect(page.locator("#problems")).to_contain_text("<script>It</script> fails.See flynn log.")
     await expect(page.locator("#app-shop .num")).to_have_text(["1,200", "5%", "25%", "64 MiB"])

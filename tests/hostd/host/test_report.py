@@ -16,7 +16,8 @@ from hostd.conditions import Conditions
 from hostd.host.report import cluster_report, node_report
 from hostd.host.service import HostService
 from hostd.runtime.cgroup.tree import MemoryCapacity
-from hostd.types import CONTROLLER_LEADER_KEY, PROBLEMS_PREFIX, Condition, Node, NodeReport, Roster
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
+from hostd.types import Condition, Node, NodeReport, Roster
 from tests.hostd.stand_in import StandInNode
 from tests.hostd.test_daemon import open_host, open_jobs
 
@@ -51,8 +52,8 @@ async def test_report_has_the_nodes_that_respond_under_their_own_name_and_the_st
         )
     await stand_in.register("a")
     problem = Condition("app-failing", "web keeps failing")
-    await stand_in.store.put(PROBLEMS_PREFIX + "apps", msgspec.json.encode([problem]))
-    await stand_in.store.put(CONTROLLER_LEADER_KEY, b"job-b")
+    await stand_in.store.put(PROBLEMS.key("apps"), msgspec.json.encode([problem]))
+    await stand_in.store.put(CONTROLLER_LEADER.key(), b"job-b")
     report = await cluster_report(context_of(stand_in, "dcba"))
     assert ([node.id for node in report.nodes], sorted(report.reports)) == (list("abcd"), ["a", "b"])
     local_report, store = report.local_report, report.local_report.store

@@ -24,8 +24,8 @@ from hostd.node.cluster import roster as rosters
 from hostd.node.cluster import roster_exchange
 from hostd.node.cluster.nodes import ClusterView
 from hostd.node.tls_listener import authorize_with
-from hostd.tables import NODES, ROSTER, ROUTED_UDP_PORTS
-from hostd.types import ROUTED_PORTS_PREFIX, ClusterRecord, GreetingReply, Node, Roster
+from hostd.tables import NODES, ROSTER, ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
+from hostd.types import ClusterRecord, GreetingReply, Node, Roster
 from tests.hostd.stand_in import StandInNode, create_identity
 from tests.support.waiting import async_wait_until
 
@@ -215,14 +215,14 @@ async def test_api_admits_members_and_operators_only(rig: ViewRig, tmp_path: Pat
 async def test_route_ports_of_this_node_are_followed(rig: ViewRig) -> None:
     view, store = await rig.start(roster_of(rig.local_node)), rig.node.store
     changes: asyncio.Queue[tuple[list[int], str]] = asyncio.Queue()
-    await store.put(ROUTED_PORTS_PREFIX + "127.0.0.1", b"[80]")
+    await store.put(ROUTED_TCP_PORTS.key("127.0.0.1"), b"[80]")
     rig.node.supervise(
         lambda supervisor: view.follow_route_ports(supervisor, lambda ports, protocol: changes.put((ports, protocol)))
     )
     assert await changes.get() == ([80], "tcp")
-    await store.put(ROUTED_PORTS_PREFIX + "192.0.2.2", b"[81]")
+    await store.put(ROUTED_TCP_PORTS.key("192.0.2.2"), b"[81]")
     await store.put(ROUTED_UDP_PORTS.key("127.0.0.1"), b"[53]")
-    await store.delete(ROUTED_PORTS_PREFIX + "127.0.0.1")
+    await store.delete(ROUTED_TCP_PORTS.key("127.0.0.1"))
     assert [await changes.get(), await changes.get()] == [([53], "udp"), ([], "tcp")]
 
 
