@@ -32,6 +32,7 @@ from discovery.wire import clock
 from discovery.wire.errors import Conflict, DeadlineExceeded, NotFound
 from router.client import Routes
 from router.errors import RouteExists
+from router.tables import ROUTES
 from router.types import Route
 
 ROUTE_APP = "gitreceive"
@@ -95,6 +96,7 @@ class WebhookService:
         for route in await self._routes.list(owner.id):
             if route.domain == new.domain:
                 return route
+        (await ROUTES.list(self._store.raw, f"http/{new.domain}/")).complete()  # The route itself may be unreadable.
         raise Conflict(f"webhooks need the name {new.domain}, which an app uses", hint="remove that app's route")
 
     async def receive(
