@@ -41,8 +41,9 @@ def portable_records(items: Sequence[KeyValue]) -> list[BackupRecord]:
 
 def _omitted_owner_ids(items: Sequence[KeyValue]) -> set[str]:
     """Return the IDs of the deleted apps, system apps and appliances, and of their deployments."""
-    ids = tables.TRASH.decode_all(items).names() | tables.TOMBSTONES.decode_all(items).names()
-    ids |= {id for id, app in tables.APPS.decode_all(items).readable.items() if is_system(app)}
+    apps = tables.APPS.decode_all(items)
+    ids = (tables.TRASH.decode_all(items).names() | tables.TOMBSTONES.decode_all(items).names()) - apps.names()
+    ids |= {id for id, app in apps.readable.items() if is_system(app)}
     ids |= {appliance.id for appliance in tables.APPLIANCES.decode_all(items).readable.values()}
     outputs = tables.BOOTSTRAP_OUTPUTS.decode_all(items).readable
     ids |= {output["id"] for step, output in outputs.items() if step.startswith("app-")}

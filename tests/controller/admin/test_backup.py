@@ -245,6 +245,7 @@ def test_backup_omits_what_a_trashed_app_owns_but_not_what_refers_to_it() -> Non
         key_value(ROUTES_PREFIX + "omitted", encode(Route(id="r", kind="http", service="s", owner=DELETED_APP_ID))),
         key_value(tables.RESTORE_JOURNALS.key(APP_ID)),
         key_value("/bootstrap/bucket"),
+        key_value(tables.TOMBSTONES.key(APP_ID)),  # of an earlier app with the same ID
     ]
     assert [record.key for record in portable_records(omitted + kept)] == [item.key for item in kept]
 

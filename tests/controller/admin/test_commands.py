@@ -5,16 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from controller.admin import blobstore, rotate
+from controller.admin import blobstore, rootcommand, rotate
 from controller.admin.backup import save
 from controller.admin.evacuation import evacuate
 from discovery.wire.errors import Conflict, NotFound
 from hostd.cli.main import main as hostd_main
 from hostd.client import NodeRecords
+from hostd.types import Node
+from tests.support.memory_store import MemoryDiscovery
 
 
 @pytest.mark.parametrize(
@@ -59,13 +60,12 @@ def test_inaccessible_socket_exits_77(
     assert "try again with sudo" in capsys.readouterr().err
 
 
-async def test_evacuate_requires_a_member_and_another_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = [Mock(id="a")]
-    monkeypatch.setattr(NodeRecords, "list", AsyncMock(return_value=nodes))
-    clients = Mock(store=Mock(get=AsyncMock(return_value=None)))
-    with pytest.raises(NotFound, match=r"node 'nosuch\\x1b' not found"):
-        await evacuate(clients, "nosuch\x1b")
-    with pytest.raises(Conflict, match="a is the only node"):
-        await evacuate(clients, "a")
-    nodes.append(Mock(id="b"))
-    await evacuate(clients, "b")
+async def test_evacuate_requires_a_member_and_another_node(discovery: MemoryDiscovery) -> None:
+    async with rootcommand.connect(discovery.directory) as clients:
+        await NodeRecords(clients.store).add(Node(id="a", address="192.0.2.1"))
+        with pytest.raises(NotFound, match=r"node 'nosuch\\x1b' not found"):
+            await evacuate(clients, "nosuch\x1b")
+        with pytest.raises(Conflict, match="a is the only node"):
+            await evacuate(clients, "a")
+        await NodeRecords(clients.store).add(Node(id="b", address="192.0.2.2"))
+        await evacuate(clients, "b")

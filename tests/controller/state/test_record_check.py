@@ -13,7 +13,7 @@ from discovery.kit.supervisor import supervise
 from discovery.wire.http.client import HttpClient
 from hostd.tables import PROBLEMS
 from hostd.types import Condition
-from router.tables import PRIMARIES, ROUTES
+from router.tables import ROUTES
 from router.types import Route
 
 
@@ -50,7 +50,7 @@ async def test_unreadable_record_is_reported_with_its_app_until_it_is_repaired(r
 async def test_keys_of_a_hostile_job_neither_stop_nor_fill_the_report(raw_store: Store) -> None:
     async with HttpClient(raw_store.address) as http:
         for number in range(PAGE_KEYS_MAX + 10):
-            key = PRIMARIES.key(f"db/{number}\x1b[2J").encode() + b"\xff" * 500
+            key = tables.DATABASE_REPORTS.key(f"db/database_reports/{number}\x1b[2J").encode() + b"\xff" * 500
             await http.request("POST", "/v3/kv/put", body={"key": key, "value": b"\xff"})
     await raw_store.put(ROUTES.key("tcp/3000"), b"{")
     async with checking(raw_store):
