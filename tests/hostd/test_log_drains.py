@@ -88,7 +88,7 @@ def put_record(node: LabNode, key: str, record: object) -> None:
 def set_drain(node: LabNode, url: str, app_id: str = "shop", **fields: Any) -> Callable[[], LogDrainProgress]:
     """Replace the only drain, and return a function that reads its progress."""
     drain = LogDrain(id=secrets.token_hex(6), app_id=app_id, url=url, **fields)
-    put_record(node, "/controller/log_drains/test", [drain])
+    put_record(node, "/controller/log_drains/apps/test", [drain])
     unknown = LogDrainProgress()
     return lambda: node.client().request("GET", "/log-drains", into=dict[str, LogDrainProgress]).get(drain.id, unknown)
 
@@ -196,7 +196,7 @@ def test_http_batches_are_retried_unless_their_content_is_rejected(node: LabNode
         wait_until("the batch is dropped", lambda: progress().dropped_bytes >= len("poison\n"))
         run_job(node, "accepted", "echo hello", app="bank")
         wait_until("the line arrives", lambda: not progress().pending_bytes)
-        put_record(node, "/controller/log_drains/test", [])
+        put_record(node, "/controller/log_drains/apps/test", [])
         wait_until("the checkpoint is removed", lambda: not list((node.state_dir / "log-drains").iterdir()))
         server.shutdown()
     assert [(line["app"], line["message"]) for line in lines if line["stream"] == "stdout"] == [("bank", "hello")]

@@ -181,7 +181,7 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
         return (await manager.progress()).get("d")
 
     await write("web", b"before the drain\n")
-    await stand_in.store.put("/controller/log_drains/corrupt", b"{")
+    await stand_in.store.put("/controller/log_drains/apps/corrupt", b"{")
     await stand_in.store.put(
         "/controller/log_drains/cluster", msgspec.json.encode([LogDrain(id="d", app_id="", url="http://x")])
     )
@@ -206,6 +206,7 @@ async def test_cluster_drain_accounts_for_sent_rejected_pending_and_removed_outp
         "d": replace(sent, pending_bytes=6, dropped_bytes=15, error="the receiver did not respond in time")
     }
     assert len(receiver.dialed) == 2
+    await stand_in.store.delete("/controller/log_drains/apps/corrupt")
     await stand_in.store.delete("/controller/log_drains/cluster")
     assert (await write("web", b"late\n"), checkpoint.exists(), logs.on_output) == (None, False, None)
 
