@@ -82,6 +82,11 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Give a test the same sequence of backoff jitter in every run, whichever tests ran before it."""
+    random.seed(item.nodeid)
+
+
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List each flaky test that needed its retry."""
     for report in terminalreporter.stats.get("rerun", []):

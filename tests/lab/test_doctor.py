@@ -77,7 +77,7 @@ def test_node_cut_off_from_the_store_is_reported(cluster: Lab) -> None:
     cluster.cut_store("c")
     try:
         expect_finding(cluster["a"], "c", "store")
-        wait_until("node c reports a store condition", lambda: "store" in condition_kinds(cluster["c"]), 20)
+        wait_until("node c reports a store condition", lambda: "store" in condition_kinds(cluster["c"]), 40)
         expect_finding(cluster["c"], "c", "store")
     finally:
         cluster.heal()

@@ -190,12 +190,13 @@ async def test_crash_loop_is_reported(flynn: AsyncFlynnRunner, real_controller: 
     await flynn("create", "example")
     async with FullControllerClient(f"http://127.0.0.1:{real_controller.port}", KEY) as client:
         app = await client.app("example")
-        release = await new_release(client, app, processes={"bad": ProcessType(args=("crash", "7"))})
+        # A job without a port would be up from its start until its crash, and the command might see that.
+        release = await new_release(client, app, "crash", "7")
         await client.create_deployment(app.id, NewDeployment(release_id=release.id))
-    result = await flynn("scale", "bad=1", code=1)
+    result = await flynn("scale", "web=1", code=1)
     assert "crashed (exit status 7)" in result.out
-    assert "flynn log -t bad" in result.err
-    assert "cannot find module express" in (await flynn("log", "-t", "bad")).out
+    assert "flynn log -t web" in result.err
+    assert "cannot find module express" in (await flynn("log", "-t", "web")).out
 
 
 async def test_one_off_jobs_run_detached_and_attached(
