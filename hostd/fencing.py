@@ -64,34 +64,34 @@ class Fence:
 
     def _guard(self, handler: EndpointHandler) -> EndpointHandler:
         async def guarded(request: RequestContext) -> Any:
-            if registration := request.query_int("registration", 0):
-                await self._check_registration(registration)
-            if token := request.query_int("fencing_token", 0, high=2**63):
-                await self.check(token, f"{request.method} {request.target}")
+            token = request.query_int("fencing_token", 0, high=2**63)
+            registration = request.query_int("registration", 0)
+            if token or registration:
+                await self.check(token, f"{request.method} {request.target}", registration)
             return await handler(request)
 
         return guarded
 
-    async def _check_registration(self, created_index: int) -> None:
-        stored = await self._store.get(INSTANCES.key(f"{HOST_SERVICE}/{self._host_id}"))
-        if stored is None or stored.create_revision != created_index:
-            raise Unavailable(f"node {self._host_id} has lost its lease since this job was placed on it")
-
-    async def check(self, token: int, command: str) -> None:
-        """Verify that `token` belongs to the current leader.
+    async def check(self, token: int, command: str, registration: int = 0) -> None:
+        """Verify that `token` belongs to the current leader, and that `registration` is current. 0 is not checked.
 
         Raises:
-            StaleLeader: it does not.
-            Unavailable: the store did not respond.
+            StaleLeader: the token is another one.
+            Unavailable: the registration has ended, or the store did not respond.
         """
+        instance_key = INSTANCES.key(f"{HOST_SERVICE}/{self._host_id}")
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S), self._check_lock:
                 leader = await self._store.get(CONTROLLER_LEADER.key())
+                # This read comes last, because the lease may expire during any wait.
+                instance = await self._store.get(instance_key) if registration else None
         except (TimeoutError, Unavailable) as error:
             raise Unavailable(
                 f"node {self._host_id} cannot reach the store to check the controller's leadership",
                 hint="run `hostd doctor`",
             ) from error
-        if leader is None or leader.lease != token:
+        if token and (leader is None or leader.lease != token):
             log.warning("rejected %s from a controller that is no longer the leader", command)
             raise StaleLeader(f"node {self._host_id} rejected {command}: this controller is no longer the leader")
+        if registration and (instance is None or instance.create_revision != registration):
+            raise Unavailable(f"node {self._host_id} has lost its lease since this job was placed on it")

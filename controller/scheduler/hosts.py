@@ -149,6 +149,9 @@ class HostTracker:
         """The nodes that have a record, readable or not."""
         self._event_streams: dict[str, asyncio.Task[None]] = {}
         self._last_loss_s = clock.monotonic_s()
+        self._unseen_registrations: dict[str, int] = {}
+        """By host ID, the `created_index` of each host that has not reported its jobs since this term began."""
+        self._fenced_s = 0.0
         self._socket_dir = socket_dir
         self.by_id: dict[str, TrackedHost] = {}
         self._last_jobs: dict[str, list[Job]] = {}
@@ -212,7 +215,9 @@ class HostTracker:
         return node.address if (node := self._node_records.get(host_id)) else ""
 
     def singleton_delay_s(self) -> float:
-        """Return how much longer a lost host may still run a singleton, even one lost before this term began."""
+        """Return how long to wait before asking again whether a lost or unseen host may run a singleton, or 0."""
+        if self._unseen_registrations and clock.monotonic_s() < self._fenced_s + UNKNOWN_HOST_TIMEOUT_S:
+            return SINGLETON_GRACE_S
         return max(0.0, self._last_loss_s + SINGLETON_GRACE_S - clock.monotonic_s())
 
     def jobs(self) -> Iterator[Job]:
@@ -307,8 +312,18 @@ class HostTracker:
                 for task in tasks:
                     task.cancel()
 
-        self._last_loss_s = clock.monotonic_s()  # the list of hosts may also be stale, so singletons wait
+        # The watch may lag behind that of the previous leader, which may have started a singleton on any of these.
+        registered = await self._services.instances(HOST_SERVICE)
+        self._unseen_registrations = {instance.id: instance.created_index for instance in registered}
+        for host in self.by_id.values():
+            if host.is_current:
+                self._mark_seen(host.instance)
+        self._last_loss_s = self._fenced_s = clock.monotonic_s()  # A host may have been lost just before this term.
         await asyncio.gather(*(fence_unless_lost(host) for host in self.by_id.values() if host.is_current))
+
+    def _mark_seen(self, instance: Instance) -> None:
+        if instance.created_index >= self._unseen_registrations.get(instance.id, 0):
+            self._unseen_registrations.pop(instance.id, None)
 
     async def start(self, host_id: str, spec: JobSpec) -> Job:
         """Start a job on a host and record it immediately. Propagates hostd's errors."""
@@ -363,8 +378,10 @@ class HostTracker:
         supervisor.start("hosts", follow_instances, backoff=_RECONNECT_BACKOFF)
 
     def _host_changed(self, host_id: str) -> None:
-        if host_id in self.by_id:
-            self._update_host_info(self.by_id[host_id])
+        if host := self.by_id.get(host_id):
+            self._update_host_info(host)
+            if host.is_current:
+                self._mark_seen(host.instance)
         self._host_changes.notify(host_id)
         self.notifier.notify()
 
@@ -392,6 +409,7 @@ class HostTracker:
             return
         if existing_host is not None:
             log.info("host %s left", instance.id)
+            self._mark_seen(existing_host.instance)
             self._last_loss_s = clock.monotonic_s()
             self._event_streams.pop(instance.id).cancel()
             del self.by_id[instance.id]

@@ -13,17 +13,24 @@ from controller.apps.rename import begin_rename
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseOutdated
+from controller.scheduler.hosts import SINGLETON_GRACE_S
 from controller.state.store import ControllerStore
 from controller.types import NewApp, NewDeployment, NewRoute, Scale
-from discovery.client import Store
-from discovery.types import Compare, TransactionResult, WriteOperation
+from discovery.client import Services, Store
+from discovery.types import Compare, Instance, KeyValue, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable
+from hostd.client import HostClient
+from hostd.tables import CONTROLLER_LEADER
+from hostd.types import HOST_SERVICE
 from router.client import Routes
 from router.tables import ROUTES
 from tests.controller.apps.test_rollout import wait_finished
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.scheduler.test_hosts import tracking, web_job
+from tests.support.memory_store import MemoryDiscovery
+from tests.support.waiting import async_wait_until
 
 Commit = Callable[[], Awaitable[TransactionResult]]
 
@@ -133,3 +140,39 @@ async def test_late_commit_does_not_switch_to_a_release_that_is_being_rolled_bac
     assert finished.status == "failed"
     after = await client.app(app.id)
     assert (after.name, after.release_id) == (app.name, app.release_id)
+
+
+async def test_new_leader_starts_no_singleton_until_a_returned_host_has_reported(
+    store: ControllerStore, host: FakeHost, discovery: MemoryDiscovery
+) -> None:
+    returned = FakeHost("two", discovery.directory / "two", discovery.address)
+    instance = Instance(
+        id="two", service=HOST_SERVICE, host="127.0.0.1", port=1, meta={"url": f"unix://{returned.socket}"}
+    )
+    async with tracking(store, host) as (_, hosts), Services(discovery.address) as services:
+        await services.register(instance, lease=host.lease)
+        await hosts.fence()
+        await asyncio.sleep(2 * SINGLETON_GRACE_S)
+        assert hosts.singleton_delay_s()
+        async with returned.serve():
+            await async_wait_until("the host has reported", lambda: hosts.node_state("two") == "up")
+            assert not hosts.singleton_delay_s()
+
+
+async def test_singleton_is_rejected_if_the_lease_expires_while_the_leader_is_checked(
+    raw_store: Store, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    token, get = await raw_store.lease_grant(600), Store.get
+    await CONTROLLER_LEADER.put(raw_store, "", "leader", lease=token)
+
+    async def expire_and_get(store: Store, key: str) -> KeyValue | None:
+        if key == CONTROLLER_LEADER.key():
+            await raw_store.lease_revoke(host.lease)
+        return await get(store, key)
+
+    monkeypatch.setattr(Store, "get", expire_and_get)
+    async with Services(host.discoverd) as services:
+        (instance,) = await services.instances(HOST_SERVICE)
+    async with HostClient(instance.meta["url"], fencing_token=lambda: token) as client:
+        with pytest.raises(Unavailable, match="lost its lease"):
+            await client.start(web_job("late").spec, registration=instance.created_index)
