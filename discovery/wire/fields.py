@@ -78,6 +78,8 @@ def _own_unknown_fields(document: dict[str, Any], value: Any) -> list[str]:
 def _unknown_fields(document: Any, value: Any, path: str) -> Iterator[tuple[str, str]]:
     if isinstance(document, dict):
         yield from ((name, path) for name in _own_unknown_fields(document, value))
+        if {dict, list}.isdisjoint(map(type, document.values())):
+            return
         for name, member in _members(value).items():
             if isinstance(document.get(name), dict | list):
                 step = f".{name}" if isinstance(value, msgspec.Struct) else "[...]"
