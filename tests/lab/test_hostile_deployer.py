@@ -14,7 +14,8 @@ from threading import Event
 
 import pytest
 
-from hostd.types import Job
+from discovery.types import StoreStatus
+from hostd.types import MIB, Job
 from tests.support.alert_receivers import MailReceiver, mail_receiver
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
@@ -24,6 +25,9 @@ from vagrant.lab.machine import Machine, cut_power
 DURATION_S, SEED = float(os.environ.get("DURATION_S", "120")), int(os.environ.get("SEED", "1"))
 STEP_TIMEOUT_S = 120.0
 ROUND_PAUSE_S = 15.0
+DAEMON_COMMANDS = ("controller.daemon", "discovery.daemon", "hostd.cli daemon")
+DAEMON_MEMORY_MAX_MIB = 512
+"""Half of the controller's memory limit."""
 PUSH_SCRIPT = """
 set -e
 export EMAIL=me@lab.test GIT_SSH_COMMAND='ssh -o StrictHostKeyChecking=accept-new'
@@ -44,6 +48,18 @@ def deployer_token(node: Machine, team: str, app: str) -> str:
 def controller_ids(node: Machine) -> set[str]:
     jobs = node.request("api/hostd.sock", "/jobs?active", list[Job])
     return {job.spec.id for job in jobs if job.spec.labels.get("app_name") == "controller"}
+
+
+def check_memory(node: Machine) -> None:
+    """Print the size of the store and the resident memory of each daemon, which must stay bounded."""
+    processes = [line.split(maxsplit=1) for line in node.run("ps", "-ewwo", "rss=,args=").splitlines()]
+    memory_mib = {
+        command: max(int(rss_kib) for rss_kib, args in processes if f"-m {command}" in args) // 1024
+        for command in DAEMON_COMMANDS
+    }
+    store = node.request("discovery/discovery.sock", "/status", StoreStatus)
+    print(f"  {store.key_count} keys, {store.disk_bytes // MIB} MiB on disk; memory in MiB: {memory_mib}", flush=True)
+    assert max(memory_mib.values()) < DAEMON_MEMORY_MAX_MIB
 
 
 def push_and_raise_an_alert(node: Machine, mail: MailReceiver, token: str, name: str) -> None:
@@ -80,6 +96,7 @@ def run_campaign(node: Machine, mail: MailReceiver) -> None:
             while time.monotonic() < deadline_s and not attack.done():
                 round_number += 1
                 push_and_raise_an_alert(node, mail, blue_token, f"round-{round_number}")
+                check_memory(node)
                 time.sleep(ROUND_PAUSE_S)
         finally:
             is_done.set()
