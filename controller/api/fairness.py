@@ -33,6 +33,9 @@ LOW_BALANCE_UNITS = BURST_UNITS / 10
 BODY_BYTES_PER_UNIT = 256
 """A body is validated and usually replicated, so it costs more than bytes that are only passed on."""
 TRANSFER_BYTES_PER_UNIT = 8192
+LARGE_MESSAGE_BYTES = 128 * 1024
+LARGE_MESSAGE_BYTES_PER_UNIT = 1024
+"""The surcharge beyond `LARGE_MESSAGE_BYTES`. Other requests run between small messages, but wait for a large one."""
 _ELEMENTS_PER_UNIT = 8
 
 
@@ -64,7 +67,8 @@ class RequestFlow:
 
     def charge_message(self, size_bytes: int) -> None:
         """Charge for a response, or for a call to another daemon."""
-        self._balance_units = self.balance_units() - 1 - size_bytes / TRANSFER_BYTES_PER_UNIT
+        surcharge_units = max(0, size_bytes - LARGE_MESSAGE_BYTES) / LARGE_MESSAGE_BYTES_PER_UNIT
+        self._balance_units = self.balance_units() - 1 - size_bytes / TRANSFER_BYTES_PER_UNIT - surcharge_units
 
     async def _repay(self) -> None:
         while (balance_units := self.balance_units()) <= -1:

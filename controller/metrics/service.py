@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from controller.errors import ReleaseNotFound
 from controller.metrics.types import RANGES_S, CurrentUsage, DeployMark, MetricSeries
 from controller.scheduler.hosts import HostTracker
 from controller.state.deployments import DeploymentStore
@@ -136,11 +137,13 @@ class MetricsService:
 
     async def _deploy_marks(self, app_id: str, start_at: float) -> tuple[DeployMark, ...]:
         deployments = await DeploymentStore(self._store).list_deployments(app_id)
-        releases = {release.id: release for release in await self._store.releases(app_id)}
         marks = []
         for deployment in sorted(deployments, key=lambda deployment: deployment.created_at):
             if deployment.created_at >= start_at:
-                release = releases.get(deployment.new_release_id)
+                try:
+                    release = await self._store.release(app_id, deployment.new_release_id)
+                except ReleaseNotFound:
+                    release = None
                 reason = release.reason if release else ""
                 mark = DeployMark(
                     timestamp=deployment.created_at,

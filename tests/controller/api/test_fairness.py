@@ -62,6 +62,14 @@ async def test_small_request_pays_for_what_it_reads(controller: ControllerDaemon
         assert fairness.BURST_UNITS - flow.balance_units() > 100_000 / fairness.TRANSFER_BYTES_PER_UNIT
 
 
+async def test_one_large_message_costs_more_than_its_bytes_in_small_ones() -> None:
+    large, small = fairness.RequestFlow(), fairness.RequestFlow()
+    large.charge_message(2**20)
+    for _ in range(64):
+        small.charge_message(2**14)
+    assert fairness.BURST_UNITS - large.balance_units() > 4 * (fairness.BURST_UNITS - small.balance_units())
+
+
 @pytest.mark.parametrize(("spent_units", "seat_count"), [(0, fairness.SEAT_COUNT), (fairness.BURST_UNITS, 1)])
 async def test_request_without_a_seat_is_refused_after_the_timeout(spent_units: int, seat_count: int) -> None:
     flow = fairness.RequestFlow()
