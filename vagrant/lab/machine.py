@@ -141,13 +141,16 @@ class Machine:
     def limit_cpu(self, cores: float) -> None:
         """Limit the machine's running daemons and all its jobs together, until the next boot.
 
+        The machine also gets ten times the default weight, so that a busy host does not give it less than the limit.
         Later commands from `run` are not limited. On cgroup v1, a job with a larger CPU quota of its own cannot start.
         """
         cgroup, quota_us = self._cpu_cgroup(), round(cores * CPU_PERIOD_US)
         if (cgroup / "cpu.cfs_quota_us").exists():
             (cgroup / "cpu.cfs_quota_us").write_text(str(quota_us))
+            (cgroup / "cpu.shares").write_text("10240")
         else:
             (cgroup / "cpu.max").write_text(f"{quota_us} {CPU_PERIOD_US}")
+            (cgroup / "cpu.weight").write_text("1000")
             cgroup /= "daemons"  # On v2, only a leaf holds processes.
             cgroup.mkdir(exist_ok=True)
         # Jobs have their own PID namespaces, and are already below the machine's cgroup.
