@@ -33,6 +33,7 @@ _SPAWNER_MODULES = ("children", "connection", "daemon", "exit_status", "plan", "
 SPAWNER_FILES = (
     *(f"hostd/runtime/spawner/{name}.py" for name in _SPAWNER_MODULES),
     "hostd/runtime/spawner/zygote.c",
+    "netns/capabilities.py",
     "netns/errors.py",
     "netns/syscalls.py",
 )
