@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Iterator
 
 import pytest
@@ -16,7 +17,14 @@ from tests.lab.snapshots import DEPLOY_HELLO_SCRIPT, is_serving, up_jobs, wait_f
 from tests.lab.test_database_update import member_releases
 from tests.lab.test_doctor import expect_healthy
 from tests.lab.test_team_isolation import PROBE, move, results
-from tests.lab.test_update import app_jobs, assert_app_unaffected, assert_cluster_runs, versions
+from tests.lab.test_update import (
+    CHECKOUT_DIR,
+    app_jobs,
+    assert_app_unaffected,
+    assert_cluster_runs,
+    copy_checkout,
+    versions,
+)
 from tests.support.waiting import wait_until
 from vagrant.lab.cluster import Lab
 from vagrant.lab.databases import member_jobs
@@ -28,6 +36,12 @@ pytestmark = [pytest.mark.needs_root, pytest.mark.e2e, pytest.mark.slow, pytest.
 
 RELEASE_DIR = "/root/release"
 INSTALL_TIMEOUT_S = 1800
+FAIL_AFTER_DEPLOY_SCRIPT = """
+[ "$1" = platform ] || exit 0
+timeout 180 sh -c 'until hostd discovery get --prefix /problems/log_drains/ | grep -q .; do sleep 2; done'
+echo The new controller reports the drain.
+exit 1
+"""
 PUSH_SCRIPT = """
 export EMAIL=me@lab.test
 echo Updated >index.html
@@ -117,6 +131,32 @@ def test_node_returns_to_the_release_while_the_update_is_incomplete(lab: Lab, wo
         make_up(node, RELEASE_DIR)
     assert_cluster_runs(lab.machines(), old_version)
     failover.wait_until_rejoined(workload)
+
+
+def test_cluster_returns_to_the_release_after_the_new_controllers_have_run(lab: Lab, workload: InsertWorkload) -> None:
+    node, old_releases = lab["a"], member_releases(workload)
+    old_version = versions(node)[0]
+    copy_checkout(node)
+    with (node.root / CHECKOUT_DIR.removeprefix("/") / "vagrant/provision.sh").open("a") as script:
+        script.write(FAIL_AFTER_DEPLOY_SCRIPT)
+    with socket.create_server((lab.gateway, 8514)):  # The drain fails once this is closed.
+        node.run("flynn", "-a", "hello", "drain", "add", f"http://{lab.gateway}:8514/")
+    node.run("flynn", "-a", "hello", "run", "echo", "a line for the drain")
+    with assert_app_unaffected(lab.machines()):
+        make_up(node, CHECKOUT_DIR)
+        result = node.try_run("hostd", "update", timeout_s=INSTALL_TIMEOUT_S)
+        print(result.text)
+        assert "The new controller reports the drain." in result.out
+        assert f"The cluster was rolled back to version {old_version}." in result.err
+    assert_cluster_runs(lab.machines(), old_version)
+    assert state_formats(lab) == {1}
+    (drain,) = json.loads(node.run("flynn", "-a", "hello", "drain", "list", "--json"))
+    node.run("flynn", "-a", "hello", "drain", "remove", drain["id"])
+    wait_until("the databases run the release", lambda: member_releases(workload) == old_releases, 600)
+    failover.wait_until_rejoined(workload)
+    failover.check_history(workload)
+    assert_teams_are_isolated(lab, workload.appliance)
+    expect_healthy(lab)
 
 
 @pytest.mark.cluster

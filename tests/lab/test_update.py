@@ -61,13 +61,17 @@ def node_list(machine: Machine) -> list[NodeStatus]:
     return request_daemon(machine, "api/hostd.sock", "/nodes", list[NodeStatus])
 
 
-def create_patched_checkout(machine: Machine, path: str, statement: str) -> None:
-    """Copy the checkout, and add a statement to the start of one daemon's `main`."""
+def copy_checkout(machine: Machine) -> None:
     copy_command = (
         f"rm -rf {CHECKOUT_DIR}; mkdir {CHECKOUT_DIR}; "
         f"tar -c --exclude='./.*' --exclude=./tests . | tar -x -C {CHECKOUT_DIR}"
     )
     machine.run("sh", "-c", copy_command, cwd=str(ROOT))
+
+
+def create_patched_checkout(machine: Machine, path: str, statement: str) -> None:
+    """Copy the checkout, and add a statement to the start of one daemon's `main`."""
+    copy_checkout(machine)
     file, anchor = machine.root / CHECKOUT_DIR[1:] / path, "    wire_logging.configure()\n"
     assert anchor in file.read_text()
     file.write_text(file.read_text().replace(anchor, f"{anchor}    {statement}\n"))
