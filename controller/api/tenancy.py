@@ -20,6 +20,7 @@ from controller.types import (
     BUILD_COMMAND,
     COMPOSE_PROJECT_META_KEY,
     COMPOSE_SERVICE_META_KEY,
+    PULL_COMMAND,
     REVIEW_BRANCH_META_KEY,
     REVIEW_COPY_META_KEY,
     REVIEW_PARENT_META_KEY,
@@ -56,7 +57,7 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
         case NewRelease():
             await _check_release(request, body)
         case NewJob():
-            is_build = body.args == BUILD_COMMAND or body.can_bind_mount or body.inherits_proxy
+            is_build = body.args in (BUILD_COMMAND, PULL_COMMAND) or body.can_bind_mount or body.inherits_proxy
             if is_build or body.labels or body.artifact_ids:
                 raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
         case NewResource() if body.source:

@@ -34,7 +34,7 @@ from controller.scheduler.desired import DesiredState
 from controller.scheduler.hosts import HostTracker
 from controller.state import validation
 from controller.state.store import ControllerStore, event_put, require_app
-from controller.types import BUILD_COMMAND, App, NewJob, NewSchedule, Schedule, ScheduleRun
+from controller.types import BUILD_COMMAND, PULL_COMMAND, App, NewJob, NewSchedule, Schedule, ScheduleRun
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import Attempt, StoredTask, TaskRunner
 from discovery.kit.supervisor import Supervisor
@@ -105,7 +105,7 @@ def build_schedule(new: NewSchedule, app: App, now_s: float) -> Schedule:
     """Validate a new schedule and compute its first due time. Raises `Invalid`."""
     if not _SCHEDULE_NAME_PATTERN.fullmatch(new.name):
         raise Invalid(f"invalid schedule name {new.name[:60]!r}", hint="use 1 to 32 lowercase letters, digits, - and _")
-    if new.args == BUILD_COMMAND:
+    if new.args in (BUILD_COMMAND, PULL_COMMAND):
         raise Invalid("this command is reserved for builds", hint="run a command of the app")
     validation.check_job(NewJob(args=new.args), app)
     specs.check_one_off(app, None, NewJob(args=new.args))

@@ -26,6 +26,7 @@ from controller.types import (
     BUILD_MEMORY_META_KEY,
     DEPLOY_TIMEOUT_MAX_S,
     PROCESS_COUNT_MAX,
+    PULL_COMMAND,
     RELEASE_FILES_MAX_BYTES,
     RELEASE_PROCESS,
     App,
@@ -386,7 +387,7 @@ def validate_scale(scale: Scale, release: Release, owner: App, before: Mapping[s
 def check_job(new: NewJob, owner: App) -> None:
     """Validate a one-off job."""
     check_env(new.env)
-    if new.args != BUILD_COMMAND:
+    if new.args not in (BUILD_COMMAND, PULL_COMMAND):
         _check_volume_names(owner, new.volumes)
     if new.process_type and (new.args or new.artifact_ids or not new.inherits_env):
         raise Invalid("a job that runs a process type has that type's command, artifacts and variables")

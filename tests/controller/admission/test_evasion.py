@@ -14,7 +14,16 @@ from controller.daemon import ControllerDaemon
 from controller.errors import AppSuspended, BudgetExceeded, LimitExceeded
 from controller.model.auth import RoleGrant
 from controller.state.record_check import RecordCheck
-from controller.types import BUILD_COMMAND, REVIEW_TEMPLATE_META_KEY, App, NewDeployment, ProcessType, Scale, Schedule
+from controller.types import (
+    BUILD_COMMAND,
+    PULL_COMMAND,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    NewDeployment,
+    ProcessType,
+    Scale,
+    Schedule,
+)
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient, exchange_observer
@@ -125,9 +134,10 @@ async def test_schedules_that_wait_for_their_teams_lock_delay_no_other_team(
     assert [spec.labels["app"] for spec in host.starts if "schedule" in spec.labels] == [shop.id]
 
 
-async def test_schedule_cannot_run_as_a_build(http: HttpClient) -> None:
+@pytest.mark.parametrize("command", [BUILD_COMMAND, PULL_COMMAND])
+async def test_schedule_cannot_run_as_a_build(http: HttpClient, command: tuple[str, ...]) -> None:
     with pytest.raises(Invalid, match="reserved for builds"):
-        await http.request("POST", "/apps/evil/schedules", body=SCHEDULE | {"args": BUILD_COMMAND})
+        await http.request("POST", "/apps/evil/schedules", body=SCHEDULE | {"args": command})
 
 
 async def review_app_of(http: HttpClient, parent: str) -> App:
