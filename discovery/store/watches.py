@@ -89,8 +89,8 @@ class WatchRegistry:
 
     def __init__(self, state: KeyValueState) -> None:
         self._state = state
-        self._by_key: dict[bytes, set[Watch]] = {}
-        self._ranges: set[Watch] = set()
+        self._by_key: dict[bytes, dict[Watch, None]] = {}
+        self._ranges: dict[Watch, None] = {}  # ordered, so that a simulation is reproducible
 
     @property
     def count(self) -> int:
@@ -109,16 +109,17 @@ class WatchRegistry:
     def add(self, key: bytes, range_end: bytes, from_revision: int, wakeup: asyncio.Event | None = None) -> Watch:
         """Create a watch. `wakeup` is set when it may have events, and can be shared between watches."""
         watch = Watch(self._state, key, range_end, from_revision, wakeup)
-        (self._ranges if range_end else self._by_key.setdefault(key, set())).add(watch)
+        watches = self._ranges if range_end else self._by_key.setdefault(key, {})
+        watches[watch] = None
         return watch
 
     def remove(self, watch: Watch) -> None:
         """Remove a watch created by `add`."""
         if watch.range_end:
-            self._ranges.discard(watch)
+            self._ranges.pop(watch, None)
             return
-        watches = self._by_key.get(watch.key, set())
-        watches.discard(watch)
+        watches = self._by_key.get(watch.key, {})
+        watches.pop(watch, None)
         if not watches:
             self._by_key.pop(watch.key, None)
 

@@ -132,7 +132,7 @@ class FakeHost:
             ensure_node_certificates(run_dir / "tls", id, ["127.0.0.1"])
         self._group = asyncio.TaskGroup()
         self._tasks: list[asyncio.Task[None]] = []
-        self._queues: set[asyncio.Queue[JobEvent]] = set()
+        self._queues: dict[asyncio.Queue[JobEvent], None] = {}
         self._sequence = 0
         self._ports = itertools.count(55000)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
@@ -532,7 +532,7 @@ class FakeHost:
 
     async def _events(self, request: RequestContext) -> AsyncIterator[JobEvent]:
         queue: asyncio.Queue[JobEvent] = asyncio.Queue()
-        self._queues.add(queue)
+        self._queues[queue] = None
         try:
             sequence, labels = self._sequence, self._labels(request).items()
             for job in self._matching_jobs(request):
@@ -543,7 +543,7 @@ class FakeHost:
                 if event.job is not None and labels <= event.job.spec.labels.items():
                     yield event
         finally:
-            self._queues.discard(queue)
+            self._queues.pop(queue, None)
 
     async def time(self, _: RequestContext) -> float:
         return clock.now_s()

@@ -182,7 +182,6 @@ class SimulatedNetwork:
         self, address: str, method: str, target: str, data: bytes, headers: Mapping[str, str]
     ) -> AsyncIterator[AsgiExchange]:
         caller, server = self._begin(target), self.servers[address]
-        # A server wakes its streams in no fixed order, so each has a delay that does not depend on the others.
         slowness = self._random.random()
 
         async def travel() -> None:
