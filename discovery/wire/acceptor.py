@@ -3,6 +3,7 @@
 An unauthenticated client holds one socket and one TLS state for at most `HANDSHAKE_TIMEOUT_S`. At the limit of
 concurrent handshakes, the oldest one is aborted. A legitimate client needs only milliseconds, so stalled handshakes
 cannot lock it out. If accept(2) runs out of descriptors or memory, it is retried while existing connections continue.
+An exception that concerns one connection ends only that connection.
 """
 
 from __future__ import annotations
@@ -137,9 +138,19 @@ class Acceptor:
         except asyncio.CancelledError:
             shut_down(connection)
             raise
+        except Exception:
+            log.exception("failed to set up a connection")
+            connection.close()
         else:
+            self._announce(transport, connection)
+
+    def _announce(self, transport: asyncio.Transport, connection: socket.socket) -> None:
+        try:
             if not transport.is_closing():  # A request that arrived with the handshake may already have been rejected.
                 self._on_connected(transport)
+        except Exception:  # No limit or revocation would apply to this connection, so it must not stay open.
+            log.exception("failed to register a connection")
+            shut_down(connection)
 
 
 async def _wait_until_readable(listener: socket.socket) -> None:

@@ -78,13 +78,13 @@ class ReloadingContext:
         if (version := self._read_version()) != self._version:
             try:
                 context = self._build()
-            except (OSError, ValueError) as error:
+                removed_subjects = (self._distrusted_subjects | _subjects(self._context)) - _subjects(context)
+            except Exception as error:  # noqa: BLE001 - no content of a file may end the listener
                 log.warning("failed to reload %s: %s", ", ".join(map(str, self._files)), error)
                 if not isinstance(error, ssl.SSLError | FileNotFoundError | ValueError):
                     return self._context  # Possibly transient, such as EMFILE. Retry on the next call.
             else:
-                self._distrusted_subjects = (self._distrusted_subjects | _subjects(self._context)) - _subjects(context)
-                self._context = context
+                self._context, self._distrusted_subjects = context, removed_subjects
             self._version = version
         return self._context
 
@@ -103,7 +103,7 @@ class ReloadingContext:
         """Close the tracked connections whose peer's CA was removed from the trust file."""
         self()
         for transport, (issuer, sock) in list(self._connections.items()):
-            if issuer in self._distrusted_subjects:
+            if issuer in self._distrusted_subjects and sock is not None:
                 del self._connections[transport]
                 with contextlib.suppress(OSError):  # Already closed.
                     sock.shutdown(socket.SHUT_RDWR)  # `abort` would leave a running `sendfile` blocked.

@@ -25,7 +25,7 @@ from discovery.wire.errors import Forbidden, ServiceError, Unauthorized, Unavail
 from discovery.wire.http import server as http_server
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls import identity
-from discovery.wire.tls.contexts import client_context, server_context
+from discovery.wire.tls.contexts import ReloadingContext, client_context, server_context
 from hostd.node.ca import CertificateAuthority
 from hostd.node.tls_listener import authorize_with
 from tests.support.leaks import cancel_after, run_iterations
@@ -392,3 +392,32 @@ async def test_socket_evicted_before_its_handshake_starts_is_closed_immediately(
         is_closed = first.fileno() == -1
         await cancel_after(task, 0)
         assert is_closed
+
+
+@pytest.mark.parametrize("step", ["context", "protocol_factory", "configure_socket", "on_connected"])
+async def test_exception_ends_only_its_connection(step: str) -> None:
+    def fail(*_: object) -> None:
+        raise RuntimeError("a bug")
+
+    steps: dict[str, Any] = {"context": None, "protocol_factory": asyncio.Protocol, step: fail}
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setblocking(False)
+        async with asyncio.timeout(30), asyncio.TaskGroup() as group:
+            task = group.create_task(Acceptor(listener, handshakes_max=8, **steps).serve())
+            for _ in range(2):
+                reader, writer = await asyncio.open_connection(*listener.getsockname())
+                assert await reader.read() == b""
+                writer.close()
+                await writer.wait_closed()
+            task.cancel()
+
+
+def test_unexpected_reload_error_keeps_the_context_and_is_retried(tmp_path: Path) -> None:
+    old, new = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    available = [old]
+    context = ReloadingContext(available.pop, [tmp_path / "ca.pem"])
+    (tmp_path / "ca.pem").touch()
+    context.close_distrusted()
+    assert context() is old
+    available.append(new)
+    assert context() is new
