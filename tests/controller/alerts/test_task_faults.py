@@ -22,11 +22,13 @@ from controller.model.auth import RoleGrant
 from controller.state.missing_blobs import MissingBlobs
 from controller.types import App, NewApp, ProcessType, Scale
 from discovery.client import Services
+from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import Supervisor, supervise
 from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import TlsFiles
+from hostd.problems import report_task_failures, task_conditions
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import Job, VolumeMount
 from tests.controller.client import FullControllerClient
@@ -78,10 +80,10 @@ class FaultScenario:
     def up_jobs(self) -> list[Job]:
         return [job for host in self.hosts for job in host.up_jobs() if job.spec.labels["app"] == self.app.id]
 
-    async def wait_for_alert(self, task: str, event: str) -> None:
+    async def wait_for_alert(self, task: str, event: str, owner: str = "controller") -> None:
         for _ in range(ALERT_TIMEOUT_S // 5):
             messages = [json.loads(body) for _, body in self.hook.requests]
-            if any(f'"{task}" of controller' in item["text"] and item["event"] == event for item in messages):
+            if any(f'"{task}" of {owner}' in item["text"] and item["event"] == event for item in messages):
                 return
             await asyncio.sleep(5)
         pytest.fail(f"no alert says that the failure of {task!r} has {event}: {self.controller.health.problems()}")
@@ -180,6 +182,20 @@ async def test_on_demand_task_fails_alone(scenario: FaultScenario, discovery: Me
         scenario.hosts.append(two)
         await asyncio.sleep(1)
         await scenario.run(task, work[task])
+
+
+async def test_failing_task_of_a_node_or_a_system_job_causes_an_alert(scenario: FaultScenario, host: FakeHost) -> None:
+    health, owners = TaskHealth(), (f"hostd on node {host.id}", "router")
+    async with supervise(health) as supervisor:
+        report_task_failures(supervisor, scenario.controller.store.raw, "router", "job-1")
+        supervisor.every("sweep", 5, lambda: asyncio.sleep(0))
+        for event, failing_tasks in (("started", ["sweep"]), ("ended", [])):
+            scenario.hook.requests.clear()
+            scenario.faults.set(*failing_tasks)
+            await asyncio.sleep(60)
+            host.conditions = tuple(task_conditions(health, owners[0], "See its log."))
+            for owner in owners:
+                await scenario.wait_for_alert("sweep", event, owner)
 
 
 async def test_only_cluster_roles_see_a_failing_task(scenario: FaultScenario, api: HttpClient) -> None:
