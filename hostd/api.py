@@ -31,12 +31,14 @@ from hostd.jobs.attach import attach_client, exec_client
 from hostd.jobs.execs import ExecManager
 from hostd.jobs.jobs import JobManager
 from hostd.logs import raw
+from hostd.logs.lines import LINE_MAX_BYTES, LineBlock
 from hostd.logs.raw import FrameReader
 from hostd.logs.reader import LogReader
 from hostd.logs.search import search_logs
 from hostd.node import rotation, self_update, updates
 from hostd.types import (
     API_VERSION,
+    LOG_BUFFER_MIN_BYTES,
     TERMINAL_JOB_STATUSES,
     VOLUME_MAX_BYTES,
     VOLUME_MIN_BYTES,
@@ -74,7 +76,7 @@ from hostd.types import (
 T = TypeVar("T")
 _LINES_MAX = 1_000_000
 _LINES_PER_BATCH = 500
-_QUEUED_BATCHES_MAX = 8
+_QUEUED_BATCHES_MAX = 2
 _ADOPTION_POLL_INTERVAL_S = 0.05
 """The interval between checks of whether a restarted hostd has adopted the job."""
 _OUTPUT_BUFFER_BYTES = 1024 * 1024
@@ -162,8 +164,16 @@ class HostApi:
     async def job_log(self, request: RequestContext) -> Response:
         job_id = request.path["id"]
         job = self._jobs.records.get(job_id).job
-        with closing(self._jobs.logs.reader(job_id, job.spec.labels, **_query_start(request))) as reader:
-            return await server.send_events(request, self._read_or_follow(request, reader.read))
+        max_bytes = _line_max_bytes(_query_buffer_bytes(request))
+        reader = self._jobs.logs.reader(job_id, job.spec.labels, line_max_bytes=max_bytes, **_query_start(request))
+
+        async def batches() -> AsyncIterator[list[LogLine]]:
+            async for blocks in self._read_or_follow(request, reader.blocks):
+                for batch in _batches_of(reader, blocks):
+                    yield batch
+
+        with closing(reader):
+            return await server.send_events(request, batches())
 
     async def job_log_raw(self, request: RequestContext) -> Response:
         job_id, stream = request.path["id"], _query_stream(request)
@@ -192,7 +202,14 @@ class HostApi:
 
     async def log(self, request: RequestContext) -> Response:
         labels, prefix = _query_labels(request), request.query.get("prefix", "")
-        merged_log = MergedLog(self._jobs, labels, _query_line_count(request), _query_stream(request), prefix)
+        merged_log = MergedLog(
+            self._jobs,
+            labels,
+            _query_line_count(request),
+            _query_stream(request),
+            prefix,
+            buffer_bytes=_query_buffer_bytes(request),
+        )
         if not request.query_flag("follow"):
             return await server.send_events(request, merged_log.read())
         async with asyncio.TaskGroup() as group:
@@ -371,6 +388,8 @@ class HostApi:
     def _log_endpoints(self) -> list[Endpoint]:
         tail_query = {"follow": "keep streaming new lines", "lines": "start with this many of the most recent lines"}
         stream_query = {"stream": "only this stream: 0 (hostd), 1 (stdout) or 2 (stderr)"}
+        buffer_query = {"buffer_bytes": "split lines above 16 KiB so that one of each job fits into this size"}
+        prefix_query = {"prefix": "only lines that start with this text"}
         since_query = {
             "since": "only lines after this sequence number",
             "since_ms": "only lines written at or after this time, in milliseconds since the epoch",
@@ -378,7 +397,7 @@ class HostApi:
         return [
             Endpoint(
                 "GET", "/jobs/{id}/log", self.job_log, "Read a job's log", LogLine, kind="sse",
-                query=tail_query | since_query,
+                query=tail_query | since_query | buffer_query,
             ),
             Endpoint(
                 "GET", "/jobs/{id}/log/raw", self.job_log_raw,
@@ -387,7 +406,7 @@ class HostApi:
             ),
             Endpoint(
                 "GET", "/log", self.log, "Read the merged logs of several jobs", LogLine, kind="sse",
-                query=_LABEL_QUERY | tail_query | stream_query | {"prefix": "only lines that start with this text"},
+                query=_LABEL_QUERY | tail_query | stream_query | prefix_query | buffer_query,
             ),
             Endpoint(
                 "GET", "/log/search", self.search_log, "Search the stored logs of several jobs", LogLine, kind="sse",
@@ -603,12 +622,30 @@ async def _read_batches(read: Callable[[], T]) -> AsyncIterator[T]:
         await asyncio.sleep(0)
 
 
-def _next_batch(lines: Iterator[LogLine]) -> list[LogLine]:
+def _query_buffer_bytes(request: RequestContext) -> int:
+    return request.query_int("buffer_bytes", 0, low=0, high=2**30)
+
+
+def _line_max_bytes(buffer_bytes: int, job_count: int = 1) -> int:
+    """Return the size at which to split lines, so that one of each job fits into a buffer. 0 is an unlimited buffer."""
+    if not buffer_bytes:
+        return LINE_MAX_BYTES
+    return min(LINE_MAX_BYTES, max(LOG_BUFFER_MIN_BYTES, buffer_bytes // job_count))
+
+
+def _batches_of(reader: LogReader, blocks: list[LineBlock]) -> Iterator[list[LogLine]]:
+    """Create the lines of blocks in batches, because a short line takes a hundred times its size as an object."""
+    lines = (line for block in blocks for line in reader.lines_of(block))
+    while batch := _next_batch(lines, LINE_MAX_BYTES):
+        yield batch
+
+
+def _next_batch(lines: Iterator[LogLine], max_bytes: int) -> list[LogLine]:
     batch, size_bytes = [], 0
     for line in islice(lines, _LINES_PER_BATCH):
         batch.append(line)
         size_bytes += len(line.text)
-        if size_bytes >= _OUTPUT_BUFFER_BYTES:
+        if size_bytes >= max_bytes:
             break
     return batch
 
@@ -617,8 +654,19 @@ class MergedLog:
     """The logs of all jobs that have the given labels, merged by time. Only lines that start with `prefix` count."""
 
     def __init__(
-        self, jobs: JobManager, labels: dict[str, str], line_count: int | None, stream: int | None, prefix: str = ""
+        self,
+        jobs: JobManager,
+        labels: dict[str, str],
+        line_count: int | None,
+        stream: int | None,
+        prefix: str = "",
+        *,
+        buffer_bytes: int = 0,
     ) -> None:
+        self._buffer_bytes = buffer_bytes
+        self._batch_bytes = _line_max_bytes(buffer_bytes)
+        self._follower_count = 0
+        self._enqueue_lock = asyncio.Lock()
         self._prefix = prefix
         self._jobs = jobs
         self._labels = labels
@@ -633,11 +681,13 @@ class MergedLog:
     def _open(self) -> None:
         # The last matching lines can be anywhere in a log.
         line_count = None if self._prefix and self._line_count else self._line_count
-        for job in self._jobs.list(self._labels):
+        jobs = self._jobs.list(self._labels)
+        for job in jobs:
+            max_bytes = _line_max_bytes(self._buffer_bytes, len(jobs))
             if job.status not in TERMINAL_JOB_STATUSES:
                 self._active_ids.add(job.spec.id)
             self._readers[job.spec.id] = self._jobs.logs.reader(
-                job.spec.id, job.spec.labels, lines=line_count, stream=self._stream
+                job.spec.id, job.spec.labels, lines=line_count, stream=self._stream, line_max_bytes=max_bytes
             )
 
     def _matches(self, line: LogLine) -> bool:
@@ -654,14 +704,14 @@ class MergedLog:
                 key=lambda line: line.timestamp if line.timestamp < max_timestamp_s else 0,
             )
         )
-        async for batch in _read_batches(lambda: _next_batch(lines)):
+        async for batch in _read_batches(lambda: _next_batch(lines, self._batch_bytes)):
             if self._line_count is None:
                 yield list(filter(self._matches, batch))
                 continue
             for line in filter(self._matches, batch):
                 self._tail.append(line)
         remaining_lines = iter(self._tail)
-        async for batch in _read_batches(lambda: _next_batch(remaining_lines)):
+        async for batch in _read_batches(lambda: _next_batch(remaining_lines, self._batch_bytes)):
             yield batch
 
     async def read(self, *, follow: bool = False) -> AsyncIterator[list[LogLine]]:
@@ -699,13 +749,21 @@ class MergedLog:
     def _start_follower(self, job: Job, followers: asyncio.TaskGroup) -> None:
         reader = self._readers.get(job.spec.id)
         if reader is None:
-            reader = self._jobs.logs.reader(job.spec.id, job.spec.labels)
+            max_bytes = _line_max_bytes(self._buffer_bytes, self._follower_count + 1)
+            reader = self._jobs.logs.reader(job.spec.id, job.spec.labels, line_max_bytes=max_bytes)
         elif job.spec.id not in self._active_ids:
             return  # the job had ended before `read` began, so its log is complete
+        self._follower_count += 1
         followers.create_task(self._forward(reader))
 
     async def _forward(self, reader: LogReader) -> None:
         with closing(reader):
-            async for lines in _follow_job(self._jobs, reader.job_id, reader.read):
+            async for blocks in _follow_job(self._jobs, reader.job_id, reader.blocks):
+                await self._enqueue(reader, blocks)
+        self._follower_count -= 1
+
+    async def _enqueue(self, reader: LogReader, blocks: list[LineBlock]) -> None:
+        async with self._enqueue_lock:  # Only one job's batch waits for a slow client.
+            for lines in _batches_of(reader, blocks):
                 if matching_lines := [line for line in lines if self._matches(line)]:
                     await self._queue.put(matching_lines)

@@ -68,6 +68,10 @@ def _path(base: str, *parts: str) -> str:
     return base + ("?" + query if query else "")
 
 
+def _buffer_query(buffer_bytes: int) -> str:
+    return f"buffer_bytes={buffer_bytes}" if buffer_bytes else ""
+
+
 def _log_query(follow: bool, lines: int | None) -> str:
     parameters = ["follow"] if follow else []
     return "&".join(parameters if lines is None else [*parameters, f"lines={lines}"])
@@ -162,9 +166,12 @@ class HostClient:
 
     # logs and events
 
-    def log(self, job_id: str, *, follow: bool = False, lines: int | None = None) -> AsyncIterator[LogLine]:
+    def log(
+        self, job_id: str, *, follow: bool = False, lines: int | None = None, buffer_bytes: int = 0
+    ) -> AsyncIterator[LogLine]:
         """Yield the last `lines` of a job's log (all if `None`), then new lines if `follow`."""
-        return self._http.events(_path(_job_path(job_id) + "/log", _log_query(follow, lines)), LogLine)
+        path = _path(_job_path(job_id) + "/log", _log_query(follow, lines), _buffer_query(buffer_bytes))
+        return self._http.events(path, LogLine)
 
     def logs(
         self,
@@ -173,13 +180,16 @@ class HostClient:
         follow: bool = False,
         lines: int | None = None,
         prefix: str = "",
+        buffer_bytes: int = 0,
     ) -> AsyncGenerator[LogLine, None]:
         """Yield the logs of all jobs that have all `labels`, merged by time. Following includes new jobs.
 
-        Lines that do not start with `prefix` are skipped, except by hostd 0.2.0.
+        Lines that do not start with `prefix` are skipped, except by hostd 0.2.0. With `buffer_bytes`, lines are split
+        so that one of each job fits into that size, except by hostd 0.3.0.
         """
         prefix_query = urlencode({"prefix": prefix}) if prefix else ""
-        return self._http.events(_path("/log", labels_query(labels), _log_query(follow, lines), prefix_query), LogLine)
+        path = _path("/log", labels_query(labels), _log_query(follow, lines), prefix_query, _buffer_query(buffer_bytes))
+        return self._http.events(path, LogLine)
 
     def search_logs(self, labels: Mapping[str, str], search: LogSearch) -> AsyncIterator[LogLine]:
         """Yield one page of the stored lines of all jobs that have all `labels`. Long lines are shortened."""

@@ -814,6 +814,8 @@ class LogLine(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, text=f"{self.text[:-excess]} [{excess} more characters in `flynn log`]")
 
 
+LOG_BUFFER_MIN_BYTES = 16 * 1024
+"""A line up to this size is never split, however small the buffer of a log stream is."""
 LOG_TAIL_MAX_BYTES = 32 * MIB
 LOG_TAIL_MIN_BYTES = MIB // 4
 ALL_LOG_TAILS_MAX_BYTES = 96 * MIB

@@ -173,7 +173,8 @@ async def _serve_in_flow(
                 response = json_response(response)
                 flow.charge_message(len(response.body))
             return response
-    return await _call(endpoint, replace(request, http=replace(request.http, send=flow.paced(request.http.send))))
+    paced_http = replace(request.http, send=flow.paced(request.http.send))
+    return await _call(endpoint, replace(request, http=paced_http, flow=flow))
 
 
 async def _call(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:

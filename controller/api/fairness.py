@@ -18,6 +18,7 @@ from starlette.types import Message, Send
 from controller.errors import TooManyRequests
 from discovery.wire import clock
 from discovery.wire.http.client import exchange_observer
+from hostd.types import LOG_BUFFER_MIN_BYTES, MIB
 
 OPEN_REQUESTS_MAX = 200
 """The limit for a flow's running and waiting requests, including streams."""
@@ -37,6 +38,9 @@ LARGE_MESSAGE_BYTES = 128 * 1024
 LARGE_MESSAGE_BYTES_PER_UNIT = 1024
 """The surcharge beyond `LARGE_MESSAGE_BYTES`. Other requests run between small messages, but wait for a large one."""
 _ELEMENTS_PER_UNIT = 8
+LOG_SLOT_COUNT = 32
+LARGE_LOG_BUFFER_COUNT = 2
+LARGE_LOG_BUFFER_BYTES = 4 * MIB
 
 
 class RequestFlow:
@@ -49,6 +53,8 @@ class RequestFlow:
         self._refilled_s = clock.monotonic_s()
         self._seats = asyncio.Semaphore(SEAT_COUNT)
         self._single_seat = asyncio.Lock()
+        self._free_log_slots = LOG_SLOT_COUNT
+        self._free_large_buffers = LARGE_LOG_BUFFER_COUNT
 
     def balance_units(self) -> float:
         """Add the credit for the time that has passed, and return the balance."""
@@ -89,6 +95,23 @@ class RequestFlow:
                 raise TooManyRequests(message, hint="wait a minute, and send fewer or smaller requests") from None
             self.charge_message(0)
             yield
+
+    @contextmanager
+    def log_buffer(self, slot_count: int) -> Iterator[int]:
+        """Admit a log stream, and yield its `buffer_bytes`. Raises `TooManyRequests`.
+
+        A stream whose client does not read holds a line of each job in hostd, and a few more in the controller.
+        """
+        if slot_count > self._free_log_slots:
+            raise TooManyRequests("you have too many open log streams", hint="end a `flynn log`, or close a log page")
+        large_count = min(1, self._free_large_buffers)
+        self._free_log_slots -= slot_count
+        self._free_large_buffers -= large_count
+        try:
+            yield LARGE_LOG_BUFFER_BYTES if large_count else LOG_BUFFER_MIN_BYTES
+        finally:
+            self._free_log_slots += slot_count
+            self._free_large_buffers += large_count
 
     def paced(self, send: Send) -> Send:
         """Return a `send` for a stream, which pays for its bytes and waits while the flow is in debt."""

@@ -23,7 +23,7 @@ from starlette.responses import Response
 from controller.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
 from controller.alerts.channels import AlertChannels
 from controller.api.changes import ChangeFeed
-from controller.api.fairness import RequestFlows
+from controller.api.fairness import RequestFlow, RequestFlows
 from controller.apps.cron import ScheduleStore
 from controller.apps.jobs import AppJobs
 from controller.apps.provisioning import AppProvisioner
@@ -123,6 +123,8 @@ class ApiRequest(Generic[BodyT]):
     backend: ApiBackend
     audit: AuditDraft
     """The request's entry in the audit log. A handler may add details, and a public one names the actor."""
+    flow: RequestFlow | None = None
+    """For a stream, the share of its caller. Cluster admins and git-receive have none."""
 
     @property
     def client_address(self) -> str:

@@ -19,7 +19,7 @@ from discovery.wire.errors import ServiceError
 from hostd.types import LogLine, LogSearch, LogTail
 
 log = logging.getLogger(__name__)
-_QUEUED_LINES_MAX = 16  # A line can have 1 MiB.
+_QUEUED_LINES_MAX = 4  # A line can have 1 MiB.
 _HOST_TIMEOUT_S = 3.0
 _FUTURE_TOLERANCE_S = 10.0
 _HOST_POLL_INTERVAL_S = 2.0
@@ -57,11 +57,11 @@ async def merge(sources: Sequence[tuple[float, AsyncIterator[LogLine]]]) -> Asyn
 
 
 async def history(
-    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = ""
+    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "", buffer_bytes: int = 0
 ) -> AsyncGenerator[LogLine, None]:
     """Yield a warning for each missing node, then the last `lines` lines (all if `None`), oldest first.
 
-    The warning for a node that fails midway comes last. `prefix` is that of `hostd.client.HostClient.logs`.
+    The warning for a node that fails midway comes last. See `HostClient.logs` for `prefix` and `buffer_bytes`.
     """
     missing_nodes = hosts.down_nodes()
     times_s: dict[str, float] = {}
@@ -81,7 +81,9 @@ async def history(
 
     async def read(host: TrackedHost) -> AsyncGenerator[LogLine, None]:
         with noting_failure(host):
-            async with aclosing(host.client.logs(labels, lines=lines, prefix=prefix)) as stream:
+            async with aclosing(
+                host.client.logs(labels, lines=lines, prefix=prefix, buffer_bytes=buffer_bytes)
+            ) as stream:
                 async for line in stream:
                     yield line
 
@@ -123,12 +125,14 @@ async def search_page(hosts: HostTracker, labels: Mapping[str, str], search: Log
 
 @asynccontextmanager
 async def follow(
-    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = ""
+    hosts: HostTracker, labels: Mapping[str, str], lines: int | None, prefix: str = "", buffer_bytes: int = 0
 ) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open an endless stream of stored and new lines, including those of jobs and hosts that appear later."""
     queue: asyncio.Queue[LogLine] = asyncio.Queue(_QUEUED_LINES_MAX)
     async with asyncio.TaskGroup() as group:
-        follower = group.create_task(_follow_hosts(hosts, labels, lines, prefix, queue, group))
+        follower = group.create_task(
+            _follow_hosts(hosts, labels, lines, prefix, buffer_bytes, queue=queue, group=group)
+        )
         try:
             yield _drain(queue)
         finally:
@@ -145,6 +149,8 @@ async def _follow_hosts(
     labels: Mapping[str, str],
     lines: int | None,
     prefix: str,
+    buffer_bytes: int,
+    *,
     queue: asyncio.Queue[LogLine],
     group: asyncio.TaskGroup,
 ) -> None:
@@ -160,7 +166,9 @@ async def _follow_hosts(
                     await queue.put(missing_node_warning(id))
             for id, host in hosts.by_id.items():
                 if id not in tasks or tasks[id].done():
-                    stream = host.client.logs(labels, follow=True, lines=0 if id in tasks else lines, prefix=prefix)
+                    stream = host.client.logs(
+                        labels, follow=True, lines=0 if id in tasks else lines, prefix=prefix, buffer_bytes=buffer_bytes
+                    )
                     tasks[id] = group.create_task(_follow_host(host, stream, queue))
             await hosts.notifier.wait(version, _HOST_POLL_INTERVAL_S)
             await asyncio.sleep(0.5)

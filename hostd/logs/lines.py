@@ -42,7 +42,8 @@ class LineBlock(NamedTuple):
 class LineAssembler:
     """Converts a sequence of fragments to blocks of lines, buffering each stream's unfinished line."""
 
-    def __init__(self) -> None:
+    def __init__(self, line_max_bytes: int = LINE_MAX_BYTES) -> None:
+        self._line_max_bytes = line_max_bytes
         self._partial_lines: dict[int, list[bytes]] = {}
         self._partial_bytes: dict[int, int] = {}
         # Per stream, the number of bytes skipped in a line whose start was dropped.
@@ -55,7 +56,7 @@ class LineAssembler:
             if data:
                 yield from self._complete_lines(fragment, data)
         elif fragment.kind == KIND_LINE_PREFIX:
-            self._buffer(fragment.stream, fragment.data)
+            self._buffer(fragment.stream, fragment.data[-self._line_max_bytes :])
         elif fragment.kind in (KIND_MIDLINE, KIND_SKIPPED):
             self._skipped_bytes[fragment.stream] = fragment.end - fragment.start
         elif fragment.kind == KIND_DROPPED:
@@ -81,15 +82,16 @@ class LineAssembler:
     def _complete_lines(self, fragment: LogFragment, data: bytes) -> Iterator[LineBlock]:
         """Yield the complete lines in `data`, and buffer the rest."""
         stream, time_s, end = fragment.stream, fragment.timestamp, fragment.end
+        max_bytes = self._line_max_bytes
         if stream in self._partial_lines:
-            if b"\n" not in data and self._partial_bytes[stream] + len(data) <= LINE_MAX_BYTES:
+            if b"\n" not in data and self._partial_bytes[stream] + len(data) <= max_bytes:
                 self._buffer(stream, data)
                 return
             data = b"".join([*self._partial_lines.pop(stream), data])
-        while (data.find(b"\n", 0, LINE_MAX_BYTES + 1)) < 0 and len(data) > LINE_MAX_BYTES:
+        while (data.find(b"\n", 0, max_bytes + 1)) < 0 and len(data) > max_bytes:
             # Only the next byte shows that no newline follows, so the block's position includes that byte.
-            yield LineBlock(stream, time_s, end - len(data) + LINE_MAX_BYTES + 1, data[:LINE_MAX_BYTES])
-            data = data[LINE_MAX_BYTES:]
+            yield LineBlock(stream, time_s, end - len(data) + max_bytes + 1, data[:max_bytes])
+            data = data[max_bytes:]
         complete_bytes = data.rfind(b"\n") + 1
         if complete_bytes:
             yield LineBlock(stream, time_s, end - len(data) + complete_bytes, data[:complete_bytes])

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import TypeVar
 
+from hostd.logs.lines import LINE_MAX_BYTES
 from hostd.logs.reader import LogReader, start_at_time, start_of_tail
 from hostd.logs.writer import SEGMENT_BYTES, JobLog
 
@@ -110,12 +111,13 @@ class LogManager:
         start_time_s: float = 0.0,
         lines: int | None = None,
         stream: int | None = None,
+        line_max_bytes: int = LINE_MAX_BYTES,
     ) -> LogReader:
         """Return a line reader that starts at `start_position`."""
         position = self.start_position(
             job_id, from_position=from_position, start_time_s=start_time_s, lines=lines, stream=stream
         )
-        return LogReader(self.directory(job_id), job_id, labels, from_position=position)
+        return LogReader(self.directory(job_id), job_id, labels, from_position=position, line_max_bytes=line_max_bytes)
 
     async def follow(self, job_id: str, read: Callable[[], T]) -> AsyncIterator[T]:
         """Yield the non-empty results of `read`, waiting for new output between them, until the log ends."""

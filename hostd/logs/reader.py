@@ -153,9 +153,18 @@ class LogCursor:
 
 
 class LogReader:
-    """Reads a job's log as lines, starting at position `from_position`."""
+    """Reads a job's log as lines, starting at position `from_position`. `line_max_bytes` bounds its buffers."""
 
-    def __init__(self, directory: Path, job_id: str, labels: Mapping[str, str], *, from_position: int = 0) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        job_id: str,
+        labels: Mapping[str, str],
+        *,
+        from_position: int = 0,
+        line_max_bytes: int = LINE_MAX_BYTES,
+    ) -> None:
+        self._line_max_bytes = line_max_bytes
         self.directory = directory
         self.job_id = job_id
         self.labels = dict(labels)
@@ -173,10 +182,10 @@ class LogReader:
         """Return the next lines as blocks, or an empty list at the current end of the log."""
         blocks: list[LineBlock] = []
         if self._assembler is None:
-            self._assembler = LineAssembler()
+            self._assembler = LineAssembler(self._line_max_bytes)
             for fragment in unfinished_lines(self.directory, self._from_position):
                 blocks += self._assembler.feed(fragment)
-        while not blocks and (fragments := self._cursor.read()):
+        while not blocks and (fragments := self._cursor.read(max_bytes=self._line_max_bytes // 4)):
             for fragment in fragments:
                 if fragment.kind == KIND_DROPPED:
                     self.dropped_bytes += fragment.end - fragment.start

@@ -123,6 +123,7 @@ class FakeHost:
         self.stop_delay_s = 0.0
         self.start_delay_s = 0.0
         self.is_disk_full = False
+        self.log_buffers_bytes: list[int] = []
         self.conditions: tuple[Condition, ...] = ()
         self.lost_nodes: tuple[Node, ...] = ()
         self.unavailable_start_count = 0
@@ -501,6 +502,7 @@ class FakeHost:
                 await asyncio.sleep(0.02)
 
     async def log(self, request: RequestContext) -> Response:
+        self.log_buffers_bytes.append(int(request.query.get("buffer_bytes", 0)))
         lines = [line for job in self._matching_jobs(request) for line in self.lines.get(job.spec.id, [])]
         lines = [line for line in lines if line.text.startswith(request.query.get("prefix", ""))]
         limit = request.query_int("lines", len(lines))

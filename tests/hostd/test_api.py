@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import tracemalloc
+from contextlib import aclosing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -23,6 +26,8 @@ from hostd.node import tls_listener
 from hostd.node.updates import UpdateRequest, UpdateStatus
 from hostd.runtime.storage.volumes import VolumeStore
 from hostd.types import (
+    LOG_BUFFER_MIN_BYTES,
+    MIB,
     VOLUME_MIN_BYTES,
     DiskUsageEntry,
     RemovedObject,
@@ -203,3 +208,43 @@ async def test_merged_log_is_ordered_and_filtered_before_its_tail_is_taken(stand
     ):
         batches = MergedLog(jobs, {}, count, selected_stream, prefix).read()
         assert [line.text async for batch in batches for line in batch] == expected.split()
+
+
+@pytest.mark.parametrize(("buffer_bytes", "part_bytes"), [(0, MIB), (MIB, MIB // 4), (1, LOG_BUFFER_MIN_BYTES)])
+async def test_jobs_share_the_buffer_of_a_log_stream_and_lose_nothing(
+    stand_in: StandInNode, buffer_bytes: int, part_bytes: int
+) -> None:
+    jobs = await open_jobs(stand_in, await open_host(stand_in))
+    for job_id in "abcd":
+        await jobs.records.add(make_job(job_id, "done"))
+        jobs.logs.open(job_id).append(1, b"x" * MIB + b"\n")
+    jobs.logs.close()
+    batches = MergedLog(jobs, {}, None, None, buffer_bytes=buffer_bytes).read()
+    assert [len(line.text) async for batch in batches for line in batch] == [part_bytes] * (4 * MIB // part_bytes)
+
+
+@pytest.mark.parametrize("character", [b"\xff", b"\n"])
+async def test_stalled_follower_with_a_small_buffer_holds_little_memory(
+    stand_in: StandInNode, character: bytes
+) -> None:
+    jobs = await open_jobs(stand_in, await open_host(stand_in))
+    for job_id in "abcd":
+        await jobs.records.add(make_job(job_id))
+        jobs.logs.open(job_id).append(1, b"first\n")
+    merged_log = MergedLog(jobs, {}, None, None, buffer_bytes=LOG_BUFFER_MIN_BYTES)
+    batches = merged_log.read(follow=True)
+    async with aclosing(cast(Any, batches)), asyncio.TaskGroup() as group:
+        watcher = group.create_task(merged_log.watch())
+        await anext(batches)
+        for job_id in "abcd":
+            jobs.logs.open(job_id).append(1, character * MIB + b"\n")
+        tracemalloc.start()
+        try:
+            await anext(batches)
+            await asyncio.sleep(0.1)
+            held_bytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+            watcher.cancel()
+    jobs.logs.close()
+    assert held_bytes < MIB

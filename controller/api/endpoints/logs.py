@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext
 
 from starlette.responses import Response
 
@@ -20,6 +20,9 @@ _LOG_QUERY = LINES_QUERY | {
     "job": "show only this job",
     "search": "show one page of stored lines: a `hostd.types.LogSearch`, as JSON",
 }
+_JOBS_PER_SLOT = 50
+_SLOTS_PER_LOG_MAX = 8
+_SLOTS_PER_SEARCH = 4  # A page can take 16 MB.
 
 endpoints = EndpointGroup()
 
@@ -33,13 +36,19 @@ async def stream_log(request: ApiRequest[None]) -> Response:
     if job_id := http.query.get("job"):
         job = await request.backend.jobs.find(request.app, job_id)
         client = request.backend.hosts.host_of(job.spec.id).client
-        return await send_events(http, client.log(job.spec.id, follow=http.query_flag("follow"), lines=max_lines))
+        with _log_buffer(request) as buffer_bytes:
+            lines = client.log(
+                job.spec.id, follow=http.query_flag("follow"), lines=max_lines, buffer_bytes=buffer_bytes
+            )
+            return await send_events(http, lines)
     labels = {"app": request.app.id}
     if "type" in http.query:
         labels["type"] = http.query["type"]
     if "search" in http.query:
         search = LogSearch.from_json(http.query["search"])
-        return await send_events(http, logs.search_page(request.backend.hosts, labels, search))
+        with _log_buffer(request, _SLOTS_PER_SEARCH):
+            pages = logs.search_page(request.backend.hosts, labels, search)
+            return await send_events(http, (line async for page in pages for line in page))
     async with open_log(request, labels) as lines:
         return await send_events(http, lines)
 
@@ -50,12 +59,18 @@ async def open_log(
 ) -> AsyncIterator[AsyncIterator[LogLine]]:
     """Open the merged log of the jobs with these labels, as the request's `LINES_QUERY` parameters select."""
     hosts, max_lines = request.backend.hosts, _max_lines(request)
-    if request.http.query_flag("follow"):
-        async with logs.follow(hosts, labels, max_lines, prefix) as stream:
-            yield stream
-    else:
-        async with aclosing(logs.history(hosts, labels, max_lines, prefix)) as stream:
-            yield stream
+    slot_count = min(1 + len(hosts.jobs_of(labels["app"])) // _JOBS_PER_SLOT, _SLOTS_PER_LOG_MAX)
+    with _log_buffer(request, slot_count) as buffer_bytes:
+        if request.http.query_flag("follow"):
+            async with logs.follow(hosts, labels, max_lines, prefix, buffer_bytes) as stream:
+                yield stream
+        else:
+            async with aclosing(logs.history(hosts, labels, max_lines, prefix, buffer_bytes)) as stream:
+                yield stream
+
+
+def _log_buffer(request: ApiRequest[None], slot_count: int = 1) -> AbstractContextManager[int]:
+    return request.flow.log_buffer(slot_count) if request.flow else nullcontext(0)
 
 
 def _max_lines(request: ApiRequest[None]) -> int | None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack, aclosing
 
 import msgspec
 import pytest
@@ -15,11 +15,13 @@ from controller.errors import TooManyRequests
 from controller.model.auth import RoleGrant
 from controller.types import NewApp
 from discovery.wire import clock
+from hostd.types import LOG_BUFFER_MIN_BYTES, LogLine
 from tests.controller.api.access import connect, fill_path, name_of
 from tests.controller.api.test_access_matrix import object_kind
 from tests.controller.api.test_hostile_users import held_request
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, new_release
+from tests.controller.conftest import KEY, new_release, running_app
+from tests.controller.fake_host import FakeHost
 from tests.support.users import sign_in
 
 
@@ -95,3 +97,30 @@ def test_open_requests_are_limited_and_a_lone_caller_gets_a_higher_rate() -> Non
         stack.enter_context(flows.open("alice"))
     with flows.open("eve") as flow:
         assert flow.units_per_s == fairness.UNITS_PER_S
+
+
+async def test_each_user_has_few_log_streams_and_two_large_buffers(
+    controller: ControllerDaemon, client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fairness, "LOG_SLOT_COUNT", 3)
+    await running_app(client, host, 1)
+    (job,) = host.up_jobs()
+    host.write_log(job.spec.id, "hello")
+    eve, alice = [await sign_in(controller, name, RoleGrant(role="deployer")) for name in ("eve", "alice")]
+    stack = AsyncExitStack()
+
+    async def open_log(key: str, query: str = "follow=true") -> int:
+        http = await stack.enter_async_context(connect(controller, key))
+        await anext(await stack.enter_async_context(aclosing(http.events(f"/apps/example/log?{query}", LogLine))))
+        return host.log_buffers_bytes[-1]
+
+    large_bytes = fairness.LARGE_LOG_BUFFER_BYTES
+    async with stack:
+        assert [await open_log(eve) for _ in range(3)] == [large_bytes, large_bytes, LOG_BUFFER_MIN_BYTES]
+        for query in ("follow=true", "lines=1", f"job={job.spec.id}", "search=%7B%7D"):
+            with pytest.raises(TooManyRequests):
+                await open_log(eve, query)
+        assert await open_log(alice) == large_bytes
+    await asyncio.sleep(1)
+    async with stack:
+        assert await open_log(eve, "lines=1") == large_bytes
