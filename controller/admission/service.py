@@ -50,6 +50,13 @@ class AppAdmission:
         reserve_bytes = usage.TEAM_STORE_RESERVE_BYTES if is_recovery else 0
         usage.check_team_bytes(stored_bytes - reserve_bytes, listed_bytes - reserve_bytes if is_listed else 0)
 
+    async def team_app_ids(self, app: App) -> set[str]:
+        """Return the IDs of the apps in an app's team, including deleted ones. Without a team, there are none."""
+        if not app.team_id:
+            return set()
+        app_ids, _ = await self.records.team_contents(app.team_id)
+        return set(app_ids)
+
     async def job_maximum(self) -> JobMaximum:
         return await tables.JOB_MAXIMUM.get(self._store.raw) or DEFAULT_JOB_MAXIMUM
 

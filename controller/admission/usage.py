@@ -18,10 +18,20 @@ import msgspec
 from controller.errors import BudgetExceeded, DeploymentInProgress, LimitExceeded
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, Quota, format_amount
 from controller.model.resources import Inventory
-from controller.scheduler.ports import block_count
+from controller.scheduler.ports import block_count, check_team_share
 from controller.scheduler.translate import ports_of
-from controller.types import App, Deployment, Release
-from hostd.types import BUILD_CACHE_VOLUME, MIB, JobSpec, Resources, VolumeMount, parse_volume_name
+from controller.types import App, Deployment, NewRoute, Release
+from hostd.types import (
+    BUILD_CACHE_VOLUME,
+    INTERNAL_ROUTER_PORTS,
+    MIB,
+    JobSpec,
+    Resources,
+    VolumeMount,
+    parse_volume_name,
+)
+from router.client import AUTOMATIC_PORTS
+from router.types import Route
 
 Amounts = Counter[str]
 """Amounts by the field names of `Quota` and the keys of `APP_BUDGETS`."""
@@ -172,6 +182,32 @@ def database_usage(inventory: Inventory, app_ids: Collection[str]) -> Amounts:
         if name in names and not server.is_shared:
             usage += job_usage(Resources(memory_bytes=server.memory_bytes, temp_disk_bytes=server.volume_bytes))
     return usage
+
+
+def check_database_ports(before: Inventory, after: Inventory, team_app_ids: Collection[str]) -> None:
+    """Raise `BudgetExceeded` if a new dedicated server exceeds its team's share of the ports."""
+    held_count = database_usage(before, team_app_ids)["job_count"]
+    if database_usage(after, team_app_ids)["job_count"] > held_count:
+        check_team_share(
+            "database ports",
+            held_count=held_count,
+            free_count=len(INTERNAL_ROUTER_PORTS) - len(before.appliances),
+            total_count=len(INTERNAL_ROUTER_PORTS),
+            hint="delete unused resources with `flynn resource remove --purge`",
+        )
+
+
+def check_route_ports(new: NewRoute, routes: Iterable[Route], team_app_ids: Collection[str]) -> None:
+    """Raise `BudgetExceeded` if a TCP or UDP route exceeds its team's share of the automatic ports."""
+    if not new.port or new.port in AUTOMATIC_PORTS:
+        owners = [route.owner for route in routes if route.kind == new.kind and route.port in AUTOMATIC_PORTS]
+        check_team_share(
+            f"automatic {new.kind.upper()} ports",
+            held_count=sum(owner in team_app_ids for owner in owners),
+            free_count=len(AUTOMATIC_PORTS) - len(owners),
+            total_count=len(AUTOMATIC_PORTS),
+            hint=f"remove unused routes, or specify a port above {AUTOMATIC_PORTS[-1]}",
+        )
 
 
 def check_budgets(app: App, before: Amounts, after: Amounts) -> None:

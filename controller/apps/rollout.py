@@ -28,6 +28,7 @@ from controller.state.store import ControllerStore, new_id, require_lock
 from controller.state.validation import check_base_release, process_count_max
 from controller.types import App, Deployment, Formation, NewDeployment, Release, is_web
 from discovery.kit.table import Transaction, transact
+from discovery.types import Put
 from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
@@ -41,6 +42,8 @@ LAUNCH_TIMEOUT_S = 600.0
 """How long a node may download and unpack a job's layers before that time counts against the start timeout."""
 ROLLBACK_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.25
+PROGRESS_EVENTS_MAX = 2500
+"""Enough to replace the most jobs that an app may have. A tenant can cause any number of changes in a rollout."""
 LOG_TAIL_LINES = 50
 
 
@@ -118,6 +121,7 @@ class Rollout:
         self._start_timeouts_s: dict[str, float] = {}
         self._started_s = clock.monotonic_s()
         self._reported_wait_reason = ""
+        self._progress_event_count = 0
 
     async def run(self) -> None:
         """Roll out the new release, or roll back if that fails. Record the outcome before returning."""
@@ -302,7 +306,7 @@ class Rollout:
         reason = self._scheduler.waiting_reasons.get(group.app_id, {}).get(group, "")
         if reason and reason != self._reported_wait_reason:
             event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
-            await self._deployments.add_events(self._deployment, [event])
+            await self._report_progress([event])
         self._reported_wait_reason = reason
 
     async def _wait_down(self, release_id: str, type: str, count: int, *, must_end: bool) -> None:
@@ -364,7 +368,11 @@ class Rollout:
             self._deployments.event(self._deployment, "running", job_type=type, job_id=id, job_state=state)
             for id in unreported_ids
         ]
-        if events:
+        await self._report_progress(events)
+
+    async def _report_progress(self, events: list[Put]) -> None:
+        if events := events[: PROGRESS_EVENTS_MAX - self._progress_event_count]:
+            self._progress_event_count += len(events)
             await self._deployments.add_events(self._deployment, events)
 
     async def _describe_failure(self, job: Job) -> str:

@@ -12,7 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from controller import tables
-from controller.admission.usage import APP_DATABASES_MAX, check_job_maximum
+from controller.admission.usage import APP_DATABASES_MAX, check_database_ports, check_job_maximum
 from controller.apps.jobs import AppJobs
 from controller.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
 from controller.model.resources import (
@@ -34,7 +34,7 @@ from controller.model.resources import (
 )
 from controller.resources import planning, records, reports
 from controller.resources.configs import backup_keys
-from controller.resources.inventory import InventoryStore, app_variables, resource_url
+from controller.resources.inventory import InventoryStore, app_variables, copy_inventory, resource_url
 from controller.resources.observed import ObservedMember, observe_members
 from controller.resources.operations import DatabaseJobs
 from controller.resources.providers.base import Provider
@@ -155,9 +155,15 @@ class ResourceService:
             name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
         ]
         await self._check_memory(new.memory_bytes)
-        name = await self._update_within_quota(
-            [app.id], lambda current: _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
-        )
+        team_app_ids = await self._jobs.admission.team_app_ids(app)
+
+        def add_within_share(current: Inventory) -> str:
+            before = copy_inventory(current)
+            added_name = _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
+            check_database_ports(before, current, team_app_ids)
+            return added_name
+
+        name = await self._update_within_quota([app.id], add_within_share)
         await self._record_event("resource", app, name)
         return await self._wait_until_applied(name, ADD_TIMEOUT_S)
 

@@ -50,6 +50,13 @@ def block_count(ports: Iterable[Port], host_job_count: int) -> int:
     return math.ceil(sum(not port.number for port in ports) * (host_job_count + 1) / PORTS_PER_BLOCK)
 
 
+def check_team_share(subject: str, *, held_count: int, free_count: int, total_count: int, hint: str) -> None:
+    """Raise `BudgetExceeded` if a team that holds over half of a range of ports asks for its last eighth."""
+    if free_count <= total_count // 8 and held_count > total_count // 2:
+        message = f"the app's team holds most of the cluster's {subject}, and the last eighth is kept for others"
+        raise BudgetExceeded(message, hint=hint)
+
+
 class PortReservations:
     """The cluster's port reservations, which the controller leader manages. `apps` is its cache of the apps."""
 
@@ -165,11 +172,13 @@ class PortReservations:
                 f"{len(free_starts) * PORTS_PER_BLOCK} that are free",
                 hint="scale a process type to 0; its ports are released after two minutes, if every node is up",
             )
-        if len(free_starts) <= len(starts) // 8 and self._team_block_count(app_id, counts) > len(starts) // 2:
-            raise BudgetExceeded(
-                "the app's team holds most of the cluster's ports, and the last eighth is kept for others",
-                hint="scale unused apps to 0; their ports are released after two minutes, if every node is up",
-            )
+        check_team_share(
+            "ports",
+            held_count=self._team_block_count(app_id, counts),
+            free_count=len(free_starts),
+            total_count=len(starts),
+            hint="scale unused apps to 0; their ports are released after two minutes, if every node is up",
+        )
         first = min(free_starts)
         await self._reserve(PortReservation(first=first, last=first + PORTS_PER_BLOCK - 1, app_id=app_id, type=type))
 

@@ -10,12 +10,12 @@ import heapq
 import logging
 import sys
 from collections import Counter
-from typing import Any
+from typing import Any, NamedTuple
 
 from controller import tables
 from controller.model.resources import Resource
 from controller.state.owned_records import owning_app_id
-from controller.types import App, DeletedApp
+from controller.types import App, Artifact, DeletedApp, Release
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.notifier import ChangeNotifier
@@ -52,6 +52,12 @@ def _groups_of(record: object) -> list[str]:
     return [f"team {app.team_id}"] if isinstance(app, App) and app.team_id else []
 
 
+class _SlugUse(NamedTuple):
+    app_id: str
+    slug_id: str
+    size_bytes: int
+
+
 class _CheckedRecords:
     """What the check remembers about the records."""
 
@@ -61,6 +67,9 @@ class _CheckedRecords:
         self._groups_by_key: dict[str, list[str]] = {}
         self._names_by_group: dict[str, dict[str, str]] = {}
         self._owners_and_sizes: dict[str, tuple[str, int]] = {}
+        self._slug_bytes: dict[str, int] = {}
+        self._slugs_by_release: dict[str, list[_SlugUse]] = {}
+        self._release_counts: Counter[_SlugUse] = Counter()
         self._app_ids_by_name: dict[str, str] = {}
         self._unreadable: dict[str, tuple[bool, str, str]] = {}
         """By key: whether the record is derived, the message and the hint. An exception would retain the value."""
@@ -84,11 +93,33 @@ class _CheckedRecords:
                 self._owners_and_sizes[key] = sys.intern(app_id), len(key) + len(value)
                 self._count(key, app_id, len(key) + len(value))
         self._regroup(key, name, _groups_of(record))
+        if table is tables.ARTIFACTS:
+            self._slug_bytes.pop(name, None)
+            if value and isinstance(record, Artifact) and record.kind == "slug":
+                self._slug_bytes[name] = len(key) + len(value)
+        if table is tables.RELEASES:
+            self._count_slugs(key, record)
         if table is tables.APP_NAMES:
             self._app_ids_by_name.pop(name, None)
             if record is not None:
                 self._app_ids_by_name[name] = sys.intern(record)
         return was_unreadable or key in self._unreadable
+
+    def _count_slugs(self, key: str, release: Release | None) -> None:
+        """Count a slug once for each app whose releases keep it. It is both written and listed before they are."""
+        for use in self._slugs_by_release.pop(key, ()):
+            self._release_counts[use] -= 1
+            if not self._release_counts[use]:
+                del self._release_counts[use]
+                self._count(key, use.app_id, -use.size_bytes)
+        if release is None:
+            return
+        for slug_id in filter(self._slug_bytes.__contains__, release.artifact_ids):
+            use = _SlugUse(sys.intern(release.app_id), sys.intern(slug_id), self._slug_bytes[slug_id])
+            self._slugs_by_release.setdefault(key, []).append(use)
+            self._release_counts[use] += 1
+            if self._release_counts[use] == 1:
+                self._count(key, use.app_id, use.size_bytes)
 
     def _subtract(self, key: str) -> str:
         app_id, size_bytes = self._owners_and_sizes.pop(key, ("", 0))
@@ -147,7 +178,7 @@ class RecordCheck:
         self._progress = ChangeNotifier()
 
     def stored_bytes(self, app_id: str) -> int:
-        """Return the size of the keys and values that belong to an app, as `owning_app_id` defines them.
+        """Return the size of an app's keys and values, as `owning_app_id` defines them, and of its slugs' records.
 
         The count lags slightly behind the store, and is 0 until this controller has read the store once.
         """

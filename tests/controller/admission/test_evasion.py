@@ -9,7 +9,7 @@ import pytest
 
 from controller import tables
 from controller.admission import usage
-from controller.apps import cron
+from controller.apps import cron, rollout
 from controller.daemon import ControllerDaemon
 from controller.errors import AppSuspended, BudgetExceeded, LimitExceeded
 from controller.model.auth import RoleGrant
@@ -19,7 +19,9 @@ from controller.types import (
     PULL_COMMAND,
     REVIEW_TEMPLATE_META_KEY,
     App,
+    NewArtifact,
     NewDeployment,
+    NewRelease,
     ProcessType,
     Scale,
     Schedule,
@@ -29,10 +31,10 @@ from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient, exchange_observer
 from hostd import cluster_version
 from hostd.tables import SUSPENSIONS
-from hostd.types import Suspension
+from hostd.types import LayerRef, Suspension
 from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, new_release, running_app
+from tests.controller.conftest import DIGEST, KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.users import sign_in
 
@@ -168,3 +170,57 @@ async def test_deployer_cannot_purge_a_suspended_review_app_with_its_parent(
         with pytest.raises(AppSuspended, match=review.name):
             await deployer.request("DELETE", "/apps/evil")
     await http.request("DELETE", "/apps/evil")
+
+
+@pytest.mark.parametrize("kind", ["tcp", "udp"])
+async def test_team_cannot_take_the_last_route_ports(
+    http: HttpClient, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    monkeypatch.setattr(usage, "AUTOMATIC_PORTS", range(3000, 3008))
+    for name, team in (("second", "red"), ("shop", "blue")):
+        await http.request("POST", "/apps", body={"name": name, "team": team})
+    for _ in range(7):
+        await http.request("POST", "/apps/evil/routes", body={"kind": kind})
+    for port in (0, 3007):
+        with pytest.raises(BudgetExceeded, match="last eighth"):
+            await http.request("POST", "/apps/second/routes", body={"kind": kind, "port": port})
+    await http.request("POST", "/apps/second/routes", body={"kind": kind, "port": 5000})
+    await http.request("POST", "/apps/shop/routes", body={"kind": kind})
+
+
+async def test_team_cannot_take_the_last_database_ports(http: HttpClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(usage, "INTERNAL_ROUTER_PORTS", range(8))
+    for name in "abcdefgh":
+        await http.request("POST", "/apps", body={"name": name, "team": "blue"})
+    requests = [http.request("POST", f"/apps/{name}/resources", body={"provider": "redis"}) for name in "abcdefgh"]
+    errors = [item for item in await asyncio.gather(*requests, return_exceptions=True) if isinstance(item, Exception)]
+    assert len(errors) in (1, 2)  # The backup store may already have taken a port.
+    assert all("database ports" in str(error) for error in errors)
+    await http.request("POST", "/apps/a/resources", body={"provider": "postgres"})  # The shared server has no team.
+    await http.request("POST", "/apps/evil/resources", body={"provider": "redis"})
+
+
+async def test_slug_counts_once_while_a_release_keeps_it(
+    http: HttpClient, client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    app, layers = await client.app("evil"), (LayerRef(digest=DIGEST, size_bytes=1),)
+    slug = await client.create_artifact(NewArtifact(kind="slug", layers=layers, meta=LARGE_META))
+    releases = [await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,))) for _ in range(2)]
+    await asyncio.sleep(1)
+    for release in releases:
+        assert 20_000 < controller.backend.records.stored_bytes(app.id) < 40_000
+        await tables.RELEASES.delete(controller.store.raw, f"{app.id}/{release.id}")
+        await asyncio.sleep(1)
+    assert controller.backend.records.stored_bytes(app.id) < 20_000
+
+
+async def test_rollout_beyond_its_number_of_events_still_records_its_result(
+    http: HttpClient, client: FullControllerClient, controller: ControllerDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rollout, "PROGRESS_EVENTS_MAX", 1)
+    release = await new_release(client, await client.app("evil"))
+    deployment = await client.create_deployment("evil", NewDeployment(release_id=release.id))
+    await asyncio.sleep(30)
+    events = (await tables.DEPLOYMENT_EVENTS.list(controller.store.raw, f"{deployment.id}/")).complete().values()
+    assert sum(bool(event.job_id) for event in events) == 1
+    assert "complete" in [event.status for event in events]

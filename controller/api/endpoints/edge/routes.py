@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import asdict, replace
 
+from controller.admission.usage import check_route_ports
 from controller.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.apps import probe
 from controller.auth.permissions import Permission
@@ -89,6 +90,8 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
     ownership.check_route_port(new)
+    if new.kind != "http" and (team_app_ids := await backend.admission.team_app_ids(app)):
+        check_route_ports(new, await backend.routes.claims(), team_app_ids)
     if new.kind == "udp":
         await _check_mesh_port(backend, new.port)
     if new.domain:
