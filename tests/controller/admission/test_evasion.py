@@ -34,7 +34,7 @@ from hostd.tables import SUSPENSIONS
 from hostd.types import LayerRef, Suspension
 from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DIGEST, KEY, new_release, running_app
+from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.support.users import sign_in
 
@@ -203,7 +203,7 @@ async def test_team_cannot_take_the_last_database_ports(http: HttpClient, monkey
 async def test_slug_counts_once_while_a_release_keeps_it(
     http: HttpClient, client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
-    app, layers = await client.app("evil"), (LayerRef(digest=DIGEST, size_bytes=1),)
+    app, layers = await client.app("evil"), (LayerRef(digest="sha256:" + "a" * 64, size_bytes=1),)
     slug = await client.create_artifact(NewArtifact(kind="slug", layers=layers, meta=LARGE_META))
     releases = [await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,))) for _ in range(2)]
     await asyncio.sleep(1)
