@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPrivateKey
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from discovery.client import Store
+from discovery.errors import RecordUnreadable
 from discovery.wire.tls import certificates as x509
 from router.client import Certificates, certificate_names, certificate_record, covering_record, inline_record
 from router.errors import InvalidCertificate
@@ -114,6 +115,10 @@ async def test_records_are_replaced_by_precedence_and_only_if_unchanged() -> Non
             await store.put(CERTIFICATES.key("a.test"), b"{")
             await store.put(CERTIFICATES.key("b.test"), msgspec.json.encode(custom))
             assert await certificates.list() == {}
+            with pytest.raises(RecordUnreadable):  # It may be a custom certificate.
+                await certificates.put(acme)
+            assert await certificates.put(custom)
+            assert await certificates.remove(custom)
             results = [await certificates.put(record) for record in (cluster_ca, acme, cluster_ca, acme, custom, acme)]
             assert results == [True, True, False, True, True, False]
             assert not await certificates.remove(acme)

@@ -69,7 +69,7 @@ async def _is_temporary(backend: ApiBackend, app: App) -> bool:
         or any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
         or await backend.store.volumes(app.id)
         or await backend.store.resource_env(app.id)
-        or await tables.REPOSITORIES.get(backend.store.raw, app.id)
+        or await backend.store.raw.get(tables.REPOSITORIES.key(app.id))  # readable or not
     )
 
 
