@@ -8,7 +8,9 @@ from msgspec.structs import replace
 from controller.errors import AppNotFound
 from controller.state import validation
 from controller.state.store import ControllerStore, add_app, require_app
+from controller.tables import APP_NAMES
 from controller.types import App, NewApp, NewRoute
+from discovery.client import compare_exists
 from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
 from router.client import Routes, canonical_name, covers_alias_domain, read_settings
@@ -99,9 +101,11 @@ class AppProvisioner:
         try:
             await self._add(transaction, route, is_default=True)
         except RouteExists as error:
-            # If an app with this name has just been created, the transaction conflicts and its next attempt sees that.
             if error.detail.get("app") != app.name:
                 raise
+            # An app with this name has just been created. The transaction found the name free, so this condition
+            # forces another attempt, even if that app is already gone again.
+            transaction.require(compare_exists(APP_NAMES.key(app.name)))
 
     async def _access_template(self, app: App) -> Route | None:
         """Return an app's default route if it is protected. Without one, return the oldest protected route for `/`."""
