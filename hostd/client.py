@@ -17,7 +17,7 @@ import msgspec
 from discovery.client import Store, compare_revision
 from discovery.errors import TransactionFailed
 from discovery.kit.table import Transaction, transact
-from discovery.types import Range
+from discovery.types import Put, Range
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
@@ -389,13 +389,16 @@ class NodeRecords:
             revisions = {item.key: item.mod_revision for item in stored.items}
             for key in (ROSTER.key(), *map(NODES.key, changed_ids)):
                 transaction.require(compare_revision(key, revisions.get(key, 0)))
+            # `transaction.put` reads again, and would take an equal concurrent change for this one.
+            values = {item.key: item.value for item in stored.items}
             for id in changed_ids:
                 if id in after.nodes:
-                    await transaction.put(NODES, id, after.nodes[id])
+                    key = NODES.key(id)
+                    transaction.add(Put(key, NODES.encode(after.nodes[id], replacing=values.get(key))))
                 else:
                     transaction.delete(NODES, id)
             if after.cluster != before.cluster:
-                await transaction.put(ROSTER, "", after.cluster)
+                transaction.add(Put(ROSTER.key(), ROSTER.encode(after.cluster, replacing=values.get(ROSTER.key()))))
 
         await transact(self._store, apply)
         return await self.roster()

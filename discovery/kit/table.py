@@ -280,7 +280,7 @@ class Transaction:
         self._writes.update({operation.key: operation for operation in operations})
 
     def require(self, *conditions: Compare) -> None:
-        """Commit only if these conditions hold. Otherwise the transaction is tried again."""
+        """Commit only if these conditions hold, or else try again. They are not checked if nothing is written."""
         self._guards += conditions
 
     async def commit(self) -> bool:
