@@ -31,10 +31,14 @@ _UNIX_PATH_MAX_BYTES = 107
 _MESH_FILE_NAME = "mesh"
 MALLOC_ENV = {
     "MALLOC_ARENA_MAX": "1",
-    "MALLOC_TRIM_THRESHOLD_": "131072",
-    "MALLOC_MMAP_THRESHOLD_": "65536",
+    "MALLOC_TRIM_THRESHOLD_": "1048576",
+    "MALLOC_MMAP_THRESHOLD_": "327680",
 }
-"""glibc settings that release freed memory to the kernel. They save hostd 16 MiB after it unpacks an image."""
+"""glibc settings that release freed memory to the kernel. By default, hostd retains 16 MiB after it unpacks an image.
+
+Both thresholds exceed the 256 KiB that asyncio allocates for each read from a socket, and for each TLS connection.
+Otherwise every read would map and unmap memory.
+"""
 
 
 def _pattern_parser(pattern: str, hint: str) -> Callable[[str], str]:
