@@ -42,6 +42,8 @@ TEAM_STORE_MAX_BYTES = 256 * MIB
 TEAM_LISTED_MAX_BYTES = 16 * MIB
 """The budget for the records that other teams' requests read too."""
 TEAM_STORE_RESERVE_BYTES = 8 * MIB
+JOB_CPU_WEIGHT_MAX = 4096
+"""Jobs compete with the controller and the router, whose weight is 1000, and on cgroup v1 also with the store."""
 APP_DATABASES_MAX = 20
 """Each dedicated server takes one of the cluster's 256 internal ports."""
 APP_BUDGETS = {
@@ -244,8 +246,11 @@ def check_quota(team_name: str, quota: Quota, before: Amounts, after: Amounts) -
         raise LimitExceeded(f"team {team_name} would use {amount}, and its quota is {limit}", hint=hint)
 
 
-def check_job_maximum(subject: str, maximum: JobMaximum, new: Resources, existing: Iterable[Resources] = ()) -> None:
+def check_job_maximum(subject: str, maximum: JobMaximum, new: Resources, existing: Collection[Resources] = ()) -> None:
     """Raise `LimitExceeded` for a limit above both the maximum and the `existing` ones."""
+    if new.cpu_weight > max([JOB_CPU_WEIGHT_MAX, *(resources.cpu_weight for resources in existing)]):
+        message = f"{subject} would have the CPU weight {new.cpu_weight}, and the maximum is {JOB_CPU_WEIGHT_MAX}"
+        raise LimitExceeded(message, hint="lower the weights of less important processes instead; the default is 1000")
     highest = Amounts()
     for resources in existing:
         highest |= job_usage(resources)

@@ -158,7 +158,9 @@ async def test_unreadable_quota_allows_only_shrinking(
 async def test_maximum_per_job_refuses_only_new_limits(http: HttpClient, client: FullControllerClient) -> None:
     with pytest.raises(LimitExceeded, match="maximum per job is 16384"):
         await deploy(client, Resources(pids_max=4_000_000))
-    await deploy(client, Resources(pids_max=5000))
+    with pytest.raises(LimitExceeded, match="CPU weight 4097"):
+        await deploy(client, Resources(cpu_weight=4097))
+    await deploy(client, Resources(pids_max=5000, cpu_weight=4096))
     await asyncio.sleep(30)
     with pytest.raises(Invalid, match="below the default"):
         await http.request("PUT", "/cluster/job-maximum", body={"memory_bytes": MIB})
