@@ -15,7 +15,7 @@ from functools import partial
 import msgspec
 
 from controller import tables
-from controller.errors import AppNotFound, ReleaseNotFound
+from controller.errors import AppNotFound
 from controller.model.resources import JOB_UID, Appliance
 from controller.resources import store_keys
 from controller.resources.observed import ObservedMember, member_name
@@ -151,10 +151,8 @@ class MemberDeployer:
         name = member_name(member.number)
         if not member.has_volume and (host := self._hosts.by_id.get(member.host_id)):
             await self._volumes.ensure_volume(app, f"{app.id}.{name}", host.id, host.client)
-        try:
-            await self._store.release(app.id, release.id)
-        except ReleaseNotFound:
-            await self._store.create_release(msgspec.structs.replace(release, reason=name, created_at=clock.now_s()))
+        # This is idempotent. A lookup could find a removed release with the same ID in the cache.
+        await self._store.create_release(msgspec.structs.replace(release, reason=name, created_at=clock.now_s()))
         await self._store.set_formation(app.id, release.id, lambda _: {name: 1})
 
     async def _remove_unused_releases(self, app: App, formations: Sequence[Formation], keep: Collection[str]) -> None:

@@ -435,6 +435,11 @@ class ControllerStore:
                 return stored
         raise ReleaseNotFound(f"release {release[:64]!r} not found", hint="run `flynn release list` to list releases")
 
+    async def confirmed_release(self, app_id: str, release: str) -> Release:
+        """Like `release`, for one that is about to be used. The cache may hold one that has been removed."""
+        self._evict(tables.RELEASES.key(f"{app_id}/{release}"))
+        return await self.release(app_id, release)
+
     async def create_release(self, release: Release) -> Release:
         """Create a release with the app's next number. Repeating the call with the same ID returns the same release."""
         name = f"{release.app_id}/{release.id}"

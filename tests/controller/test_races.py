@@ -12,7 +12,7 @@ from controller.apps.provisioning import AppProvisioner
 from controller.apps.rename import begin_rename
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
-from controller.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseOutdated
+from controller.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseNotFound, ReleaseOutdated
 from controller.scheduler.hosts import SINGLETON_GRACE_S
 from controller.state.store import ControllerStore
 from controller.types import NewApp, NewDeployment, NewRoute, Scale
@@ -176,3 +176,18 @@ async def test_singleton_is_rejected_if_the_lease_expires_while_the_leader_is_ch
     async with HostClient(instance.meta["url"], fencing_token=lambda: token) as client:
         with pytest.raises(Unavailable, match="lost its lease"):
             await client.start(web_job("late").spec, registration=instance.created_index)
+
+
+async def test_release_that_another_controller_removed_cannot_be_used(
+    client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    app = await running_app(client, host)
+    for use in (
+        lambda id: client.create_deployment(app.id, NewDeployment(release_id=id)),
+        lambda id: client.set_release(app.id, id),
+        lambda id: client.scale(app.id, Scale(processes={"web": 1}, release_id=id)),
+    ):
+        cached = await client.release(app.id, (await new_release(client, app)).id)
+        assert await store.remove_release(app, cached.id)
+        with pytest.raises(ReleaseNotFound):
+            await use(cached.id)

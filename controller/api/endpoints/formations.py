@@ -26,7 +26,11 @@ async def list_formations(request: ApiRequest[None]) -> list[Formation]:
 async def scale_app(request: ApiRequest[Scale]) -> Formation:
     """Set the number of jobs of each process type."""
     store, app, scale = request.backend.store, request.app, request.body
-    release = await store.release(app.id, scale.release_id) if scale.release_id else await current_release(store, app)
+    release = (
+        await store.confirmed_release(app.id, scale.release_id)
+        if scale.release_id
+        else await current_release(store, app)
+    )
     if release.id == app.release_id:
         await AutoscaleRules(store).check_manual_scale(app, release, scale.processes)
     elif any(scale.processes.values()):

@@ -118,7 +118,7 @@ async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeploy
         Invalid: The release is not admitted, or would replace a volume that holds data with an empty one.
     """
     backend, store, app, ref = request.backend, request.backend.store, request.app, request.body
-    release = await store.release(app.id, ref.release_id)
+    release = await store.confirmed_release(app.id, ref.release_id)
     current = await current_release(store, app) if app.release_id else None
     if current and release.number == current.number:
         return release

@@ -36,7 +36,9 @@ from controller.model.resources import (
 from controller.resources import background, inventory, planner, planning, records, store_keys
 from controller.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from controller.tables import FORMATIONS, RELEASES
 from controller.types import NewApp
+from discovery.types import Delete
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.http.client import HttpClient
@@ -532,3 +534,10 @@ async def test_image_is_built_on_request_and_for_the_first_volume_backup(servers
     await servers.inventory.update(lambda current: current.volume_policies.update({f"{appliance.id}.data": policy}))
     await asyncio.sleep(1)
     assert "failed to build" in (await servers.inventory.image("restic")).error
+
+
+async def test_member_release_is_stored_again_although_the_leader_has_cached_it(servers: ManagedServers) -> None:
+    appliance, store = await servers.add("db"), servers.store
+    await store.raw.txn([], [Delete(table.key(appliance.id), is_prefix=True) for table in (RELEASES, FORMATIONS)])
+    (formation,) = await async_wait_until("the member is scaled up", lambda: store.formations(appliance.id), 700)
+    assert [release.id for release in await store.releases(appliance.id)] == [formation.release_id]
