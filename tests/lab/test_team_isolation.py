@@ -82,9 +82,16 @@ def test_database_is_closed_to_other_teams(lab: Lab, node: Machine) -> None:
     node.run("flynn", "-a", "hello", "resource", "add", "postgres", timeout_s=1200)
     assert "42" in node.run("flynn", "-a", "hello", "pg", "psql", "--", "-c", "select 6 * 7")
     url = urlsplit(node.run("flynn", "-a", "hello", "run", "printenv", "DATABASE_URL").strip())
+
+    def roles() -> list[str]:
+        (resource,) = json.loads(node.run("flynn", "-a", "hello", "resource", "list", "--json"))
+        return sorted(member["role"] for member in resource["members"])
+
+    wait_until("the members reach each other", lambda: roles() == ["primary", "standby"], 300)
+    node.run("flynn", "-a", "hello", "pg", "backups", "create", timeout_s=600)
     jobs = [job for machine in lab.machines() for job in machine.request("api/hostd.sock", "/jobs?active", list[Job])]
-    members = [job for job in jobs if job.spec.labels.get("type", "").startswith("member-")]
-    assert members
+    members = [job for job in jobs if job.spec.labels.get("type", "").startswith("member-") and job.pid]
+    assert len(members) >= 3, "both PostgreSQL members and a backup store must run"
     targets = (f"{url.hostname}/{url.port}", *(f"{job.host_ip}/{port}" for job in members for port in job.ports))
     assert results(node, "rival", "run", "--", *PROBE, *targets) == {"closed"}
 
@@ -95,13 +102,6 @@ def test_database_is_closed_to_other_teams(lab: Lab, node: Machine) -> None:
         assert lab[member.host_id].run(*probe).split()[-1] == "closed"
     assert node.run("hostd", "run", "--image", "base", "--", *PROBE, private_port).split()[-1] == "closed"
     assert results(node, "rival", "run", "--", *PROBE, private_port) == {"open"}
-
-    def roles() -> list[str]:
-        (resource,) = json.loads(node.run("flynn", "-a", "hello", "resource", "list", "--json"))
-        return sorted(member["role"] for member in resource["members"])
-
-    wait_until("the members reach each other", lambda: roles() == ["primary", "standby"], 300)
-    node.run("flynn", "-a", "hello", "pg", "backups", "create", timeout_s=600)
 
 
 def test_valkey_cannot_be_told_to_connect_but_its_backups_are_restored(node: Machine) -> None:
