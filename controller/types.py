@@ -59,6 +59,8 @@ REVIEW_COPY_META_KEY = "review.copy"
 DEPLOY_JOB_TIMEOUT_S = 1800.0
 """The time limit of each job of a deploy: fetch, pull, build, release command and postdeploy script."""
 BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
+ROOT_TRANSFER_PURPOSE = "root-transfer"
+"""The `purpose` label of a database dump or load that root has started. No quota or suspension applies to it."""
 BUILD_MEMORY_META_KEY = "build.memory_bytes"
 """Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
 BUILD_ENV_META_KEY = "build.env"

@@ -20,7 +20,7 @@ from controller.model.quotas import AMOUNT_LABELS, JobMaximum, Quota, format_amo
 from controller.model.resources import Inventory
 from controller.scheduler.ports import block_count, check_team_share
 from controller.scheduler.translate import ports_of
-from controller.types import App, Deployment, NewRoute, Release
+from controller.types import ROOT_TRANSFER_PURPOSE, App, Deployment, NewRoute, Release
 from hostd.types import (
     BUILD_CACHE_VOLUME,
     INTERNAL_ROUTER_PORTS,
@@ -138,8 +138,8 @@ class AppFootprint:
 
 
 def is_platform_work(spec: JobSpec) -> bool:
-    """Return whether a job is a build or a volume's backup. They have their own limits, and must work at the quota."""
-    return spec.labels.get("purpose") == "build" or "volume_backup" in spec.labels
+    """Return whether a job is a build or part of a backup. They have their own limits, and must work at the quota."""
+    return spec.labels.get("purpose") in ("build", ROOT_TRANSFER_PURPOSE) or "volume_backup" in spec.labels
 
 
 def _times(amounts: Amounts, factor: int) -> Amounts:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from controller.api.routing import ApiEndpoint, ApiRequest
+from controller.api.tenancy import is_root_transfer
 from controller.auth.permissions import Permission, has_role
 from controller.errors import AppSuspended
 from controller.model.auth import RoleChoice
@@ -54,7 +55,7 @@ async def _check_app(endpoint: ApiEndpoint, request: ApiRequest[Any], app: App) 
         return
     hint = f"the cluster's operator can run `hostd resume {app.name}` as root on a node"
     if has_role(request.principal, RoleChoice(role="admin")):
-        if endpoint.permission in _REPAIR_PERMISSIONS:
+        if endpoint.permission in _REPAIR_PERMISSIONS or is_root_transfer(request):
             return
         if endpoint.permission is Permission.DEPLOYMENT_CREATE:
             formation = await request.backend.store.formation(app.id, app.release_id)

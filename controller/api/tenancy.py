@@ -10,9 +10,9 @@ from typing import Any
 
 from controller.api.routing import ApiRequest
 from controller.api.targets import resource_owners
-from controller.auth.permissions import Permission, check_permission
+from controller.auth.permissions import ROOT_GRANT, Permission, check_permission, has_role
 from controller.errors import ArtifactNotFound
-from controller.model.resources import NewAttachment, NewResource
+from controller.model.resources import NewAttachment, NewResource, NewResourceJob
 from controller.resources.records import find_resource, resource_not_found
 from controller.state.store import app_not_found
 from controller.types import (
@@ -25,6 +25,7 @@ from controller.types import (
     REVIEW_COPY_META_KEY,
     REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
+    ROOT_TRANSFER_PURPOSE,
     App,
     AppChange,
     NewApp,
@@ -47,6 +48,8 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
         job = await request.backend.jobs.find(request.app, request.http.path["job"])
         if job.spec.labels.get("purpose") == "build":  # It has signed blob URLs, and possibly registry passwords.
             raise _reserved("enter a build job")
+        if job.spec.labels.get("purpose") == ROOT_TRANSFER_PURPOSE:  # It runs outside the team's quota.
+            raise _reserved("enter a cluster admin's dump or restore job")
     match body := request.body:
         case NewApp():
             if body.id:  # The data of a purged app is still stored under its ID for a while.
@@ -62,6 +65,12 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
                 raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
         case NewResource() if body.source:
             await _check_resource(permission, request, body.source.resource)
+
+
+def is_root_transfer(request: ApiRequest[Any]) -> bool:
+    """Return whether root requests a database dump or load, as `hostd backup` and `hostd restore` do."""
+    is_transfer = isinstance(request.body, NewResourceJob) and request.body.operation in ("dump", "load")
+    return is_transfer and has_role(request.principal, ROOT_GRANT)
 
 
 def _reserved(action: str) -> Forbidden:

@@ -44,7 +44,7 @@ from controller.resources.store_keys import appliance_prefix, config_key
 from controller.scheduler.hosts import HostTracker
 from controller.scheduler.translate import app_job_of
 from controller.state.store import ControllerStore, event_put
-from controller.types import REVIEW_PARENT_META_KEY, App, AppJob, NewJob
+from controller.types import REVIEW_PARENT_META_KEY, ROOT_TRANSFER_PURPOSE, App, AppJob, NewJob
 from discovery.errors import RecordUnreadable
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
@@ -421,7 +421,7 @@ class ResourceService:
         await self._change_appliance(name, lambda item: replace(item, verification_request=secrets.token_hex(8)))
         return await self.backups(name)
 
-    async def start_job(self, app: App, name: str, new: NewResourceJob) -> AppJob:
+    async def start_job(self, app: App, name: str, new: NewResourceJob, *, is_root_transfer: bool = False) -> AppJob:
         """Start a client as a one-off job of an app that has the resource. The job waits for a client to attach."""
         inventory = await self.inventory.read()
         resource = find_resource(inventory, name)
@@ -438,6 +438,8 @@ class ResourceService:
         )
         env = {"TERM": new.term} if new.term else {}
         job = NewJob(args=(), env=env, has_tty=new.has_tty, rows=new.rows, columns=new.columns, has_log=False)
+        if is_root_transfer:
+            job = replace(job, labels={"purpose": ROOT_TRANSFER_PURPOSE})
         return app_job_of(await self._database_jobs.start(app, inventory.appliances[resource.appliance], request, job))
 
     async def request_image_update(self, provider_name: str) -> ImageStatus:

@@ -30,7 +30,7 @@ from controller.scheduler.volumes import AppVolumes, volume_hosts_of
 from controller.state import ownership
 from controller.state.leader import fencing_token
 from controller.state.store import ControllerStore
-from controller.types import Artifact, ProcessType, Release, is_web
+from controller.types import ROOT_TRANSFER_PURPOSE, Artifact, ProcessType, Release, is_web
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import Subscribers
 from discovery.kit.supervisor import Supervisor
@@ -186,12 +186,20 @@ class Scheduler:
             self._apps.pop(app_id, None)
             self._global_app_ids.discard(app_id)
             self._set_waiting_reasons(app_id, {})
-            self._stop(app_id, diff({}, self._fleet.jobs_of(app_id), deleted_apps=[app_id]).stops)
+            self._stop(app_id, diff({}, self._jobs_to_stop(app_id), deleted_apps=[app_id]).stops)
         elif self._desired.is_held(app_id):
             self._commands.withdraw(app_id)
             self._set_waiting_reasons(app_id, {})
         else:
             await self._converge(app_id)
+
+    def _jobs_to_stop(self, app_id: str) -> list[ObservedJob]:
+        """Return all jobs of a deleted app. A suspended app keeps those that back up or restore its databases."""
+        jobs = list(self._fleet.jobs_of(app_id))
+        if app_id in self._desired.deleted_apps or app_id in self._desired.trashed_apps:
+            return jobs
+        purposes = {job.spec.id: job.spec.labels.get("purpose") for job in self._hosts.jobs_of(app_id)}
+        return [job for job in jobs if purposes.get(job.id) != ROOT_TRANSFER_PURPOSE]
 
     async def _converge(self, app_id: str) -> None:
         counts, schedule = self._desired.counts(app_id), self._apps.setdefault(app_id, AppSchedule())

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from controller.api.routing import REDACT_QUERY, ApiRequest, EndpointGroup
 from controller.api.targets import resource_owners
+from controller.api.tenancy import is_root_transfer
 from controller.auth.permissions import Permission
 from controller.model.resources import (
     ApplianceResize,
@@ -64,7 +65,9 @@ async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
 @endpoints.add("POST", "/apps/{app}/resources/{resource}/jobs", Permission.RESOURCE_CONNECT)
 async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
-    return await request.backend.resources.start_job(request.app, request.http.path["resource"], request.body)
+    return await request.backend.resources.start_job(
+        request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
+    )
 
 
 @endpoints.add("GET", "/resources", Permission.RESOURCE_READ_ALL)

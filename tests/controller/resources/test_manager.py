@@ -14,7 +14,9 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.daemon import ControllerDaemon
-from controller.errors import ResourceNotReady
+from controller.errors import AppSuspended, LimitExceeded, ResourceNotReady
+from controller.model.auth import RoleGrant
+from controller.model.quotas import Quota
 from controller.model.resources import (
     JOB_UID,
     Appliance,
@@ -37,14 +39,14 @@ from controller.resources import background, inventory, planner, planning, recor
 from controller.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from controller.tables import FORMATIONS, RELEASES
-from controller.types import NewApp
+from controller.types import AppJob, NewApp
 from discovery.types import Delete
 from discovery.wire import clock
-from discovery.wire.errors import Conflict, Invalid
+from discovery.wire.errors import Conflict, Forbidden, Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.errors import ImageNotFound
-from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS, UPDATE_LOCK
-from hostd.types import MIB, Job, LayerRef, LogLine
+from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS, SUSPENSIONS, UPDATE_LOCK
+from hostd.types import MIB, Job, LayerRef, LogLine, Suspension
 from router.client import internal_route_key, primary_prefix
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
@@ -52,12 +54,14 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.resources.inventories import add_appliance, add_resource, applied_status
 from tests.controller.resources.test_volume_backups import BUCKET
 from tests.support.memory_store import MemoryDiscovery
+from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 
 
 class ManagedServers:
     """PostgreSQL appliances whose members are all on the one fake host."""
 
+    controller: ControllerDaemon
     client: FullControllerClient
     image: ImageStatus
 
@@ -67,8 +71,8 @@ class ManagedServers:
         self.pass_count = 0
 
     async def start_leader(self) -> None:
-        controller = await self.leader.enter_async_context(running_controller(self.discovery))
-        client = FullControllerClient(f"http://127.0.0.1:{controller.port}", KEY)
+        self.controller = await self.leader.enter_async_context(running_controller(self.discovery))
+        client = FullControllerClient(f"http://127.0.0.1:{self.controller.port}", KEY)
         self.client = await self.leader.enter_async_context(client)
 
     async def add(self, name: str, member_count: int = 1) -> Appliance:
@@ -449,6 +453,38 @@ async def test_copy_starts_once_its_database_exists_and_is_finished_only_by_succ
     )
     assert request.appliance
     assert (request.appliance.databases, request.appliance.secrets.private_key) == ((), "")
+
+
+@pytest.mark.parametrize("refusal", [LimitExceeded, AppSuspended])
+async def test_only_root_dumps_and_loads_despite_a_quota_or_suspension(
+    servers: ManagedServers, refusal: type[Exception]
+) -> None:
+    app, store = await servers.client.create_app(NewApp(name="shop")), servers.store
+    await servers.inventory.set_image("valkey", servers.image)
+    key = await sign_in(servers.controller, "eve", RoleGrant(role="admin", app_id=app.id, can_read_secrets=True))
+    address, path = servers.client.address, "/apps/shop/resources/shop-redis/jobs"
+    async with HttpClient(address, key=KEY) as root, HttpClient(address, key=key) as owner:
+        await root.request("POST", "/apps/shop/resources", body=NewResource(provider="redis"))
+        current = await servers.inventory.read()
+        (appliance,), status = current.appliances.values(), applied_status(current.resources["shop-redis"])
+        await store.raw.put(store_keys.appliance_prefix(appliance.id) + "databases", encode(status.databases))
+        await servers.report(appliance, 1, role="primary")
+        if refusal is AppSuspended:
+            await SUSPENSIONS.put(store.raw, app.id, Suspension(app_name="shop", stops_jobs=True))
+        else:
+            await store.change_app(app.id, lambda app: replace(app, team_id="red"))
+            await tables.QUOTAS.put(store.raw, "red", Quota(job_count=0))
+        for caller, operation in ((owner, "dump"), (root, "console")):
+            with pytest.raises(refusal):
+                await caller.request("POST", path, body={"operation": operation})
+        jobs = [await root.request("POST", path, into=AppJob, body={"operation": name}) for name in ("dump", "load")]
+        with pytest.raises(Forbidden, match="dump or restore job"):
+            await owner.request("GET", f"/apps/shop/jobs/{jobs[0].id}/attach")
+    await asyncio.sleep(2)
+    assert {job.id for job in await servers.client.jobs(app.id)} == {job.id for job in jobs}
+    await servers.client.delete_app(app.id)
+    await asyncio.sleep(2)
+    assert all(servers.host.jobs[job.id].is_stop_requested for job in jobs)
 
 
 async def test_client_job_gets_its_request_and_terminal_but_no_log_or_app_variables(servers: ManagedServers) -> None:
