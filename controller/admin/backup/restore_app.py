@@ -57,7 +57,7 @@ from discovery.types import Compare, Delete, Put, WriteOperation
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
-from hostd.tables import VOLUMES
+from hostd.tables import SUSPENSIONS, VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
 from router import client as router
 from router.tables import CERTIFICATES, POLICIES, ROUTES, SLEEP_STATES
@@ -308,6 +308,9 @@ class AppRestore:
                 f"app {app.name} exists",
                 hint="--overwrite replaces its releases, settings, routes, repository and volumes with the backup's",
             )
+        if self._resources.has_dumps and await self._store.get(SUSPENSIONS.key(app.id)):
+            hint = f"run `hostd resume {app.name}` first; to keep it stopped, scale it to 0 before that"
+            raise Conflict(f"app {app.name} is suspended, so it cannot get new databases", hint=hint)
         locks = {"deployment": tables.DEPLOYMENT_LOCKS.key(app.id), "push": tables.PUSH_LOCKS.key(app.id)}
         for activity, key in locks.items():
             if await self._store.get(key):
@@ -650,8 +653,12 @@ async def restore_app(
                 raise Unavailable(
                     f"{name} is not restored yet: {error.message}", hint=error.hint or _RETRY_HINT
                 ) from error
+        is_suspended = await clients.store.get(SUSPENSIONS.key(saved_app.app.id)) is not None
     for volume in sorted(ownership.per_node_volumes(saved_app.release)):
         print_line(f"Volume {volume.partition('.')[2]} is separate on each node, and is not part of backups")
     if missing_data:
         raise Unavailable(f"{name} was only partly restored: " + "; ".join(missing_data))
-    print_line(f"Restored {name}. It is starting; check with `flynn -a {name} ps`.")
+    if is_suspended:
+        print_line(f"Restored {name}. It is suspended, and starts after `hostd resume {name}`.")
+    else:
+        print_line(f"Restored {name}. It is starting; check with `flynn -a {name} ps`.")

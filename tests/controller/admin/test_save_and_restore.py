@@ -26,8 +26,8 @@ from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from hostd.client import NodeRecords
-from hostd.tables import CLUSTER_VERSION, NODES, VOLUMES
-from hostd.types import Node, VolumeRecord
+from hostd.tables import CLUSTER_VERSION, NODES, SUSPENSIONS, VOLUMES
+from hostd.types import Node, Suspension, VolumeRecord
 from tests.controller.admin.stand_ins import DataHost, MemoryBlobStore, ResourceApi, StandInCluster, digest_of
 from tests.controller.admin.test_backup_resources import add_resource
 
@@ -278,3 +278,19 @@ async def test_app_is_not_started_after_a_failed_load(shop: ShopCluster) -> None
     await cluster_restore.load(dump_entry("orders"), iter([b"corrupt"]))
     assert await cluster_restore.finish() == {SHOP.id: "database orders was not restored (bad page)"}
     assert shop.api.changes[-1] == "DELETE /resources/orders"
+
+
+async def test_suspended_app_with_a_database_is_left_unchanged_until_it_is_resumed(
+    shop: ShopCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    store = shop.stand_ins.store
+    await SUSPENSIONS.put(store, SHOP.id, Suspension(app_name="shop"))
+    await shop.back_up()
+    items = (await store.range("/")).items
+    with pytest.raises(Conflict, match="app shop is suspended"):
+        await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert (await store.range("/")).items == items
+
+    await SUSPENSIONS.delete(store, SHOP.id)
+    await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert "starts after `hostd resume shop`" in capsys.readouterr().out
