@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from controller.api.endpoints.releases import current_release
 from controller.api.routing import ApiRequest, EndpointGroup
 from controller.auth.permissions import Permission
@@ -12,6 +14,7 @@ from controller.types import (
     Scale,
     is_web,
 )
+from hostd.tables import SUSPENSIONS
 
 endpoints = EndpointGroup()
 
@@ -49,4 +52,11 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
 @endpoints.add("GET", "/apps/{app}/waiting-reasons", Permission.FORMATION_READ)
 async def get_waiting_reasons(request: ApiRequest[None]) -> dict[str, str]:
     """Get the reasons why jobs cannot be placed on a node, by process type."""
-    return await request.backend.store.waiting_reasons(request.app.id)
+    store, app = request.backend.store, request.app
+    if validation.is_system(app) or await store.raw.get(SUSPENSIONS.key(app.id)) is None:
+        return await store.waiting_reasons(app.id)
+    # The scheduler does no work for a suspended app, so it publishes no reasons.
+    job_counts = Counter(job.type for job in await request.backend.jobs.list_jobs(app, include_ended=False))
+    reason = f"the app is suspended until the cluster's operator runs `hostd resume {app.name}`"
+    formations = await store.formations(app.id)
+    return {type: reason for item in formations for type, count in item.processes.items() if job_counts[type] < count}

@@ -26,6 +26,7 @@ from hostd.client import NodeRecords
 from hostd.tables import NODES, SUSPENSIONS, VOLUMES
 from hostd.types import MIB, Node, Resources, Suspension
 from router.tables import ROUTES, SLEEP_STATES
+from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
@@ -190,6 +191,9 @@ async def test_suspended_app_gets_no_work_and_only_a_cluster_admin_can_repair_it
     host.end(up_ids(host, app)[0])
     await asyncio.sleep(90)
     assert (len(host.starts), len(host.up_jobs())) == (2, 1)
+    async with connect(controller, key) as http:
+        reasons = await http.request("GET", f"/apps/{app.id}/waiting-reasons", into=dict[str, str])
+    assert "`hostd resume example`" in reasons["web"]
 
     deployment = NewDeployment(release_id=(await new_release(client, app)).id)
     async with client_of(controller, key) as owner:
