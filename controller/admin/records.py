@@ -56,7 +56,13 @@ def checked_value(key: str, value: bytes) -> bytes:
     return msgspec.json.format(value, indent=-1) if table.is_json else value
 
 
+def _check_key(key: str) -> None:
+    if not key:
+        raise Invalid("the key is empty", hint="use the key that `hostd doctor` reports")
+
+
 async def _require(store: Store, key: str) -> KeyValue:
+    _check_key(key)
     item = await store.get(key)
     if item is None:
         raise NotFound(f"the key {key} does not exist", hint="`hostd discovery get --prefix /` lists all keys")
@@ -152,6 +158,7 @@ def put_record(run_dir: Path, key: str, file: str, revision: int | None, is_forc
 
     The value must have the record's type. Replacing a readable record needs --revision. A key keeps its lease.
     """
+    _check_key(key)
     rootcommand.require_access(run_dir)  # before waiting for input
     try:
         with click.open_file(file, "rb") as stream:

@@ -108,3 +108,9 @@ async def test_controller_notices_a_deleted_user(discovery: MemoryDiscovery, con
     (user_id,) = (await controller.backend.directory.read()).users
     assert await run(discovery, "delete", tables.USERS.key(user_id), "--force") == 0
     assert not (await controller.backend.directory.read()).users
+
+
+async def test_empty_key_is_invalid_input(discovery: MemoryDiscovery) -> None:
+    assert await run(discovery, "get", "") == 64
+    assert await run(discovery, "delete", "") == 64
+    assert await run(discovery, "put", "", "--force", value=VALUE) == 64
