@@ -40,10 +40,20 @@ def diagnose(cluster: ClusterReport) -> list[Condition]:
             node_findings.insert(0, skew)
         findings += [msgspec.structs.replace(finding, node=node.id) for finding in node_findings]
     if store:
-        findings += [*_diagnose_platform(store), *dict.fromkeys(store.problems)]  # Several sources may agree.
+        findings += [*_diagnose_platform(store), *_without_duplicates(store.problems)]
     elif cluster.local_report.store_error:
         findings.append(_store_unavailable(cluster))
     return findings
+
+
+def _without_duplicates(problems: tuple[Condition, ...]) -> list[Condition]:
+    """Merge the reports of several sources. Only a controller that once read a record may know its app."""
+    keys_with_app = {problem.subject for problem in problems if problem.kind == "record" and problem.app}
+    return [
+        problem
+        for problem in dict.fromkeys(problems)
+        if problem.kind != "record" or problem.app or problem.subject not in keys_with_app
+    ]
 
 
 def _diagnose_reachable(cluster: ClusterReport, report: NodeReport) -> Iterator[Condition]:

@@ -153,3 +153,10 @@ def test_quorum_includes_the_voters_that_are_down(up_nodes: str, tolerance: str)
     view = store_view(up_nodes, members=tuple(StoreMember(id=name, is_leader=name == "a") for name in "abcde"))
     report = cluster_report(None, **dict.fromkeys(up_nodes, view))
     assert fault_tolerance(report) == f"{len(up_nodes)} of 5 voting nodes are working: {tolerance} more may fail."
+
+
+def test_unreadable_record_is_reported_once_if_only_one_controller_knows_its_app() -> None:
+    without_app = Condition("record", "unreadable", subject="/route")
+    with_app, other = replace(without_app, app="shop"), replace(without_app, subject="/other")
+    view = store_view(problems=(without_app, with_app, other, other))
+    assert diagnose(cluster_report(a=view, b=view, c=view)) == [with_app, other]
