@@ -17,7 +17,7 @@ from controller.admin.backup.inventory import readable_inventory, restorable_inv
 from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
-from controller.errors import AppNotFound
+from controller.errors import AppNotFound, BudgetExceeded, LimitExceeded
 from controller.model.resources import Inventory, NewResource, Resource
 from controller.resources.inventory import InventoryStore
 from controller.resources.records import attached_as, is_visible
@@ -150,7 +150,11 @@ class AppResourceRestore:
         """Create and load the databases. Return each new resource's final variable. Raises `ServiceError`."""
         pending, variables = {}, {}
         for resource in self._dumped:
-            name = (await self._client.create(self._app.id, self._new_resource(resource))).name
+            try:
+                name = (await self._client.create(self._app.id, self._new_resource(resource))).name
+            except (BudgetExceeded, LimitExceeded) as error:
+                hint = f"the app stays stopped; raise the quota or purge unused databases, then {_RETRY_HINT}"
+                raise Unavailable(f"database {resource.name} does not fit ({error.message})", hint=hint) from error
             pending[dump_entry(resource.name)], variables[name] = name, resource.attachments[self._app.id]
         if failures := await self._client.wait_until_ready(variables):
             raise Unavailable("; ".join(f"database {name} did not start ({text})" for name, text in failures.items()))

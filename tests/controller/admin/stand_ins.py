@@ -125,6 +125,7 @@ class ResourceApi:
         self._inventory = inventory
         self._listed_names: set[str] = set()
         self._has_primary = False
+        self.creation_error: Exception | None = None
         self.final_states: dict[str, ResourceState] = {}
         self.changes: list[str] = []
 
@@ -150,6 +151,8 @@ class ResourceApi:
         return infos
 
     async def create(self, request: RequestContext) -> ResourceInfo:
+        if self.creation_error:
+            raise self.creation_error
         attachments = {request.path["app"]: request.body.variable}
         await self._inventory.update(lambda inventory: add_resource(inventory, "new", attachments))
         return self._info("new")

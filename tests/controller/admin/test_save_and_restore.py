@@ -17,7 +17,7 @@ from controller.admin.backup.records import read_records
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import portable_records
-from controller.errors import EngineFailed
+from controller.errors import EngineFailed, LimitExceeded
 from controller.model.resources import CopySource, Inventory
 from controller.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -294,3 +294,14 @@ async def test_suspended_app_with_a_database_is_left_unchanged_until_it_is_resum
     await SUSPENSIONS.delete(store, SHOP.id)
     await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
     assert "starts after `hostd resume shop`" in capsys.readouterr().out
+
+
+async def test_restore_that_exceeds_a_quota_says_how_to_finish_it(shop: ShopCluster) -> None:
+    await shop.back_up()
+    shop.api.creation_error = LimitExceeded("over the quota")
+    with pytest.raises(Unavailable, match=r"shop is not restored yet: .*over the quota") as raised:
+        await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert "the app stays stopped" in raised.value.hint
+    shop.api.creation_error = None
+    await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert await shop.is_started()
