@@ -17,7 +17,7 @@ import msgspec
 from discovery.client import Store, compare_revision
 from discovery.errors import TransactionFailed
 from discovery.kit.table import Transaction, transact
-from discovery.types import Put, Range
+from discovery.types import Range
 from discovery.wire.errors import Conflict, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from hostd.errors import NodeHasVolumes
@@ -385,20 +385,19 @@ class NodeRecords:
             stored = await self._store.range(ROSTER.prefix)
             before = _decode_roster(stored)
             after = transform(before)
+            if after == before:
+                return
             changed_ids = [id for id in before.nodes | after.nodes if before.nodes.get(id) != after.nodes.get(id)]
             revisions = {item.key: item.mod_revision for item in stored.items}
             for key in (ROSTER.key(), *map(NODES.key, changed_ids)):
                 transaction.require(compare_revision(key, revisions.get(key, 0)))
-            # `transaction.put` reads again, and would take an equal concurrent change for this one.
-            values = {item.key: item.value for item in stored.items}
             for id in changed_ids:
                 if id in after.nodes:
-                    key = NODES.key(id)
-                    transaction.add(Put(key, NODES.encode(after.nodes[id], replacing=values.get(key))))
+                    await transaction.put(NODES, id, after.nodes[id])
                 else:
                     transaction.delete(NODES, id)
             if after.cluster != before.cluster:
-                transaction.add(Put(ROSTER.key(), ROSTER.encode(after.cluster, replacing=values.get(ROSTER.key()))))
+                await transaction.put(ROSTER, "", after.cluster)
 
         await transact(self._store, apply)
         return await self.roster()

@@ -280,12 +280,12 @@ class Transaction:
         self._writes.update({operation.key: operation for operation in operations})
 
     def require(self, *conditions: Compare) -> None:
-        """Commit only if these conditions hold, or else try again. They are not checked if nothing is written."""
+        """Commit only if these conditions hold, or else try again. This costs a store write even without changes."""
         self._guards += conditions
 
     async def commit(self) -> bool:
-        """Apply the writes atomically, if there are any. Return `False` after a conflict."""
-        if not self._writes:
+        """Check the conditions and apply the writes atomically, if there are any. Return `False` after a conflict."""
+        if not self._writes and not self._guards:
             return True
         unchanged = [compare_revision(key, item.mod_revision if item else 0) for key, item in self._reads.items()]
         result = await self._store.txn([*unchanged, *self._guards], list(self._writes.values()))

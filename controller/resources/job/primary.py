@@ -142,13 +142,14 @@ class PrimaryTasks:
         )
 
     async def _publish(self, table: Table[T], name: str, record: T | None) -> None:
-        """Write or delete a record. Raises `TransactionFailed` if this member is no longer the elected primary."""
+        """Write or delete a record if it differs. That raises `TransactionFailed` unless this member is the primary."""
 
         async def write(transaction: Transaction) -> None:
-            transaction.require(*self._member.primary_guards)
             if record is not None:
-                await transaction.put(table, name, record)
-            elif await transaction.exists(table, name):
+                is_changed = await transaction.put(table, name, record)
+            elif is_changed := await transaction.exists(table, name):
                 transaction.delete(table, name)
+            if is_changed:  # An idle primary only reads.
+                transaction.require(*self._member.primary_guards)
 
         await transact(self._member.store, write)

@@ -78,3 +78,12 @@ async def test_transaction_that_always_conflicts_fails_without_writing(store: St
     with pytest.raises(TransactionFailed):
         await transact(store, write)
     assert await TOTAL.get(store) is None
+
+
+async def test_conditions_are_checked_even_if_the_record_is_already_stored(store: Store) -> None:
+    await TOTAL.put(store, "", 1)
+    for key, is_met in (("/missing", False), (TOTAL.key(), True)):
+        transaction = Transaction(store)
+        transaction.require(compare_exists(key))
+        assert not await transaction.put(TOTAL, "", 1)
+        assert await transaction.commit() is is_met
