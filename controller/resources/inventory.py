@@ -3,8 +3,8 @@
 All records change through `InventoryStore.update`, under one optimistic lock. The same transaction writes each app's
 resource variables, which are the scheduler's only input about resources.
 
-An appliance's jobs can write only below `appliance_prefix` and `patroni_prefix`. The controller never reads its own
-records from there.
+An appliance's jobs can write only below `appliance_prefix` and `patroni_prefix`. The controller reads its own records
+from there only to keep what it has published.
 """
 
 from __future__ import annotations

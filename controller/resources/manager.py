@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.apps.jobs import AppJobs
-from controller.model.resources import Appliance, ApplianceStatus, Inventory
+from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
 from controller.resources import planning, records
 from controller.resources.background import BackgroundWork
 from controller.resources.configs import appliance_config
@@ -29,7 +29,7 @@ from controller.resources.inventory import (
 )
 from controller.resources.members import MemberDeployer
 from controller.resources.observed import ObservedMember, member_name
-from controller.resources.planner import UNSETTLED_INTERVAL_S, ResourcePlanner
+from controller.resources.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
 from controller.resources.providers.registry import server_provider
 from controller.resources.reports import appliance_problems
 from controller.scheduler.desired import DesiredState
@@ -53,6 +53,8 @@ FAILOVER_GRACE_S = 30.0
 """How long a replicated server may have no primary before its members are restarted with new settings."""
 PROBLEM_GRACE_S = 30.0
 """How long a problem that a failover or a restart can cause must last before it is reported."""
+_Databases = dict[str, Database | None]
+"""By database name. `None` stands for an unreadable one."""
 _DROPPED_RECORDS_MAX = 100
 _TRANSIENT_KINDS = (
     "database-down",
@@ -161,7 +163,8 @@ class ResourceManager:
             await self._withdraw_reports(name)
             return None
         self._names_by_id[appliance.id] = name
-        if _must_delete(inventory, appliance):
+        unrecorded = await self._unrecorded_databases(inventory, appliance)
+        if _must_delete(inventory, appliance) and not unrecorded:
             await self._delete(name)
             return UNSETTLED_INTERVAL_S
         status = await self._inventory.status(appliance.id)
@@ -172,16 +175,37 @@ class ResourceManager:
             return UNSETTLED_INTERVAL_S
         members = self._planner.members(appliance, status)
         await REDUNDANT_VOLUMES.put(self._store, name, self._redundant_volumes(appliance, members))
-        has_problems = await self._report_problems(inventory, appliance, members, status)
-        await self._run_members(inventory, appliance, members)
+        has_problems = await self._report_problems(inventory, appliance, members, status, unrecorded)
+        await self._run_members(inventory, appliance, members, unrecorded)
         await self._background.queue_due_work(inventory, appliance, status)
         is_unsettled = has_problems or inventory.unreadable_resources or self._deployer.retired_volumes(appliance)
         return UNSETTLED_INTERVAL_S if is_unsettled else RESYNC_INTERVAL_S
 
+    async def _unrecorded_databases(self, inventory: Inventory, appliance: Appliance) -> _Databases:
+        """Return the published databases that may have data, but have no readable resource record.
+
+        The controller drops a record only after it has published the state `deleted`, or has deleted the appliance.
+        """
+        if not appliance.has_several_tenants:
+            return {}
+        published: _Databases = {}
+        with suppress(RecordUnreadable):  # It must be written again, or no member can start.
+            if config := await tables.APPLIANCE_CONFIGS.get(self._store, f"{appliance.id}/config"):
+                published = {database.name: database for database in config.databases}
+        if not published:
+            prefix = f"{appliance.id}/database_configs/"
+            listing = await tables.DATABASE_CONFIGS.list(self._store, prefix)
+            published = {name.removeprefix(prefix): listing.readable.get(name) for name in sorted(listing.names())}
+        for resource in inventory.resources_in(appliance):
+            published.pop(resource.database.name, None)
+        return {name: item for name, item in published.items() if item is None or item.state != "deleted"}
+
     async def _delete(self, name: str) -> None:
         inventory = await self._inventory.read()  # The cache may lag, and another appliance may have the port by now.
         appliance = inventory.appliances.get(name)
-        if appliance is not None and _must_delete(inventory, appliance):
+        if appliance is None or await self._unrecorded_databases(inventory, appliance):
+            return
+        if _must_delete(inventory, appliance):
             log.info("deleting appliance %s", name)
             await self._deployer.delete(appliance)
             await self._inventory.update(partial(_drop_appliance, appliance))
@@ -207,7 +231,9 @@ class ResourceManager:
             if (job := self._hosts.job(report.job_id)) and job.status in TERMINAL_JOB_STATUSES:
                 await transact(self._store, partial(delete, f"{appliance.id}/members/{number}", report.job_id))
 
-    async def _run_members(self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember]) -> None:
+    async def _run_members(
+        self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember], unrecorded: _Databases
+    ) -> None:
         lacks_primary = len(members) > 1 and all(member.role != "primary" for member in members)
         overdue = self._no_primary_ages[appliance.name].older_than(
             FAILOVER_GRACE_S, [appliance.id] if lacks_primary else []
@@ -222,15 +248,20 @@ class ResourceManager:
         updating_host_id = self._informers.of(UPDATE_LOCK).last_known.get("")
         leaving |= {member.number for member in members if member.host_id == updating_host_id}
         addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}
-        await self._publish_config(inventory, appliance, addresses, leaving)
+        await self._publish_config(inventory, appliance, addresses, leaving, unrecorded)
         await INTERNAL_ROUTES.put(self._store, str(appliance.port), appliance.name)
         if waiting_reason != appliance.waiting_reason:
             await self._inventory.update(partial(_set_waiting_reason, appliance.name, waiting_reason))
 
     async def _publish_config(
-        self, inventory: Inventory, appliance: Appliance, addresses: dict[int, str], leaving: Collection[int]
+        self,
+        inventory: Inventory,
+        appliance: Appliance,
+        addresses: dict[int, str],
+        leaving: Collection[int],
+        unrecorded: _Databases,
     ) -> None:
-        """Write an appliance's configuration. What derives from an unreadable record stays as it was published."""
+        """Write an appliance's configuration. What derives from an unreadable or lost record stays as published."""
         config_name, prefix = f"{appliance.id}/config", f"{appliance.id}/database_configs/"
         try:
             config = appliance_config(inventory, appliance, await self._inventory.bucket(), addresses, leaving)
@@ -238,7 +269,9 @@ class ResourceManager:
             stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
             config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
             config = replace(config, repository=stored.repository if stored else None)
-        databases = {prefix + database.name: database for database in config.databases}
+        databases = {
+            prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
+        }
         is_partial = records.may_hold_unreadable(inventory, appliance)
         if is_partial and (stored := await tables.APPLIANCE_CONFIGS.get(self._store, config_name)):
             databases = {prefix + database.name: database for database in stored.databases} | databases
@@ -247,7 +280,7 @@ class ResourceManager:
             for name in (*changed_names(published.readable, databases), *published.unreadable):
                 if name in databases:
                     await tables.DATABASE_CONFIGS.put(self._store, name, databases[name])
-                elif not is_partial:
+                elif not is_partial and name.removeprefix(prefix) not in unrecorded:
                     await tables.DATABASE_CONFIGS.delete(self._store, name)
             databases = {}
         await tables.APPLIANCE_CONFIGS.put(self._store, config_name, replace(config, databases=(*databases.values(),)))
@@ -269,13 +302,23 @@ class ResourceManager:
             await ALL_REDUNDANT_VOLUMES.delete(self._store)
 
     async def _report_problems(
-        self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember], status: ApplianceStatus
+        self,
+        inventory: Inventory,
+        appliance: Appliance,
+        members: Sequence[ObservedMember],
+        status: ApplianceStatus,
+        unrecorded: _Databases,
     ) -> bool:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
         if planning.should_run(inventory, appliance):
             names = [resource.name for resource in inventory.resources_in(appliance) if records.is_visible(resource)]
             problems += appliance_problems(appliance, members, status, names)
+        if unrecorded and not records.may_hold_unreadable(inventory, appliance):
+            message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
+            problems.append(
+                Condition("record", message, LOST_RECORD_HINT, subject=tables.APPLIANCES.key(appliance.name))
+            )
         persistent = self._grace_ages[appliance.name].older_than(PROBLEM_GRACE_S, [item.kind for item in problems])
         reported = [item for item in problems if item.kind in persistent or item.kind not in _TRANSIENT_KINDS]
         await publish_tenant_problems(self._store, f"resources/{appliance.name}", reported)

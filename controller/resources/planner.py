@@ -39,6 +39,9 @@ STALLED_AFTER_S = 600.0
 EXPIRY_INTERVAL_S = 600.0
 UNSETTLED_INTERVAL_S = 10.0
 """The time between passes while a grace period runs."""
+LOST_RECORD_HINT = (
+    'To restore the record or delete the data, see "Repair an unreadable record" in docs/troubleshooting.md.'
+)
 _BATCH_RECORD_COUNT = 16
 """A transaction has at most 128 writes, and the change of one record can cause a few more."""
 
@@ -192,7 +195,7 @@ def _orphans(inventory: Inventory) -> list[Condition]:
         Condition(
             "record",
             f"The server {name} is frozen and keeps its data, because no resource record refers to it.",
-            'To restore the record or delete the server, see "Repair an unreadable record" in docs/troubleshooting.md.',
+            LOST_RECORD_HINT,
             subject=tables.APPLIANCES.key(name),
         )
         for name, appliance in inventory.appliances.items()

@@ -175,7 +175,7 @@ def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:
 
 
 def is_obsolete(inventory: Inventory, appliance: Appliance) -> bool:
-    """Return whether an appliance has no database that is in use. It is deleted next, unless it `is_orphaned`."""
+    """Return whether an appliance has no database that is in use. It is deleted next, unless a record was lost."""
     if may_hold_unreadable(inventory, appliance):
         return False
     return all(resource.database.state == "deleted" for resource in inventory.resources_in(appliance))

@@ -41,6 +41,11 @@ async def add_shared_server(servers: ManagedServers) -> Appliance:
     return appliance
 
 
+async def purge(servers: ManagedServers, name: str) -> None:
+    await tables.RESOURCES.update(servers.store.raw, name, lambda resource: resource and records.deleted(resource))
+    await asyncio.sleep(30)
+
+
 @pytest.mark.parametrize("version", [1, 2])
 async def test_new_leader_changes_nothing_for_an_unreadable_record_and_serves_other_databases(
     servers: ManagedServers, version: int
@@ -117,6 +122,7 @@ async def test_each_tenant_gets_its_own_record_once_the_cluster_version_rises(se
     assert set((await tables.DATABASE_CONFIGS.list(store)).readable.values()) == set(databases)
     assert await ALL_REDUNDANT_VOLUMES.get(store) is None
     assert [volume.name for volume in await NodeRecords(store).volumes("one")] == ["member-1"]
+    await purge(servers, "db")
     await servers.inventory.update(lambda current: current.resources.pop("db"))
     await asyncio.sleep(1)
     assert len((await tables.DATABASE_CONFIGS.list(store)).readable) == 1
@@ -148,7 +154,8 @@ async def test_server_outlives_the_loss_of_its_last_resource_record(servers: Man
     (problem,) = await PROBLEMS.get(store, "resources") or []
     assert appliance.name in problem.message
 
-    database = {"name": "none", "state": "deleted", "logins": [{"username": "", "password": ""}]}
+    name = config.databases[0].name if is_shared else "none"
+    database = {"name": name, "state": "deleted", "logins": [{"username": "", "password": ""}]}
     documented = {"name": "lost-db", "provider": "postgres", "appliance": appliance.name, "database": database}
     await store.put(tables.RESOURCES.key("lost-db"), json.dumps(documented).encode())
     await asyncio.sleep(5)
@@ -167,3 +174,29 @@ async def test_server_with_more_deleted_resources_than_fit_in_a_transaction_is_d
     await asyncio.sleep(30)
     inventory = await servers.inventory.read()
     assert (inventory.appliances, inventory.resources_in(appliance), inventory.unreadable_resources) == ({}, [], {})
+
+
+@pytest.mark.parametrize("versions", [(1, 1), (1, 2), (2, 2)])
+async def test_database_without_a_record_outlives_its_neighbors(
+    servers: ManagedServers, versions: tuple[int, int]
+) -> None:
+    store = servers.store.raw
+    await cluster_version.advance(store, versions[0])
+    appliance = await add_shared_server(servers)
+    await asyncio.sleep(5)
+    lost = (await servers.inventory.read()).resources["db"]
+    await tables.RESOURCES.delete(store, "db")
+    await asyncio.sleep(5)
+    await servers.leader.aclose()
+    await cluster_version.advance(store, versions[1])
+    await servers.start_leader()
+    await purge(servers, "neighbor")
+    assert not await servers.store.is_purged(appliance.id)
+    assert servers.host.stops == []
+    assert any(
+        f"keeps the database {lost.database.name}".encode() in item.value for item in (await store.range("/")).items
+    )
+
+    await tables.RESOURCES.put(store, "db", lost)
+    await purge(servers, "db")
+    assert await servers.store.is_purged(appliance.id)
