@@ -159,7 +159,7 @@ class ResourceService:
 
         def add_within_share(current: Inventory) -> str:
             before = copy_inventory(current)
-            added_name = _add(current, app, replace(new, variable=variable), lost_names, attachments_max)
+            added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
             check_database_ports(before, current, team_app_ids)
             return added_name
 
@@ -452,9 +452,10 @@ class ResourceService:
         return status
 
 
-def _add(
+def add_resource(
     inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str], attachments_max: float
 ) -> str:
+    """Add a resource to the inventory, unless the app has it under that variable. Return its name."""
     provider = find_provider(new.provider)
     is_shared = provider.is_shareable and not new.is_dedicated
     if existing := records.attached_as(inventory, app.id, new.variable):

@@ -11,6 +11,7 @@ from typing import TypeVar
 from controller import tables
 from controller.admin.rootcommand import RootClients, print_line
 from controller.errors import EngineFailed, ResourceNotReady
+from controller.model.quotas import QuotaStatus
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo
 from controller.types import AppJob
 from discovery.wire import clock
@@ -47,6 +48,10 @@ class RootResourceClient:
 
     def __init__(self, clients: RootClients) -> None:
         self._clients = clients
+
+    async def quota(self, team_name: str) -> QuotaStatus:
+        """Return a team's quota and usage."""
+        return await self._request("GET", f"/teams/{team_name}/quota", QuotaStatus)
 
     async def create(self, app_id: str, new: NewResource) -> ResourceInfo:
         """Add a resource to an app, or return the one that already has the variable."""

@@ -1,6 +1,6 @@
 """`hostd restore --app`: restore one app from a cluster backup while the other apps keep running.
 
-1. Check that no other app has the app's name, ID, routes or fixed ports.
+1. Check that no other app has the app's name, ID, routes or fixed ports, and that its databases fit.
 2. Stage: upload the volumes under new IDs, then the blobs, artifacts and releases. Nothing refers to these yet.
 3. Commit: one transaction switches the app, its volume records and its repository, and removes its formations and
    schedules. Only from then on does the controller delete the replaced volumes.
@@ -40,6 +40,7 @@ from controller.admin.backup.restore_resources import AppResourceRestore, saved_
 from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
+from controller.admission.usage import mount_sizes
 from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
 from controller.model.apps import RestoreJournal
@@ -221,6 +222,8 @@ class AppRestore:
             print_line(f"Resuming the interrupted restore of {self._app.name}; its data is already in place")
         else:
             await self._check_restorable(available_digests)
+            if self._resources.has_dumps:
+                await self._resources.check_fit(await self._added_volume_bytes())
             volumes = await self._place_volumes()
             await self._wait_for_deletion()
             await self._discard_staged()
@@ -320,6 +323,13 @@ class AppRestore:
         if self._lacks_blobs("slug", available_digests) and current_app.release_id != app.release_id:
             raise Conflict(f"the backup lacks the slug of {app.name}, so it could not start", hint="use another backup")
         return [compare_revision(tables.APPS.key(app.id), revision), *map(compare_missing, locks.values())]
+
+    async def _added_volume_bytes(self) -> int:
+        """Estimate the size of the saved volumes that the app does not have now, from their mounts."""
+        sizes = mount_sizes(self._app, (mount for process in self._saved_app.processes for mount in process.volumes))
+        names = {volume.name for volume in self._saved_app.volumes.values()}
+        names -= {volume.name for volume in (await self._records.volumes(self._app.id)).values()}
+        return sum(sizes[name] or self._records.volume_bytes for name in names)
 
     async def _check_routes(self, names: dict[str, str]) -> None:
         existing_routes = await self._router.claims()

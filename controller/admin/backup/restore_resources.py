@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from secrets import token_hex
 
@@ -17,16 +18,20 @@ from controller.admin.backup.inventory import readable_inventory, restorable_inv
 from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
+from controller.admission import usage
 from controller.errors import AppNotFound, BudgetExceeded, LimitExceeded
+from controller.model.quotas import DEFAULT_JOB_MAXIMUM
 from controller.model.resources import Inventory, NewResource, Resource
-from controller.resources.inventory import InventoryStore
+from controller.resources.inventory import InventoryStore, copy_inventory
 from controller.resources.records import attached_as, is_visible
+from controller.resources.service import add_resource
 from controller.resources.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
 from controller.types import APPLIANCE_META_KEY, App
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
+from hostd.types import Resources
 from router.client import INTERNAL_PREFIX
 
 _POLL_INTERVAL_S = 0.5
@@ -137,6 +142,7 @@ class AppResourceRestore:
     ) -> None:
         self._inventory = InventoryStore(clients.store)
         self._client = RootResourceClient(clients)
+        self._store = clients.store
         self._app, self._saved, self._backup_id = app, saved, backup_id
         self._resources = [resource for resource in saved.resources.values() if app.id in resource.attachments]
         self._dumped = [resource for resource in self._resources if completion_entry(resource.name) in entry_names]
@@ -145,6 +151,41 @@ class AppResourceRestore:
     def has_dumps(self) -> bool:
         """Whether the backup has a dump for this app."""
         return bool(self._dumped)
+
+    async def check_fit(self, added_volume_bytes: int) -> None:
+        """Raise `Conflict` if the new databases would exceed a budget or the team's quota. This reserves nothing."""
+        try:
+            await self._check_limits(added_volume_bytes)
+        except (BudgetExceeded, LimitExceeded) as error:
+            message = f"the databases of {self._app.name} do not fit, so nothing was restored: {error.message}"
+            raise Conflict(message, hint=error.hint) from error
+
+    async def _check_limits(self, added_volume_bytes: int) -> None:
+        store = self._store
+        app = await tables.APPS.get(store, self._app.id) or self._app
+        apps = [*(await tables.APPS.list(store)).readable.values()]
+        apps += [deleted.app for deleted in (await tables.TRASH.list(store)).readable.values()]
+        old_ids = {other.id for other in apps if other.team_id == app.team_id}
+        new_ids = old_ids | {app.id} if app.team_id else set()
+        before = await self._inventory.read()
+        after = copy_inventory(before)
+        for new in map(self._new_resource, self._dumped):
+            if new.memory_bytes:
+                maximum = await tables.JOB_MAXIMUM.get(store) or DEFAULT_JOB_MAXIMUM
+                usage.check_job_maximum("the server", maximum, Resources(memory_bytes=new.memory_bytes))
+            previous = copy_inventory(after)
+            add_resource(after, app, new, (), math.inf)
+            usage.check_database_ports(previous, after, new_ids)
+        needed = usage.database_usage(after, new_ids)
+        if needed == usage.database_usage(before, new_ids) or not app.team_id:
+            return
+        team = await tables.TEAMS.get(store, app.team_id)
+        if team and await tables.QUOTAS.get(store, app.team_id):
+            status = await self._client.quota(team.name)
+            used = usage.Amounts(status.usage)
+            # The removed databases of a purged app count again once it exists.
+            added = needed - usage.database_usage(before, old_ids) + usage.Amounts(disk_bytes=added_volume_bytes)
+            usage.check_quota(team.name, status.quota, used, used + added)
 
     async def load(self, entries: ArchiveEntries) -> dict[str, str]:
         """Create and load the databases. Return each new resource's final variable. Raises `ServiceError`."""

@@ -14,6 +14,7 @@ from starlette.responses import Response
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.types import Blob, DiskStatus
 from controller.errors import ResourceNotReady
+from controller.model.quotas import Quota, QuotaStatus
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo, ResourceState
 from controller.resources.inventory import InventoryStore
 from controller.types import AppJob, BucketAccess
@@ -126,11 +127,13 @@ class ResourceApi:
         self._listed_names: set[str] = set()
         self._has_primary = False
         self.creation_error: Exception | None = None
+        self.quota = QuotaStatus(quota=Quota(), usage={})
         self.final_states: dict[str, ResourceState] = {}
         self.changes: list[str] = []
 
     def rows(self) -> list[EndpointRow]:
         return [
+            ("GET", "/teams/{team}/quota", self.get_quota, None),
             ("GET", "/resources", self.list_resources, None),
             ("POST", "/apps/{app}/resources", self.create, NewResource),
             ("POST", "/apps/{app}/resources/{name}/jobs", self.start_job, NewResourceJob),
@@ -144,6 +147,9 @@ class ResourceApi:
         return ResourceInfo(
             name=name, provider="redis", state=state, appliance="", is_dedicated=True, memory_bytes=0, volume_bytes=0
         )
+
+    async def get_quota(self, _: RequestContext) -> QuotaStatus:
+        return self.quota
 
     async def list_resources(self, _: RequestContext) -> list[ResourceInfo]:
         infos = [self._info(name) for name in (await self._inventory.read()).resources]

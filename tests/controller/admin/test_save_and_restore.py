@@ -18,6 +18,8 @@ from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import portable_records
 from controller.errors import EngineFailed, LimitExceeded
+from controller.model.auth import Team
+from controller.model.quotas import Quota, QuotaStatus
 from controller.model.resources import CopySource, Inventory
 from controller.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
@@ -305,3 +307,19 @@ async def test_restore_that_exceeds_a_quota_says_how_to_finish_it(shop: ShopClus
     shop.api.creation_error = None
     await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
     assert await shop.is_started()
+
+
+async def test_restore_writes_nothing_unless_its_database_fits_the_current_team(shop: ShopCluster) -> None:
+    await shop.back_up()
+    store, quota = shop.stand_ins.store, Quota(job_count=3)
+    await tables.TEAMS.put(store, "1", Team(id="1", name="blue"))
+    await tables.QUOTAS.put(store, "1", quota)
+    await tables.APPS.put(store, SHOP.id, replace(SHOP, team_id="1"))
+    shop.api.quota = QuotaStatus(quota=quota, usage={"job_count": 3})
+    revision = (await store.range("/")).revision
+    with pytest.raises(Conflict, match="nothing was restored: team blue would use jobs=4"):
+        await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert (await store.range("/")).revision == revision
+    shop.api.quota = QuotaStatus(quota=quota, usage={"job_count": 2})
+    await restore_app(shop.stand_ins.run_dir, shop.path, "shop", may_overwrite=True)
+    assert (await shop.variables())["new"] == "REDIS_URL"
