@@ -7,18 +7,20 @@ job runs nothing but `PULL_COMMAND` from a platform image, and its creator canno
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
-from msgspec.json import encode
+from msgspec.json import decode, encode
 from msgspec.structs import replace
 
 from controller.apps.jobs import AppJobs
 from controller.model.cluster import StoredRegistry
 from controller.scheduler.hosts import HostTracker
-from controller.state.registries import read_registries
+from controller.state.registries import parse_host, read_registries
 from controller.state.store import ControllerStore
 from controller.types import (
     BUILD_COMMAND,
+    DEFAULT_REGISTRY,
     PULL_COMMAND,
     PULL_VARIABLES,
     REGISTRY_LOGIN_TIMEOUT_S,
@@ -26,7 +28,10 @@ from controller.types import (
     NewJob,
 )
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from discovery.wire.fields import DECODE_ERRORS
 from hostd.types import BUILD_CACHE_VOLUME, SecretFile, VolumeMount
+from rootfs.errors import NameInvalid
+from rootfs.oci.reference import parse
 
 _PULL_JOB = NewJob(
     args=PULL_COMMAND, inherits_env=False, is_detached=True, inherits_proxy=True, labels={"purpose": "build"}
@@ -49,10 +54,28 @@ async def is_pull_job(store: ControllerStore, new: NewJob) -> bool:
     )
 
 
+def _pulled_hosts(env: Mapping[str, str], registries: Mapping[str, StoredRegistry]) -> set[str]:
+    """Return the registries of a pull job's images, and their mirrors. The job itself reports invalid references."""
+    references, hosts = [env.get("PULL_IMAGE", "")], set()
+    with suppress(*DECODE_ERRORS):
+        references = decode(env.get("PULL_BASES", ""), type=list[str])
+    for text in references:
+        with suppress(NameInvalid, Invalid):
+            host = parse_host(parse(text, DEFAULT_REGISTRY).registry)
+            hosts.add(host)
+            if host in registries and registries[host].mirror:
+                hosts.add(parse_host(registries[host].mirror.partition("/")[0]))
+    return hosts
+
+
 async def registry_files(store: ControllerStore, new: NewJob) -> tuple[SecretFile, ...]:
     """Return the file with the registry settings that a one-off job may see, if any."""
     if await is_pull_job(store, new):
-        return (_settings_file((await read_registries(store)).values()),)
+        registries = await read_registries(store)
+        hosts = _pulled_hosts(new.env, registries)
+        return (
+            _settings_file(item if item.host in hosts else item.without_password() for item in registries.values()),
+        )
     if new.args == BUILD_COMMAND and (registries := await read_registries(store)):
         return (_settings_file(registry.without_password() for registry in registries.values()),)
     return ()

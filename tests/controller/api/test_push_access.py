@@ -143,6 +143,17 @@ async def test_only_an_unmodified_pull_job_gets_registry_passwords(
         return any("opensesame" in file.content for file in await registry_files(controller.store, job))
 
     assert await sees_password(pull_job)
+    await change_registry(controller.store, "docker.io", RegistryChange(mirror="example.test/hub"))
+    for reference, is_needed in (
+        ("example.test/app:1", True),
+        ("debian", True),
+        ("index.docker.io/library/debian", True),
+        ("evil.test/example.test/app", False),
+        ("example.test:5000/app", False),
+        ('"', False),
+    ):
+        for env in ({"PULL_IMAGE": reference}, {"PULL_BASES": f'["other.test/a", "{reference}"]'}):
+            assert await sees_password(replace(pull_job, env=env)) is is_needed, env
     await push_client.run_job(app.id, pull_job)
     changes: list[dict[str, Any]] = [
         {"args": BUILD_COMMAND},
