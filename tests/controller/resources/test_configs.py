@@ -62,3 +62,10 @@ def test_members_get_their_own_databases_and_the_keys_of_their_repository() -> N
     config = configs.appliance_config(inventory, plain, BUCKET)
     assert (config.repository, config.needs_full_backup, config.is_repository_retired) == (None, False, False)
     assert configs.repository_access(inventory, records.add_repository(inventory, ""), None) is None
+
+
+def test_only_a_postgres_restore_gets_the_administrator_password() -> None:
+    inventory = Inventory()
+    servers = [add_appliance(inventory, provider=provider) for provider in ("postgres", "redis")]
+    passwords = [configs.restore_config(inventory, server, None).secrets.admin_password for server in servers]
+    assert passwords == [servers[0].secrets.admin_password, ""]
