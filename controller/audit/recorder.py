@@ -113,21 +113,22 @@ class AuditRecorder:
                 return
             if len(reads) < RECENT_READS_MAX:
                 reads[key] = 1
-        if self.add(entry) == "history":
+        if self.add(entry, is_read=is_read) == "history":
             await self.flush("history")
 
-    def add(self, entry: AuditEntry) -> str:
+    def add(self, entry: AuditEntry, *, is_read: bool = False) -> str:
         """Buffer an entry, and return its partition, or `history` if it needed a marker."""
         entry = _sanitized(entry)
         partition = self._choose_partition(entry)
         self._buffer(partition, entry)
-        if partition == "excess" and (marker := self._new_marker(entry)):
+        if partition == "excess" and (marker := self._new_marker(entry, is_read=is_read)):
             self._buffer("history", marker)
             return "history"
         return partition
 
-    def _new_marker(self, entry: AuditEntry) -> AuditEntry | None:
-        markers, payer = self._markers.current(), _payer(entry)
+    def _new_marker(self, entry: AuditEntry, *, is_read: bool) -> AuditEntry | None:
+        # Reads have their own limit, so that other actions cannot hide whose secrets were read.
+        markers, payer = self._markers.current(), (_payer(entry), is_read)
         if markers[payer] >= APP_MARKERS_MAX or not entry.app_id:
             entry = replace(entry, app="", app_id="")
         key = (payer, entry.action, entry.team_id, entry.app_id)

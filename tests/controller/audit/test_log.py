@@ -177,6 +177,14 @@ async def test_user_cannot_hide_an_action_between_two_floods(
     assert sum("quota" in item.details for item in found) <= recorder_module.APP_MARKERS_MAX + 2
 
 
+async def test_flood_of_changes_does_not_hide_whose_secrets_were_read(raw_store: Store) -> None:
+    recorder = recorder_module.AuditRecorder(raw_store)
+    for number in range(400):
+        await recorder.record(entry(number, app_id=str(number), details={"name": "x" * 400}))
+    await recorder.record(entry(2000, app_id="shop"), is_read=True)
+    assert entry(2000, app_id="shop", details={"quota": "exceeded"}) in await read_all(raw_store)
+
+
 async def test_compaction_keeps_unknown_fields_and_unreadable_batches(
     raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
