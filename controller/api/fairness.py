@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
 
 from starlette.types import Message, Send
 
@@ -43,10 +44,19 @@ LARGE_LOG_BUFFER_COUNT = 2
 LARGE_LOG_BUFFER_BYTES = 4 * MIB
 
 
+@dataclass
+class LogPool:
+    """What is left for the log streams of all flows together."""
+
+    free_slots: int = 4 * LOG_SLOT_COUNT
+    free_large_buffers: int = 4 * LARGE_LOG_BUFFER_COUNT
+
+
 class RequestFlow:
     """The seats and the balance of one caller."""
 
-    def __init__(self) -> None:
+    def __init__(self, log_pool: LogPool | None = None) -> None:
+        self._log_pool = log_pool or LogPool()
         self.open_count = 0
         self.units_per_s = UNITS_PER_S
         self._balance_units = BURST_UNITS
@@ -104,12 +114,19 @@ class RequestFlow:
         """
         if slot_count > self._free_log_slots:
             raise TooManyRequests("you have too many open log streams", hint="end a `flynn log`, or close a log page")
-        large_count = min(1, self._free_large_buffers)
+        pool, held_count = self._log_pool, LOG_SLOT_COUNT - self._free_log_slots
+        if held_count + slot_count > pool.free_slots:  # The last slots are left to the flows that have few.
+            raise TooManyRequests("the controller has too many open log streams", hint="end one, or try again later")
+        large_count = min(1, self._free_large_buffers, pool.free_large_buffers)
+        pool.free_slots -= slot_count
+        pool.free_large_buffers -= large_count
         self._free_log_slots -= slot_count
         self._free_large_buffers -= large_count
         try:
             yield LARGE_LOG_BUFFER_BYTES if large_count else LOG_BUFFER_MIN_BYTES
         finally:
+            pool.free_slots += slot_count
+            pool.free_large_buffers += large_count
             self._free_log_slots += slot_count
             self._free_large_buffers += large_count
 
@@ -129,6 +146,7 @@ class RequestFlows:
 
     def __init__(self) -> None:
         self._flows: dict[str, RequestFlow] = {}
+        self._log_pool = LogPool()
         self._last_caller = ""
         self._last_request_s = self._last_other_request_s = -CONTENTION_WINDOW_S
 
@@ -141,7 +159,7 @@ class RequestFlows:
                 for name, flow in self._flows.items()
                 if flow.open_count or flow.balance_units() < BURST_UNITS
             }
-            self._flows[caller] = RequestFlow()
+            self._flows[caller] = RequestFlow(self._log_pool)
         flow = self._flows[caller]
         if flow.open_count >= OPEN_REQUESTS_MAX:
             raise TooManyRequests(f"you have {OPEN_REQUESTS_MAX} open requests", hint="send fewer at a time")

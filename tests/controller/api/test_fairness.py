@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import AsyncExitStack, ExitStack, aclosing
+from contextlib import AsyncExitStack, ExitStack, aclosing, suppress
 
 import msgspec
 import pytest
@@ -124,3 +124,18 @@ async def test_each_user_has_few_log_streams_and_two_large_buffers(
     await asyncio.sleep(1)
     async with stack:
         assert await open_log(eve, "lines=1") == large_bytes
+
+
+async def test_log_streams_of_all_users_are_limited_and_leave_room_for_newcomers() -> None:
+    flows = fairness.RequestFlows()
+    for _ in range(2):  # Closed streams return their slots and buffers.
+        buffers_bytes, served_users = [], set()
+        with ExitStack() as stack:
+            for user in range(50):
+                flow = stack.enter_context(flows.open(str(user)))
+                with suppress(TooManyRequests):
+                    while True:
+                        buffers_bytes.append(stack.enter_context(flow.log_buffer(1)))
+                        served_users.add(user)
+        assert (len(buffers_bytes), buffers_bytes.count(fairness.LARGE_LOG_BUFFER_BYTES)) == (128, 8)
+        assert len(served_users) == 9
