@@ -126,7 +126,7 @@ async def test_each_user_has_few_log_streams_and_two_large_buffers(
         assert await open_log(eve, "lines=1") == large_bytes
 
 
-async def test_log_streams_of_all_users_are_limited_and_leave_room_for_newcomers() -> None:
+async def test_log_streams_of_all_users_are_limited_and_leave_room_for_others() -> None:
     flows = fairness.RequestFlows()
     for _ in range(2):  # Closed streams return their slots and buffers.
         buffers_bytes, served_users = [], set()
