@@ -15,22 +15,26 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection
+from contextlib import suppress
 
 from controller import tables
 from controller.edge.load import AppLoad, LoadTracker
 from controller.scheduler.backoff import CrashHistory
 from controller.scheduler.desired import DesiredState
-from controller.scheduler.diff import JobGroup
+from controller.scheduler.diff import ACTIVE_STATES, JobGroup
 from controller.scheduler.hosts import HostTracker
+from controller.scheduler.loop import startable_artifacts
 from controller.state.ownership import linked_app_names
 from controller.state.store import ControllerStore, event_put
 from controller.types import is_web
 from discovery.client import Services
+from discovery.errors import RecordUnreadable
 from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers, InstanceInformer
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
+from discovery.wire.errors import Invalid, NotFound
 from router.tables import LOAD_REPORTS, POLICIES, ROUTES, SLEEP_STATES
 from router.types import AppPolicy, Route, SleepState
 
@@ -71,7 +75,7 @@ class SleepManager:
         load: LoadTracker,
         crashes: Callable[[JobGroup], CrashHistory],
     ) -> None:
-        self._store = store.raw
+        self._store = store
         self._services = services
         self._desired = desired
         self._hosts = hosts
@@ -115,12 +119,19 @@ class SleepManager:
         await self._routers.synced.wait()
         await self._informers.wait_synced(POLICIES, ROUTES, LOAD_REPORTS)
         await self._desired.wait_synced()
+        is_blocked = await self._is_blocked(app_id)
         idle = self._idle_since_s.pop(app_id, None)
-        if self._desired.is_held(app_id) or app_id in self._policies.unreadable:
+        if app_id in self._policies.unreadable or app_id in self._informers.of(SLEEP_STATES).unreadable:
             return None
         policy, before = self._policies.get(app_id) or AppPolicy(), self._desired.sleep_states.get(app_id)
         delay_s = None
-        if policy.sleep_after_s <= 0 or not self._can_wake(app_id) or (before == DRAINING and self._may_miss_clients()):
+        if is_blocked and policy.sleep_after_s > 0:
+            after: SleepState | None = before or FAILING
+        elif self._desired.is_held(app_id):
+            after = None if before == FAILING else before
+        elif (
+            policy.sleep_after_s <= 0 or not self._can_wake(app_id) or (before == DRAINING and self._may_miss_clients())
+        ):
             after = None
         elif before == DRAINING:
             after = DRAINING if self._load.of_app(app_id) else ASLEEP
@@ -131,6 +142,22 @@ class SleepManager:
         if after != before and not await self._replace(app_id, policy, before, after):
             return RECHECK_INTERVAL_S
         return delay_s
+
+    async def _is_blocked(self, app_id: str) -> bool:
+        """Return whether an awake app has no web job, and gets none because of a suspension or an unreadable record."""
+        is_awake = app_id in self._apps.revisions and self._desired.sleep_states.get(app_id) in (None, FAILING)
+        jobs = self._hosts.fleet.jobs_of(app_id)
+        if not is_awake or any(is_web(job.group.type) and job.state in ACTIVE_STATES for job in jobs):
+            return False
+        if self._desired.is_held(app_id) and not self._desired.startable_while_held(app_id):
+            return True
+        try:
+            for release_id in sorted({group.release_id for group in self._desired.counts(app_id)}):
+                with suppress(NotFound, Invalid):
+                    await startable_artifacts(self._store, await self._store.release(app_id, release_id))
+        except RecordUnreadable:
+            return True
+        return False
 
     def _can_wake(self, app_id: str) -> bool:
         """Return whether all of an app's known clients would wake it."""
@@ -196,9 +223,10 @@ class SleepManager:
             if after is None:
                 transaction.delete(SLEEP_STATES, app_id)
                 return True
-            if (
-                await transaction.get(POLICIES, app_id) != policy
-                or not await transaction.get(tables.APPS, app_id)
+            if await transaction.get(POLICIES, app_id) != policy or not await transaction.exists(tables.APPS, app_id):
+                return False
+            if after != FAILING and (
+                not await transaction.get(tables.APPS, app_id)
                 or await transaction.exists(tables.DEPLOYMENT_LOCKS, app_id)
             ):
                 return False
@@ -207,7 +235,7 @@ class SleepManager:
                 transaction.add(event_put("sleep", app_id, app_id, after))
             return True
 
-        is_replaced = await transact(self._store, replace)
+        is_replaced = await transact(self._store.raw, replace)
         if is_replaced and after == ASLEEP:
             log.info("app %s is asleep", app_id)
         return is_replaced

@@ -1,7 +1,7 @@
 """The leader's view of the desired state: apps, formations, deployments, schedules and volumes, through one watch.
 
 An app is *frozen* while a record that determines its jobs is unreadable, and *suspended* after `hostd suspend`. In both
-cases it is *held*: the leader leaves it exactly as it runs.
+cases it is *held*: the leader leaves it as it runs, except for `DesiredState.startable_while_held`.
 """
 
 from __future__ import annotations
@@ -24,16 +24,9 @@ from hostd.types import VolumeRecord
 from router.tables import SLEEP_STATES
 
 DESIRED_PREFIX = "/controller/desired/"
-_FREEZING_TABLES: Sequence[Table[Any]] = (
-    tables.APPS,
-    tables.DEPLOYMENT_LOCKS,
-    tables.FORMATIONS,
-    tables.RESOURCE_ENV,
-    tables.TOMBSTONES,
-    tables.TRASH,
-    SLEEP_STATES,
-    VOLUMES,
-)
+_START_TABLES: Sequence[Table[Any]] = (tables.APPS, tables.RESOURCE_ENV, tables.TOMBSTONES, tables.TRASH, VOLUMES)
+"""These determine whether any job of an app may run, and with which data."""
+_FREEZING_TABLES: Sequence[Table[Any]] = (*_START_TABLES, tables.DEPLOYMENT_LOCKS, tables.FORMATIONS, SLEEP_STATES)
 """An unreadable schedule or autoscaling rule disables only itself."""
 
 
@@ -107,13 +100,15 @@ class DesiredState:
 
         Releases and artifacts are not watched. Reading an unreadable one raises `RecordUnreadable` instead.
         """
-        for table in _FREEZING_TABLES:
-            informer = self._informers.of(table)
-            if informer.unreadable and any(name in informer.unreadable for name in informer.names_of(app_id)):
-                return True
+        if self._has_unreadable(app_id, _FREEZING_TABLES):
+            return True
         deployment = self._active_deployments.get(app_id)
         deployment_id = deployment.id if deployment else self._locks.readable.get(app_id)
         return deployment_id in self._informers.of(tables.DEPLOYMENTS).unreadable
+
+    def _has_unreadable(self, app_id: str, among: Sequence[Table[Any]]) -> bool:
+        informers = (informer for informer in map(self._informers.of, among) if informer.unreadable)
+        return any(name in informer.unreadable for informer in informers for name in informer.names_of(app_id))
 
     def is_suspended(self, app_id: str) -> bool:
         """Return whether an app has a suspension, readable or not. That of a system app is ignored."""
@@ -130,6 +125,13 @@ class DesiredState:
     def is_held(self, app_id: str) -> bool:
         """Return whether an app is frozen or suspended. Subscribers are called when that ends."""
         return self.is_suspended(app_id) or self.is_frozen(app_id)
+
+    def startable_while_held(self, app_id: str) -> set[JobGroup]:
+        """Return the web groups of the current release, if readable records define them. They let a frozen app wake."""
+        if self.is_suspended(app_id) or self._has_unreadable(app_id, _START_TABLES):
+            return set()
+        web_groups = (group for group in self.counts(app_id) if is_web(group.type))
+        return {group for group in web_groups if group.release_id == self.apps[app_id].release_id}
 
     def formations_of(self, app_id: str) -> list[Formation]:
         """Return an app's readable formations."""

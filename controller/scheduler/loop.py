@@ -187,7 +187,7 @@ class Scheduler:
             self._global_app_ids.discard(app_id)
             self._set_waiting_reasons(app_id, {})
             self._stop(app_id, diff({}, self._jobs_to_stop(app_id), deleted_apps=[app_id]).stops)
-        elif self._desired.is_held(app_id):
+        elif self._desired.is_held(app_id) and not self._desired.startable_while_held(app_id):
             self._commands.withdraw(app_id)
             self._set_waiting_reasons(app_id, {})
         else:
@@ -203,6 +203,8 @@ class Scheduler:
 
     async def _converge(self, app_id: str) -> None:
         counts, schedule = self._desired.counts(app_id), self._apps.setdefault(app_id, AppSchedule())
+        if self._desired.is_held(app_id):
+            self._commands.set_stops(app_id, ())
         await self._load_processes(app_id, counts)
         plan = self._plan(app_id, counts)
         templates: dict[str, JobTemplate | str] = {}
@@ -210,8 +212,7 @@ class Scheduler:
             # Stops need the templates too. A job that moves or goes to sleep must be able to start again.
             templates = await self._load_templates(app_id)
             is_cache_behind = app_id not in self._desired.apps and await tables.APPS.get(self._store.raw, app_id)
-            has_changed = self._desired.is_held(app_id) or self._desired.counts(app_id) != counts
-            if is_cache_behind or has_changed or not self._desired.is_current:
+            if is_cache_behind or self._desired.counts(app_id) != counts or not self._desired.is_current:
                 self._queue.add_after(app_id, RECHECK_DELAY_S)
                 return
             plan = self._plan(app_id, counts)
@@ -291,6 +292,9 @@ class Scheduler:
         )
         for group in plan.missing.keys() & delays_s.keys():
             self._queue.add_after(app_id, delays_s[group])
+        if self._desired.is_held(app_id):
+            startable = self._desired.startable_while_held(app_id)
+            return ReconcilePlan(tuple(start for start in plan.starts if start.group in startable), (), plan.missing)
         return plan
 
     def _backoff_delays_s(self, app_id: str, counts: Mapping[JobGroup, int]) -> dict[JobGroup, float]:

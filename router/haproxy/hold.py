@@ -25,7 +25,10 @@ from router.rules import RouteFlag
 
 HOLD_TIMEOUT_S = 60
 REFUSALS = {
-    "failed": "The app failed to start, or has no web process.\\nCheck it with `flynn ps` and `flynn log`.",
+    "failed": (
+        "The app failed to start, is suspended, or has no web process.\\n"
+        "Check it with `flynn problems`, `flynn ps` and `flynn log`."
+    ),
     "busy": "The app is waking up, and too many requests are waiting for it. Please try again.",
     "timeout": f"The app did not wake up in {HOLD_TIMEOUT_S} seconds.\\nCheck it with `flynn ps` and `flynn log`.",
 }

@@ -40,7 +40,7 @@ from discovery.kit.health import TaskHealth
 from discovery.types import Instance
 from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
-from hostd.tables import SUSPENSIONS
+from hostd.tables import SUSPENSIONS, VOLUMES
 from router.client import ROUTES_PREFIX, Routes, read_policy, update_policy
 from router.tables import LOAD_REPORTS, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, LoadReport, Route, ServiceLoad
@@ -358,6 +358,7 @@ async def test_app_stays_awake_while_it_is_held_or_may_have_unknown_clients(
     await update_policy(store.raw, APP.id, lambda _: AppPolicy(sleep_after_s=3))
     await report(store.raw, APP)
     await store.raw.put(key, b"{")
+    await report_jobs(host, web_job("web", is_up=True))
     async with managing_sleep(store, host, lambda _: CrashHistory()) as health:
         await asyncio.sleep(30)
         assert await phase(store.raw, APP) == "awake"
@@ -368,3 +369,45 @@ async def test_app_stays_awake_while_it_is_held_or_may_have_unknown_clients(
         await store.create_app(OTHER_APP)
         await asyncio.sleep(60)
         assert health.pass_counts["sleep"] == pass_count, "neither time nor another app causes work"
+
+
+@pytest.mark.parametrize(
+    ("key", "can_wake"),
+    [
+        (SLEEP_STATES.key("{app.id}"), True),
+        (POLICIES.key("{app.id}"), True),
+        (tables.DEPLOYMENT_LOCKS.key("{app.id}"), True),
+        (tables.FORMATIONS.key("{app.id}/other"), True),
+        (tables.FORMATIONS.key("{app.id}/{app.release_id}"), False),
+        (tables.APPS.key("{app.id}"), False),
+        (tables.RELEASES.key("{app.id}/{app.release_id}"), False),
+        (tables.ARTIFACTS.key("{artifact_id}"), False),
+        (tables.RESOURCE_ENV.key("{app.id}"), False),
+        (tables.TRASH.key("{app.id}"), False),
+        (VOLUMES.key("{app.id}.data"), False),
+        (SUSPENSIONS.key("{app.id}"), False),
+    ],
+)
+async def test_held_app_wakes_or_refuses_requests_at_once(
+    discovery: MemoryDiscovery, host: FakeHost, raw_store: Store, key: str, can_wake: bool
+) -> None:
+    async with running_controller(discovery, "first") as first:
+        async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+            app = await running_app(client, host, 2)
+            await put_to_sleep(client, raw_store, host, app)
+            key = key.format(app=app, artifact_id=(await client.release(app.id, app.release_id)).artifact_ids[0])
+    original = await raw_store.get(key)
+    await raw_store.put(key, b"{")
+    async with running_controller(discovery, "second"):
+        await asyncio.sleep(30)
+        if key != SLEEP_STATES.key(app.id):
+            assert (await phase(raw_store, app), len(host.starts)) == ("asleep", 2)
+            await SLEEP_STATES.delete(raw_store, app.id)  # as a router with a request does
+            await asyncio.sleep(0.1)
+            assert await phase(raw_store, app) == ("awake" if can_wake else "failing")
+        await asyncio.sleep(10)
+        assert len(host.up_jobs()) == (2 if can_wake else 0)
+        if not can_wake:
+            await (raw_store.put(key, original.value) if original else raw_store.delete(key))
+            await asyncio.sleep(60)
+            assert (await phase(raw_store, app), len(host.up_jobs())) == ("awake", 2)
