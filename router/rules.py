@@ -15,7 +15,7 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from router.client import UNKNOWN_OWNER, covering_names, host_names, is_host_name
+from router.client import NO_SERVICE, UNKNOWN_OWNER, covering_names, host_names, is_host_name
 from router.types import AppPolicy, EdgeSettings, Route
 
 _APP_ID_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
@@ -26,6 +26,7 @@ class RouteFlag(StrEnum):
     """A property of a route that HAProxy's frontend tests. Requests for a route without flags skip those tests."""
 
     MAINTENANCE = "maintenance"
+    UNREADABLE = "unreadable"
     ACCESS_LOG = "log"
     CAN_SLEEP = "sleep"
     HTTPS_ONLY = "https"
@@ -113,6 +114,7 @@ def _rule(route: Route, backend: str, policy_flags: tuple[RouteFlag, ...]) -> Ht
     # A route's own certificate hides any public one. The controller's is pinned, and browsers would reject it.
     is_auto, is_wildcard = route.https_redirect == "auto" and not route.certificate, route.domain.startswith("*.")
     options = (
+        (RouteFlag.UNREADABLE, route.service == NO_SERVICE),
         (RouteFlag.HTTPS_ONLY, route.https_redirect == "on"),
         (RouteFlag.HTTPS_IF_CERTIFIED, is_auto and is_wildcard),
         (RouteFlag.HSTS, route.hsts_max_age_s),

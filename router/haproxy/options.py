@@ -105,6 +105,8 @@ def option_rules(settings: HaproxySettings) -> list[str]:
         "    http-after-response set-header Strict-Transport-Security max-age=%[var(txn.hsts)] "
         "if { var(txn.hsts) -m found }",
         *_guard_rules(settings),
+        text_response(503, "The configuration of this site is unreadable. Its operator should run `hostd doctor`.")
+        + f" if {has_flag(RouteFlag.UNREADABLE)}",
         *_allow_list_rules(settings),
         *_redirect_rules(settings),
         text_response(503, "This site is down for maintenance. Please try again later.", "Retry-After 60")
