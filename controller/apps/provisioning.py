@@ -13,7 +13,7 @@ from controller.types import App, NewApp, NewRoute
 from discovery.client import compare_exists
 from discovery.kit.table import Transaction, transact
 from discovery.wire import clock
-from router.client import Routes, canonical_name, covers_alias_domain, read_settings
+from router.client import Routes, canonical_name, covers_alias_domain, placeholder_route, read_settings
 from router.errors import RouteExists
 from router.tables import ROUTES
 from router.types import EdgeSettings, Route
@@ -112,9 +112,24 @@ class AppProvisioner:
         settings = await self.edge_settings()
         routes = [route for route in await self._routes.list(app.id, kind="http") if route.path == "/"]
         defaults = [r for r in routes if canonical_name(r.domain, settings) == f"{app.name}.{settings.domain}"]
-        if not defaults:  # An unreadable route may be the protected one, so this raises `RecordUnreadable`.
-            (await ROUTES.list(self._store.raw, "http")).complete()
+        if not defaults:
+            await self._require_readable_routes(app, settings)
         return next((route for route in defaults or routes if route.basic_auth or route.allowed_networks), None)
+
+    async def _require_readable_routes(self, app: App, settings: EdgeSettings) -> None:
+        """Raise `RecordUnreadable` for a route for `/` that may be the app's. A domain has only one owner."""
+        listing = await ROUTES.list(self._store.raw)
+        owner_ids = {route.domain: route.owner for route in listing.readable.values()}
+        for name, error in listing.unreadable.items():
+            route = placeholder_route(name)
+            if route is None or (route.kind, route.path) != ("http", "/"):
+                continue
+            owner_id = owner_ids.get(route.domain)
+            app_name, _, suffix = route.domain.partition(".")
+            if owner_id is None and suffix == settings.domain:
+                owner_id = await APP_NAMES.get(self._store.raw, app_name)
+            if owner_id in (None, app.id):
+                raise error
 
     async def _find_app(self, name_or_id: str) -> App | None:
         try:

@@ -51,3 +51,16 @@ async def test_review_app_is_not_public_because_the_route_of_its_parent_is_unrea
     with pytest.raises(RecordUnreadable):
         await provisioner.create_app(NewApp(name="review"), shop)
     await provisioner.create_app(NewApp(name="review"), other)
+
+
+async def test_only_a_route_that_may_protect_the_parent_blocks_its_review_apps(store: ControllerStore) -> None:
+    shop = await AppProvisioner(store, Routes(store.raw), "").create_app(NewApp(name="shop"))
+    provisioner = AppProvisioner(store, Routes(store.raw), "c.test")
+    other = await provisioner.create_app(NewApp(name="other"))
+    await provisioner.add_route(other, NewRoute(domain="other.test", path="/api"))
+    for name in ("http/other.c.test/", "http/other.test/", "http/unknown.test/admin/", "tcp/3000"):
+        await store.raw.put(ROUTES.key(name), b"{")
+    await provisioner.create_app(NewApp(name="first"), shop)
+    await store.raw.put(ROUTES.key("http/unknown.test/"), b"{")
+    with pytest.raises(RecordUnreadable, match=r"unknown\.test/ is"):
+        await provisioner.create_app(NewApp(name="second"), shop)
