@@ -16,6 +16,7 @@ from discovery.wire.errors import Forbidden, NotFound, ServiceError
 from discovery.wire.tls.services import PLATFORM_SERVICES
 from hostd import cluster_version
 from hostd.client import HostClient
+from hostd.problems import suspension_condition
 from hostd.tables import NODES, SUSPENSIONS
 from hostd.types import Condition, Job, Suspension
 
@@ -119,8 +120,5 @@ async def suspension_conditions(store: Store) -> list[Condition]:
     suspensions = listing.readable | {app_id: Suspension(app_name=app_id) for app_id in listing.unreadable}
     for app_id, suspension in suspensions.items():
         if await store.get(_APPS.key(app_id)):
-            name = suspension.app_name
-            effect = "None of its jobs may run" if suspension.stops_jobs else "A job that ends is not replaced"
-            hint = f"Repair or delete it as a cluster admin. `hostd resume {name}` ends the suspension."
-            conditions.append(Condition("app-suspended", f"App {name} is suspended. {effect}.", hint, app=name))
+            conditions.append(suspension_condition(suspension))
     return conditions

@@ -25,13 +25,20 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from discovery.wire import clock
-from hostd.problems import job_task_conditions
-from hostd.tables import CONTROLLER_LEADER, PROBLEMS
-from hostd.types import Condition
+from hostd.problems import job_task_conditions, suspension_condition
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS, SUSPENSIONS
+from hostd.types import Condition, Suspension
 
 SOURCE_WAIT_S = 10.0
 _CLUSTER = ""
-_SOURCES: tuple[Table[Any], ...] = (PROBLEMS, tables.APPS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.WEBHOOK_QUEUES)
+_SOURCES: tuple[Table[Any], ...] = (
+    PROBLEMS,
+    SUSPENSIONS,
+    tables.APPS,
+    tables.DEPLOYMENTS,
+    tables.SCHEDULES,
+    tables.WEBHOOK_QUEUES,
+)
 _NO_LEADER = Condition(
     "leader",
     "No controller is the leader, so no jobs are scheduled and this list is not updated.",
@@ -71,6 +78,7 @@ class ProblemMonitor:
         self._conditions = RecordIndex(informers.of(PROBLEMS), lambda items: [item.app for item in items])
         self._deployments = RecordIndex(informers.of(tables.DEPLOYMENTS), lambda item: [item.app_id])
         self._schedules = RecordIndex(informers.of(tables.SCHEDULES), lambda item: [item.app_id])
+        self._suspensions = informers.of(SUSPENSIONS)
         self._stored = informers.of(tables.CURRENT_PROBLEMS)
         self._stored_by_app = RecordIndex(self._stored, lambda item: [item.app_id])
         self._service_names = {""}
@@ -97,6 +105,7 @@ class ProblemMonitor:
         deliveries = self._informers.of(tables.WEBHOOK_QUEUES)
         for source in (self._apps, deliveries, self._deployments, self._schedules, self._stored_by_app):
             source.subscribe(queue.add)
+        self._suspensions.subscribe(queue.add)
         self._hosts.subscribe_apps(supervisor, lambda id: queue.add(id) if id in self._stored_by_app.groups else None)
         self._nodes.start(supervisor, nodes_checked)
         queue.wake()
@@ -159,8 +168,12 @@ class ProblemMonitor:
         for delivery in self._informers.of(tables.WEBHOOK_QUEUES).last_known.get(app_id, DeliveryQueue()).deliveries:
             if delivery.action == "deploy" and delivery.state in ("deployed", "released", "failed"):
                 deliveries[app_id] = delivery
+        conditions = self._conditions_of(app.name)
+        if app_id in self._suspensions.revisions:
+            suspension = self._suspensions.readable.get(app_id, Suspension(app_name=app.name))
+            conditions.append(suspension_condition(suspension))
         return [
-            *problems.from_conditions(self._conditions_of(app.name), apps, failed_jobs),
+            *problems.from_conditions(conditions, apps, failed_jobs),
             *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
             *problems.failed_runs(apps, self._schedules.get(app_id).values()),
         ]

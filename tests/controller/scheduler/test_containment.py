@@ -15,6 +15,7 @@ from controller.apps.rename import begin_rename
 from controller.apps.trash import AppTrash
 from controller.daemon import ControllerDaemon
 from controller.errors import AppSuspended
+from controller.model.alerts import Problem
 from controller.model.auth import RoleGrant
 from controller.scheduler import gc, loop
 from controller.state.store import ControllerStore
@@ -193,6 +194,8 @@ async def test_suspended_app_gets_no_work_and_only_a_cluster_admin_can_repair_it
     assert (len(host.starts), len(host.up_jobs())) == (2, 1)
     async with connect(controller, key) as http:
         reasons = await http.request("GET", f"/apps/{app.id}/waiting-reasons", into=dict[str, str])
+        (problem,) = await http.request("GET", "/problems", into=list[Problem])
+    assert (problem.kind, problem.app_id) == ("app-suspended", app.id)
     assert "`hostd resume example`" in reasons["web"]
 
     deployment = NewDeployment(release_id=(await new_release(client, app)).id)
@@ -217,6 +220,7 @@ async def test_suspended_app_gets_no_work_and_only_a_cluster_admin_can_repair_it
     await suspension.resume(store.raw, app.name)
     await asyncio.sleep(5)
     assert [job.spec.labels["release"] for job in host.up_jobs()] == [deployment.release_id]
+    assert await tables.CURRENT_PROBLEMS.get(store.raw, problem.id) is None
 
     await suspension.suspend(store.raw, host.run_dir, app.name)
     await client.delete_app(app.id, purges=True)
