@@ -22,6 +22,8 @@ from controller.model.resources import (
     DatabaseStatus,
     ImageStatus,
     MemberReport,
+    PatroniConfig,
+    PatroniMember,
     Resource,
     VolumeBackupPolicy,
 )
@@ -52,6 +54,12 @@ from discovery.kit.stored_task import StoredTask
 from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 
 CATALOG = TableCatalog(router.tables.CATALOG)
+
+
+def _check_fence_vote(text: str) -> None:
+    if text not in ("", "revoke", "cancel"):
+        raise ValueError("expected an empty vote or a decision")
+
 
 # The desired state. It shares one prefix with the volumes and the sleep states, so that one watch covers it.
 APPS = CATALOG.add(Table("/controller/desired/apps/", App, owner=Owner.APP, backup=INCLUDE))
@@ -252,10 +260,53 @@ BACKUP_HISTORIES = CATALOG.add(
     )
 )
 FENCE_VOTES = CATALOG.add(
-    Table("/appliances/", bytes, owner=Owner.APPLIANCE, backup=OMIT, name_pattern=r"[^/]+/fences/.+", is_json=False)
+    Table(
+        "/appliances/",
+        str,
+        owner=Owner.APPLIANCE,
+        backup=OMIT,
+        name_pattern=r"[^/]+/fences/.+",
+        is_json=False,
+        check=_check_fence_vote,
+    )
 )
-PATRONI = CATALOG.add(Table("/patroni/", bytes, owner=Owner.APPLIANCE, backup=INCLUDE, is_json=False))
-"""Patroni's own keys, in its own formats. A backup holds only those of clusters that are not appliances."""
+
+# Patroni writes these. A backup holds only the keys of clusters that are not appliances.
+PATRONI_LEADERS = CATALOG.add(
+    Table(
+        "/patroni/",
+        str,
+        owner=Owner.APPLIANCE,
+        backup=INCLUDE,
+        name_pattern=r"[^/]+/leader",
+        is_json=False,
+        check=check_name,
+    )
+)
+PATRONI_MEMBERS = CATALOG.add(
+    Table(
+        "/patroni/",
+        PatroniMember,
+        owner=Owner.APPLIANCE,
+        backup=INCLUDE,
+        name_pattern=r"[^/]+/members/.+",
+        is_derived=True,
+    )
+)
+PATRONI_CONFIGS = CATALOG.add(
+    Table("/patroni/", PatroniConfig, owner=Owner.APPLIANCE, backup=INCLUDE, name_pattern=r"[^/]+/config")
+)
+PATRONI = CATALOG.add(
+    Table(
+        "/patroni/",
+        bytes,
+        owner=Owner.APPLIANCE,
+        backup=INCLUDE,
+        name_pattern=r"(?![^/]+/(leader|members/.+|config)$).+",
+        is_json=False,
+    )
+)
+"""The keys that only Patroni reads."""
 
 # git-receive
 REPOSITORIES = CATALOG.add(Table("/buildpack/repositories/", BundleChain, owner=Owner.APP, backup=INCLUDE))

@@ -278,6 +278,21 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's tasks that keep failing. Unset if there are none, because 0.3.0 compares encoded reports."""
 
 
+class PatroniMember(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields of Patroni's member key that the platform reads."""
+
+    role: str = ""
+    state: str = ""
+    replication_state: str = ""
+    xlog_location: int = 0
+
+
+class PatroniConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The field of Patroni's dynamic configuration that the platform reads. Patroni accepts any scalar for it."""
+
+    synchronous_mode_strict: bool | int | str | None = None
+
+
 class DatabaseStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The digest of the `Database` that the primary last applied, and the error if it could not apply a newer one."""
 

@@ -27,6 +27,7 @@ CORRUPTIONS = ("wrong type", "truncated")
 _CHECKED_SAMPLES: dict[Table[Any], Any] = {
     tables.AUDIT_BATCHES: zlib.compress(b"[]"),
     tables.AUDIT_SEGMENTS: zlib.compress(b"[]"),
+    tables.FENCE_VOTES: "cancel",
     tables.BUCKET: {"access": ""},
 }
 _STORE_CLIENT_MODULES = ("discovery.client", "discovery.kit.", "controller.state.leader", "tests.support.")

@@ -137,7 +137,7 @@ class LeaseRevoker:
         member = self._member
         while not (leader := await _retry(partial(self._store.get, self._prefix + "leader"))):
             await asyncio.sleep(_POLL_INTERVAL_S)
-        if leader.value.decode() == patroni_name(old_number):
+        if leader.value == patroni_name(old_number).encode():
             return
         # A server that is not consistent yet refuses queries, and needs replication to become so. After the duration of
         # the lease, the old primary has demoted itself.

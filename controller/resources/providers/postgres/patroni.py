@@ -11,10 +11,8 @@ import signal
 import ssl
 from typing import Any
 
-import msgspec
-
 from controller.errors import EngineFailed
-from controller.model.resources import MemberRole
+from controller.model.resources import MemberRole, PatroniMember
 from controller.resources import store_keys
 from controller.resources.providers.base import LocalMember, wait_for_exit
 from controller.resources.providers.commands import running_process
@@ -23,12 +21,13 @@ from controller.resources.providers.postgres.client import query, socket_env
 from controller.resources.providers.postgres.failover import LeaseRevoker
 from controller.resources.providers.postgres.pgbackrest import PgBackRest
 from controller.resources.providers.postgres.settings import patroni_name
+from controller.tables import PATRONI, PATRONI_CONFIGS, PATRONI_MEMBERS
 from discovery.client import compare_value
+from discovery.errors import RecordUnreadable
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import supervise
 from discovery.wire import clock
 from discovery.wire.errors import ServiceError
-from discovery.wire.fields import DECODE_ERRORS
 from discovery.wire.files import write_private
 from discovery.wire.http.client import HttpClient
 
@@ -44,15 +43,6 @@ DO $$ BEGIN WHILE pg_is_in_recovery() LOOP PERFORM pg_sleep(0.01); END LOOP; END
 """
 
 
-class _PatroniMember(msgspec.Struct):
-    """The value of a member's key."""
-
-    role: str = ""
-    state: str = ""
-    replication_state: str = ""
-    xlog_location: int = 0
-
-
 def member_pgbackrest(member: LocalMember) -> PgBackRest:
     """Return pgBackRest for a member's server."""
     return PgBackRest(member.run_dir, settings.data_directory(member), member.ports[0])
@@ -66,7 +56,7 @@ class PatroniSupervisor:
         self._name = patroni_name(member.number)
         self._prefix = store_keys.patroni_prefix(member.config.id)
         self._leader = ""
-        self._peers: dict[str, _PatroniMember] = {}
+        self._peers: dict[str, PatroniMember] = {}
         """All members that Patroni lists, including this one."""
         self._is_elected = asyncio.Event()
         self._applied_settings: dict[str, Any] = {}
@@ -101,24 +91,25 @@ class PatroniSupervisor:
                 await wait_for_exit(process, "Patroni")
 
     def _apply_key(self, key: str, value: bytes | None) -> None:
+        record_name = key.removeprefix(PATRONI.prefix)
         kind, _, name = key.removeprefix(self._prefix).partition("/")
         if kind == "leader":
             self._leader = (value or b"").decode(errors="replace")
         elif kind == "members" and value:
-            self._peers[name] = msgspec.json.decode(value, type=_PatroniMember)
+            self._peers[name] = PATRONI_MEMBERS.decode(record_name, value)
         elif kind == "members":
             self._peers.pop(name, None)
         elif kind == "config":
-            config = msgspec.json.decode(value or b"{}", type=dict[str, Any])
-            self._member.requires_standby = bool(config.get("synchronous_mode_strict"))
+            config = PATRONI_CONFIGS.decode(record_name, value or b"{}")
+            self._member.requires_standby = bool(config.synchronous_mode_strict)
 
     async def _watch_cluster(self) -> None:
         async for event in self._member.store.watch(self._prefix):
             try:
                 self._apply_key(event.key, event.value)
-            except DECODE_ERRORS:
+            except RecordUnreadable:
                 log.warning("Patroni's key %s is unreadable, so its last value is used", event.key)
-            own = self._peers.get(self._name, _PatroniMember())
+            own = self._peers.get(self._name, PatroniMember())
             self._member.is_promotable = (own.role, own.state) == ("replica", "running")
             self._member.set_role(self._role())
             if self._leader == self._name:
@@ -176,7 +167,7 @@ class PatroniSupervisor:
 
         A standby whose WAL is gone reconnects several times a second, and Patroni often reports that as streaming.
         """
-        standby, leader = (self._peers.get(key, _PatroniMember()) for key in (name, self._leader))
+        standby, leader = (self._peers.get(key, PatroniMember()) for key in (name, self._leader))
         lag_bytes = leader.xlog_location - standby.xlog_location
         is_close = lag_bytes <= settings.wal_keep_bytes(self._member.config.volume_bytes)
         return name != self._leader and standby.replication_state == "streaming" and is_close
@@ -193,7 +184,7 @@ class PatroniSupervisor:
 
     async def _repair_standby(self) -> None:
         """Copy the data again if this standby is stuck, for example because the WAL that it needs is gone."""
-        own, leader = self._peers.get(self._name, _PatroniMember()), self._peers.get(self._leader)
+        own, leader = self._peers.get(self._name, PatroniMember()), self._peers.get(self._leader)
         has_source = self._leader != self._name and leader and (leader.role, leader.state) == ("primary", "running")
         is_stuck = has_source and self._member.role == "starting" and own.state in ("running", "start failed")
         if not is_stuck or own.xlog_location != self._last_position:
