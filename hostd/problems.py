@@ -13,7 +13,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.kit.workqueue import WorkQueue
 from hostd.tables import PROBLEMS
-from hostd.types import Condition, Suspension
+from hostd.types import Condition
 
 REPORT_TASK = "task failure report"
 REPORT_TTL_S = 30
@@ -30,14 +30,6 @@ async def publish_problems(store: Store, source: str, conditions: Sequence[Condi
             transaction.delete(PROBLEMS, source)
 
     await transact(store, publish)
-
-
-def suspension_condition(suspension: Suspension) -> Condition:
-    """Return the condition of a suspended app."""
-    name = suspension.app_name
-    effect = "None of its jobs may run" if suspension.stops_jobs else "A job that ends is not replaced"
-    hint = f"Repair or delete it as a cluster admin. `hostd resume {name}` ends the suspension."
-    return Condition("app-suspended", f"App {name} is suspended. {effect}.", hint, app=name)
 
 
 def task_conditions(health: TaskHealth, daemon: str, hint: str) -> list[Condition]:

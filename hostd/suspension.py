@@ -16,7 +16,6 @@ from discovery.wire.errors import Forbidden, NotFound, ServiceError
 from discovery.wire.tls.services import PLATFORM_SERVICES
 from hostd import cluster_version
 from hostd.client import HostClient
-from hostd.problems import suspension_condition
 from hostd.tables import NODES, SUSPENSIONS
 from hostd.types import Condition, Job, Suspension
 
@@ -120,5 +119,5 @@ async def suspension_conditions(store: Store) -> list[Condition]:
     suspensions = listing.readable | {app_id: Suspension(app_name=app_id) for app_id in listing.unreadable}
     for app_id, suspension in suspensions.items():
         if await store.get(_APPS.key(app_id)):
-            conditions.append(suspension_condition(suspension))
+            conditions.append(suspension.condition())
     return conditions

@@ -1241,6 +1241,13 @@ class Suspension(msgspec.Struct, frozen=True, kw_only=True):
     app_name: str
     stops_jobs: bool = False
 
+    def condition(self) -> Condition:
+        """Return the condition that reports this suspension."""
+        name = self.app_name
+        effect = "None of its jobs may run" if self.stops_jobs else "A job that ends is not replaced"
+        hint = f"Repair or delete it as a cluster admin. `hostd resume {name}` ends the suspension."
+        return Condition("app-suspended", f"App {name} is suspended. {effect}.", hint, app=name)
+
 
 class VolumeMove(msgspec.Struct, frozen=True, kw_only=True):
     """A move in progress: the target host, and the ID that the volume will have there."""

@@ -25,7 +25,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from discovery.wire import clock
-from hostd.problems import job_task_conditions, suspension_condition
+from hostd.problems import job_task_conditions
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS, SUSPENSIONS
 from hostd.types import Condition, Suspension
 
@@ -171,7 +171,7 @@ class ProblemMonitor:
         conditions = self._conditions_of(app.name)
         if app_id in self._suspensions.revisions:
             suspension = self._suspensions.readable.get(app_id, Suspension(app_name=app.name))
-            conditions.append(suspension_condition(suspension))
+            conditions.append(suspension.condition())
         return [
             *problems.from_conditions(conditions, apps, failed_jobs),
             *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
