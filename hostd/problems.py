@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections.abc import Callable, Sequence
 
 from discovery.client import Store
-from discovery.errors import LeaseNotFound
 from discovery.kit.health import TaskHealth
+from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.kit.workqueue import WorkQueue
@@ -16,6 +15,7 @@ from hostd.tables import PROBLEMS
 from hostd.types import Condition
 
 REPORT_TASK = "task failure report"
+FALLBACK_REPORT_TASK = "fallback task failure report"
 REPORT_TTL_S = 30
 _KEYS_SHOWN_MAX = 3
 
@@ -58,22 +58,11 @@ def report_conditions(
 
     Wake the loop after they have changed. Without conditions, it holds no lease and does no work.
     """
-    lease = 0
-
-    async def renewed_lease() -> int:
-        if lease:
-            with contextlib.suppress(LeaseNotFound):
-                await store.lease_keep_alive(lease)
-                return lease
-        return await store.lease_grant(REPORT_TTL_S)
+    records = LeasedRecords(store, PROBLEMS, REPORT_TTL_S, stale_names=[source])
 
     async def report() -> float | None:
-        nonlocal lease
-        current = conditions()
-        if current:
-            lease = await renewed_lease()
-        await publish_problems(store, source, current, lease=lease)
-        return REPORT_TTL_S / 3 if current else None
+        current = list(conditions())
+        return await records.publish({source: current} if current else {})
 
     return supervisor.loop(task, report)
 
@@ -86,10 +75,19 @@ def job_task_conditions(health: TaskHealth, app: str, job_id: str) -> list[Condi
 
 
 def report_task_failures(supervisor: Supervisor, store: Store, app: str, job_id: str) -> None:
-    """Publish the failing tasks of a daemon that runs as the job `job_id` of the system app `app`."""
+    """Publish the failing tasks of a daemon that runs as the job `job_id` of the system app `app`.
+
+    A task cannot publish its own failure, so a second one with its own record takes over while the first one fails.
+    """
 
     def conditions() -> list[Condition]:
         return job_task_conditions(supervisor.health, app, job_id)
 
-    queue = report_conditions(supervisor, REPORT_TASK, store, f"tasks/{app}/{job_id}", conditions)
-    supervisor.health.subscribe(queue.wake)
+    def fallback_conditions() -> list[Condition]:
+        return conditions() if any(failure.task == REPORT_TASK for failure in supervisor.health.problems()) else []
+
+    source = f"tasks/{app}/{job_id}"
+    report = report_conditions(supervisor, REPORT_TASK, store, source, conditions)
+    fallback = report_conditions(supervisor, FALLBACK_REPORT_TASK, store, f"{source}/fallback", fallback_conditions)
+    supervisor.health.subscribe(report.wake)
+    supervisor.health.subscribe(fallback.wake)

@@ -82,7 +82,7 @@ from discovery.wire.acceptor import Acceptor, run_until_signal
 from discovery.wire.errors import Forbidden, Invalid, ServiceError
 from discovery.wire.tls.contexts import store_context
 from discovery.wire.tls.services import ServicePeer, TlsFiles
-from hostd.problems import REPORT_TASK, report_task_failures
+from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK, report_task_failures
 from hostd.types import MIB
 
 log = logging.getLogger("buildpack.receive.daemon")  # __name__ is "__main__" here
@@ -379,7 +379,9 @@ class IdleExit:
         now_s = clock.monotonic_s()
         remaining_s = max(self._earliest_exit_s, self._server.linger_until_s) - now_s
         # A failing task keeps the daemon running, because its problem would end with the process.
-        has_problem = any(failure.task != REPORT_TASK for failure in self._health.problems())
+        # If only the two reports fail, there is no published problem to keep.
+        failing_tasks = {failure.task for failure in self._health.problems()}
+        has_problem = bool(failing_tasks) and failing_tasks != {REPORT_TASK, FALLBACK_REPORT_TASK}
         has_work = has_problem or now_s >= self._next_cleanup_s
         if remaining_s > 0 or has_work or self._acceptor.has_pending_handshakes or self._has_clients():
             return min(max(remaining_s, 1.0), LINGER_S)

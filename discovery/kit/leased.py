@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Generic, TypeVar
 
 from discovery.client import Store
@@ -14,15 +14,18 @@ T = TypeVar("T")
 
 
 class LeasedRecords(Generic[T]):
-    """One writer's records in a derived table. They share a lease, which is renewed only while there are any."""
+    """One writer's records in a derived table. They share a lease, which is renewed only while there are any.
 
-    def __init__(self, store: Store, table: Table[T], ttl_s: int) -> None:
+    `stale_names` are records that a predecessor may have left. The first `publish` replaces or deletes them.
+    """
+
+    def __init__(self, store: Store, table: Table[T], ttl_s: int, *, stale_names: Iterable[str] = ()) -> None:
         self._store = store
         self._table = table
         self._ttl_s = ttl_s
         self._lease = 0
         self._renewal_due_s = 0.0
-        self._stored: dict[str, T | None] = {}
+        self._stored: dict[str, T | None] = dict.fromkeys(stale_names)
         """By name. `None` means that the stored value must be checked."""
 
     async def publish(self, records: Mapping[str, T]) -> float | None:

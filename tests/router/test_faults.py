@@ -21,7 +21,7 @@ from discovery.kit.backoff import Backoff
 from discovery.kit.informer import watch_name
 from discovery.kit.table import Table
 from discovery.types import Instance
-from hostd.problems import REPORT_TASK
+from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK
 from hostd.tables import PROBLEMS
 from router import client, tables
 from router.client import INTERNAL_PORTS, Certificates, Routes
@@ -172,12 +172,10 @@ async def test_every_task_can_fail_without_affecting_requests(rig: FaultRig, mon
 
     async def check(task: str) -> None:
         others = {"routing table", "internal routes", "UDP routes", "routed ports"} - {task}
-        if task == REPORT_TASK:  # It has work only while another task fails, and it cannot publish its own failure.
-            faults.set(task, "backend ports")
-            await work_until(f"{task} fails", lambda _: task in [failure.task for failure in health.problems()])
-        else:
-            faults.set(task)
-            await work_until(f"{task} is reported", lambda reported: reported == {task})
+        # The reports have work only while another task fails.
+        failing = {task, "backend ports"} if task in (REPORT_TASK, FALLBACK_REPORT_TASK) else {task}
+        faults.set(*failing)
+        await work_until(f"{task} is reported", lambda reported: reported == failing)
         assert health.failure_counts[task] >= 3
         before = health.pass_counts - health.failure_counts
         await rig.services.register(replace(rig.instance, meta={"job_id": "primary", "task": task}))

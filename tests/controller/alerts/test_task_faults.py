@@ -28,8 +28,8 @@ from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import TlsFiles
-from hostd.problems import report_task_failures, task_conditions
-from hostd.tables import CONTROLLER_LEADER
+from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK, report_task_failures, task_condition, task_conditions
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS
 from hostd.types import Job, VolumeMount
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
@@ -234,3 +234,22 @@ async def test_health_check_passes_without_the_store_or_any_task(
     await asyncio.sleep(130)
     assert await api.request("GET", "/ping", timeout_s=0.1) == b"ok\n"
     await discovery.start()
+
+
+@pytest.mark.parametrize("task", [REPORT_TASK, FALLBACK_REPORT_TASK])
+async def test_failing_report_of_a_system_job_causes_an_alert(scenario: FaultScenario, task: str) -> None:
+    scenario.faults.set(task)
+    async with supervise() as supervisor:
+        report_task_failures(supervisor, scenario.controller.store.raw, "router", "job-1")
+        await scenario.wait_for_alert(task, "started", "router")
+        scenario.faults.set()
+        await scenario.wait_for_alert(task, "ended", "router")
+
+
+async def test_report_of_an_earlier_process_is_cleared_at_startup(controller: ControllerDaemon) -> None:
+    store = controller.store.raw
+    await PROBLEMS.put(store, "tasks/router/job-1", [task_condition("sweep", "router", "a bug", "See its log.")])
+    async with supervise() as supervisor:
+        report_task_failures(supervisor, store, "router", "job-1")
+        await asyncio.sleep(1)
+        assert await PROBLEMS.get(store, "tasks/router/job-1") is None

@@ -33,7 +33,6 @@ from discovery.kit.supervisor import supervise
 from discovery.kit.table import Table
 from discovery.types import Instance
 from discovery.wire.errors import Unauthorized
-from hostd.problems import REPORT_TASK
 from hostd.types import LayerRef
 from tests.buildpack.conftest import GitTestCluster
 from tests.buildpack.fakes import FakeController
@@ -94,7 +93,7 @@ async def test_each_failing_task_is_contained_reported_and_recovers(
         for task in tasks:
             faults.set(task)
             async with running_daemons() as (health, url, port):
-                assert await is_alerting(task) == (task != REPORT_TASK), task
+                assert await is_alerting(task), task
                 assert [failure.task for failure in health.problems()] == list(health.failure_counts) == [task]
                 assert all(health.pass_counts.values())
                 await store_blob(url, task.encode(), service_url=url)
