@@ -128,7 +128,7 @@ class InternalRouter:
             await self.haproxy.apply(self.targets)
             problems = [self._port_problem(*entry) for entry in sorted(self.haproxy.port_errors.items())]
         except (ServiceError, OSError) as error:
-            message = f"jobs on {self._host_ip} cannot reach databases: the router's internal proxy failed: {error}"
+            message = f"jobs on {self._host_ip} may not reach databases: the router's internal proxy failed: {error}"
             problems = [Condition("internal-route", message, "the router keeps retrying; see `flynn -a router log`")]
         if problems != self._problems:
             for problem in problems:

@@ -25,6 +25,7 @@ from router.haproxy.process import kill_process, start_process
 from router.haproxy.runtime_api import RuntimeApi
 
 THREADS_MAX = 4
+DISCONNECT_ATTEMPTS_MAX = 3
 DRAIN_POLL_INTERVAL_S = 0.1
 
 
@@ -98,6 +99,9 @@ class InternalHaproxy:
         self._process: Process | None = None
         self._exit_future: asyncio.Future[int] | None = None
         self._running_targets: Targets = {}
+        self._pending_ports: set[int] = set()
+        """The ports whose change to `_running_targets` is incomplete."""
+        self._disconnect_failure_count = 0
         self._is_draining = False
         self._lock = asyncio.Lock()
         self.port_errors: dict[int, str] = {}
@@ -111,7 +115,7 @@ class InternalHaproxy:
     async def apply(self, targets: Targets) -> None:
         """Serve `targets`, and close the sessions of each port whose target changed. Without routes, stop the process.
 
-        After an error the process is stopped, because it might otherwise keep sessions to a former primary.
+        After an error, call this again. A running process keeps the sessions of the unchanged ports meanwhile.
 
         Raises:
             Internal: HAProxy rejected its configuration or a command.
@@ -119,16 +123,16 @@ class InternalHaproxy:
             OSError: The name cannot be resolved, or HAProxy cannot be executed.
         """
         async with self._lock:
-            try:
-                if not targets:
-                    await self.stop()
-                elif self.pid and (self._is_draining or not self._bind_missing_ports(targets)):
-                    await self._change_targets(targets)
-                elif not self._is_draining:
-                    await self._start(targets)
-            except Exception:
+            if not targets:
                 await self.stop()
-                raise
+            elif self.pid and (self._is_draining or not self._bind_missing_ports(targets)):
+                await self._change_targets(targets)
+            elif not self._is_draining:
+                try:
+                    await self._start(targets)
+                except Exception:
+                    await self.stop()
+                    raise
 
     def _bind_missing_ports(self, targets: Targets) -> bool:
         """Bind the routed ports that were in use before. Return whether any succeeded, which requires a restart."""
@@ -158,24 +162,41 @@ class InternalHaproxy:
         thread_count = min(len(os.sched_getaffinity(0)), THREADS_MAX)
         write_private(settings.config_file, render(targets, settings, descriptors, thread_count))
         self._process = await start_process(settings, all_descriptors(descriptors))
-        self._running_targets = targets
+        self._running_targets, self._pending_ports, self._disconnect_failure_count = targets, set(), 0
         self._exit_future = asyncio.ensure_future(self._process.wait())
         self._exit_future.add_done_callback(lambda _: self._on_exit())
 
     async def _change_targets(self, targets: Targets) -> None:
-        for port in sorted({*targets, *self._running_targets}):
-            target = targets.get(port)
-            if target == self._running_targets.get(port):
-                continue
+        previous, self._running_targets = self._running_targets, targets
+        self._pending_ports |= {port for port in {*targets, *previous} if targets.get(port) != previous.get(port)}
+        await self._disconnect_pending_ports()
+        rejection: Internal | None = None
+        for port in sorted(self._pending_ports):
             server = f"primaries/port-{port}"
-            # Disable the server first, so that no session to the old target can start after the shutdown.
-            await self._api.expect(f"set server {server} state maint", "")
-            await self._api.expect(f"shutdown sessions server {server}", "")
-            if target is not None:
-                # The response contains "changed" or "no need to change".
-                await self._api.expect(f"set server {server} addr {target.host} port {target.port}", "change")
-                await self._api.expect(f"set server {server} state ready", "")
-        self._running_targets = targets
+            try:
+                if target := targets.get(port):
+                    # The response contains "changed" or "no need to change".
+                    await self._api.expect(f"set server {server} addr {target.host} port {target.port}", "change")
+                    await self._api.expect(f"set server {server} state ready", "")
+                self._pending_ports.remove(port)
+            except Internal as error:  # One rejected target must not keep the other ports disabled.
+                rejection = error
+        if rejection is not None:
+            raise rejection
+
+    async def _disconnect_pending_ports(self) -> None:
+        """Close the sessions to former primaries. If that keeps failing, only stopping the process closes them."""
+        try:
+            for port in sorted(self._pending_ports):
+                # Disable the server first, so that no session to the old target can start after the shutdown.
+                await self._api.expect(f"set server primaries/port-{port} state maint", "")
+                await self._api.expect(f"shutdown sessions server primaries/port-{port}", "")
+        except Exception:
+            self._disconnect_failure_count += 1
+            if self._disconnect_failure_count >= DISCONNECT_ATTEMPTS_MAX:
+                await self.stop()
+            raise
+        self._disconnect_failure_count = 0
 
     async def drain(self, timeout_s: float) -> None:
         """Stop listening, and wait up to `timeout_s` for the sessions to end. `apply` still changes their targets."""

@@ -16,6 +16,7 @@ import pytest
 
 from discovery.client import Services, Store
 from discovery.types import Instance
+from discovery.wire.errors import Internal
 from hostd.tables import PROBLEMS
 from router.client import INTERNAL_PORTS, Routes, internal_route_key, primary_key
 from router.daemon import RouterDaemon
@@ -179,6 +180,39 @@ async def test_only_a_change_of_its_own_primary_closes_a_session(harness: Intern
     await wait_closed(session)
     assert await query_job_id(await harness.connect()) == ""
     assert await query_job_id(other_session) == "other"
+
+
+@pytest.mark.parametrize("is_temporary", [True, False])
+async def test_proxy_restarts_only_if_it_keeps_sessions_to_a_former_primary(
+    harness: InternalRouteHarness, is_temporary: bool
+) -> None:
+    await harness.add_database("a")
+    await harness.add_database("other", "other-db", OTHER_PORT)
+    proxy = (await harness.start_router())._internal.haproxy
+    session, other_session = await harness.wait_for_session("a"), await harness.wait_for_session("other", OTHER_PORT)
+    await async_wait_until("the proxy runs", lambda: proxy.pid)
+    hidden_socket = proxy._settings.socket.rename(harness.directory / "hidden")
+    await harness.add_database("b")
+    assert "admin socket" in await async_wait_until("a problem is reported", harness.problems)
+    if is_temporary:
+        hidden_socket.rename(proxy._settings.socket)
+    await wait_closed(session)
+    await harness.wait_for_session("b")
+    assert await query_job_id(other_session) == ("other" if is_temporary else "")
+
+
+async def test_rejected_target_affects_no_other_port(harness: InternalRouteHarness) -> None:
+    await harness.add_database("a")
+    router = (await harness.start_router())._internal
+    pid = await async_wait_until("the proxy runs", lambda: router.haproxy.pid)
+    targets = {PORT: PrimaryTarget("db", "b", "invalid", 1), OTHER_PORT: router.targets[PORT]}
+    for _ in range(5):
+        with pytest.raises(Internal):
+            await router.haproxy.apply(targets)
+    assert await query_job_id(await harness.connect()) == ""
+    assert await query_job_id(await harness.connect(OTHER_PORT)) == "a"
+    await router.haproxy.apply(router.targets)
+    assert (await query_job_id(await harness.connect()), router.haproxy.pid) == ("a", pid)
 
 
 async def test_change_of_primary_closes_sessions_that_are_still_connecting(harness: InternalRouteHarness) -> None:
