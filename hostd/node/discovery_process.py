@@ -126,7 +126,7 @@ class DiscoveryProcess:
 
     def on_exit(self, exited: ProcessExit) -> None:
         """Handle the exit of one of the spawner's children."""
-        if exited.id == PROCESS_ID and self._should_run:
+        if exited.id == PROCESS_ID and self._should_run and exited.status != 0:
             status = "unknown" if exited.status is None else exited.status
             log.warning("discovery exited with status %s, see %s", status, log_path(self._config))
         if exited.id == PROCESS_ID:
@@ -134,16 +134,21 @@ class DiscoveryProcess:
 
     def start(self, supervisor: Supervisor, on_started: Callable[[], None] = lambda: None) -> None:
         """Keep the daemon running until `stop` is called. A daemon with outdated settings is restarted."""
-        supervisor.start("discovery daemon", partial(self._run_until_exit, on_started), backoff=_BACKOFF)
+        supervisor.start("discovery daemon", partial(self._keep_running, on_started), backoff=_BACKOFF)
+
+    async def _keep_running(self, on_started: Callable[[], None]) -> None:
+        while self._should_run:
+            await self._run_until_exit(on_started)
 
     async def _run_until_exit(self, on_started: Callable[[], None]) -> None:
-        if not self._should_run:
-            return
+        """Raise `Unavailable` unless the daemon exits for a shutdown, for new settings or for another version."""
+        version_id, is_outdated = self_update.store_version(self._config), False
         if not self.pid:
             await self._start()
             on_started()
         elif not self.has_current_settings():
             log.info("discovery runs with outdated settings; restarting it")
+            is_outdated = True
             try:
                 await self._spawner.signal(PROCESS_ID, signal.SIGTERM)
             except JobNotFound:
@@ -152,7 +157,7 @@ class DiscoveryProcess:
             priority.raise_priority(self.pid)
             await self._exited.wait()
         self.pid = 0
-        if self._should_run:
+        if self._should_run and not is_outdated and self_update.store_version(self._config) == version_id:
             raise Unavailable(f"the discovery daemon exited, see {log_path(self._config)}")
 
     async def _start(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 from typing import Any, cast
@@ -71,7 +72,7 @@ async def test_flags_follow_the_settings_and_the_boot_version(stand_in: StandInN
 
 
 async def test_outdated_or_crashed_daemon_restarts_with_backoff_until_it_is_stopped(
-    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch
+    stand_in: StandInNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     roster.write(stand_in.config, Roster(nodes={id: Node(id=id, address="192.0.2.2") for id in "ab"}))
     spawner = HungDiscoverySpawner()
@@ -90,6 +91,13 @@ async def test_outdated_or_crashed_daemon_restarts_with_backoff_until_it_is_stop
     stand_in.supervise(process.start)
     process.on_exit(replace(exited, id="web"))
     assert await pid_and_signal_after(1) == (os.getpid(), signal.SIGTERM)
+    process.on_exit(replace(exited, status=0))
+    assert await pid_and_signal_after(0.01) == (7, 0)
+    stand_in.install(running=NEW, boot=NEW)  # `hostd update` selects a version, and then terminates the daemon.
+    process.on_exit(replace(exited, status=0))
+    assert await pid_and_signal_after(0.01) == (7, 0)
+    assert len(prioritized_pids) == 3
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
     for uptime_s, backoff_s in ((0, 0.2), (0, 0.4), (0, 0.8), (0, 1.6), (0, 3.2), (0, 5), (61, 0.2)):
         await asyncio.sleep(uptime_s)
         process.on_exit(exited)
