@@ -238,7 +238,7 @@ class ControllerDaemon:
         TrashManager(self.store, self.desired, self.backend.audit).start(supervisor)
         problems = AppProblems(self.store, self.desired, self.hosts, lambda: scheduler.waiting_reasons)
         problems.start(supervisor)
-        scheduler.waiting_changes.add(problems.check)
+        scheduler.waiting_changes.add(supervisor, problems.check)
         return scheduler
 
     def _start_edge(self, supervisor: Supervisor, informers: Informers, scheduler: Scheduler) -> None:

@@ -58,7 +58,7 @@ class AlertDispatcher:
                 queue.add_after(name, INTERVAL_S)
 
         stored.subscribe(queue.add)
-        self._debouncer.changes.add(wake_all)
+        self._debouncer.changes.add(supervisor, wake_all)
 
     async def _serve(self, name: str, channel: AlertChannel | None) -> float | None:
         if channel is None:

@@ -84,7 +84,7 @@ class ChangeFeed:
             while watches and not self._app_ids:
                 watches.pop().cancel()
 
-        supervisor.on_cancel(self._subscriptions.add(clients_changed))
+        self._subscriptions.add(supervisor, clients_changed)
         self._hosts.subscribe_apps(supervisor, self._announce)
         self._hosts.subscribe_hosts(supervisor, lambda _: self._announce())
 

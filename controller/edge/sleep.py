@@ -101,7 +101,7 @@ class SleepManager:
         self._policies.subscribe(self._queue.add)
         self._desired.subscribe(self._app_changed)
         self._hosts.subscribe_apps(supervisor, self._app_changed)
-        self._load.subscribers.add(self._app_changed)
+        self._load.subscribers.add(supervisor, self._app_changed)
 
     def _app_changed(self, app_id: str) -> None:
         if app_id in self._policies.readable or app_id in self._desired.sleep_states:

@@ -82,9 +82,9 @@ class DesiredState:
 
     def subscribe(self, handler: Callable[[str], object]) -> None:
         """Call `handler` with the ID of each app that has records, and again after each change to one of them."""
-        self._subscribers.add(handler)
+        deliver = self._subscribers.add(self._locks.supervisor, handler)
         for app_id in sorted(self.app_ids()):
-            handler(app_id)
+            deliver(app_id)
 
     def app_ids(self) -> set[str]:
         """Return the IDs of the apps that have any record, including unreadable records and tombstones."""

@@ -162,7 +162,7 @@ class HostTracker:
         self._stop_requested_ids: set[str] = set()
         self.notifier = ChangeNotifier()
         self._host_changes: Subscribers[[str]] = Subscribers()
-        self._job_changes: Subscribers[[Job | None, Job]] = Subscribers()
+        self._job_changes: Subscribers[[Job | None, Job]] = Subscribers(lambda _, job: job.spec.id)
 
     # Subscriptions. Each reports later changes only, and ends with its supervisor.
 
@@ -171,15 +171,15 @@ class HostTracker:
 
         The ID is empty for jobs that were started directly through hostd.
         """
-        supervisor.on_cancel(self.fleet.app_changes.add(handler))
+        self.fleet.app_changes.add(supervisor, handler)
 
     def subscribe_hosts(self, supervisor: Supervisor, handler: Callable[[str], object]) -> None:
         """Call `handler` with a host's ID after a change to its registration, reachability or node record."""
-        supervisor.on_cancel(self._host_changes.add(handler))
+        self._host_changes.add(supervisor, handler)
 
     def subscribe_jobs(self, supervisor: Supervisor, handler: Callable[[Job | None, Job], object]) -> None:
         """Call `handler` with the previous and the current state of each job that a host reports or rejects."""
-        supervisor.on_cancel(self._job_changes.add(handler))
+        self._job_changes.add(supervisor, handler)
 
     # Queries
 

@@ -99,13 +99,13 @@ class Scheduler:
         self._balancer = Balancer(self._desired, self._hosts, self._process_of, self._queue.add)
         self._balancer.start(supervisor)
         JobEventWriter(self._store, self._hosts).start(supervisor)
-        self.waiting_changes.add(supervisor.queue("waiting reasons", self._publish_waiting_reasons).add)
+        self.waiting_changes.add(supervisor, supervisor.queue("waiting reasons", self._publish_waiting_reasons).add)
         for job in self._hosts.jobs():
             self._record_exit(None, job)
         self._hosts.subscribe_jobs(supervisor, self._record_exit)
         self._hosts.subscribe_apps(supervisor, self._queue.add)
         self._hosts.subscribe_hosts(supervisor, self._host_changed)
-        supervisor.on_cancel(self._fleet.capacity_changes.add(self._retry_waiting_apps))
+        self._fleet.capacity_changes.add(supervisor, self._retry_waiting_apps)
         self._desired.subscribe(self._queue.add)
         supervisor.every("scheduler resync", RESYNC_INTERVAL_S, self._resync)
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
 from discovery.kit.informer import Informer
+from discovery.kit.notifier import Subscribers
 
 T = TypeVar("T")
 
@@ -18,7 +19,7 @@ class RecordIndex(Generic[T]):
         self._informer = informer
         self._keys_of = keys_of
         self._keys_by_name: dict[str, set[str]] = {}
-        self._handlers: list[Callable[[str], object]] = []
+        self._subscribers: Subscribers[[str]] = Subscribers()
         informer.subscribe(self._update)
 
     def get(self, key: str) -> dict[str, T]:
@@ -27,9 +28,9 @@ class RecordIndex(Generic[T]):
 
     def subscribe(self, handler: Callable[[str], object]) -> None:
         """Call `handler` with each existing key, and then with the old and new keys of each record that changes."""
-        self._handlers.append(handler)
+        deliver = self._subscribers.add(self._informer.supervisor, handler)
         for key in self.groups:
-            handler(key)
+            deliver(key)
 
     def _update(self, name: str) -> None:
         record = self._informer.last_known.get(name)
@@ -44,5 +45,4 @@ class RecordIndex(Generic[T]):
             for key in sorted(keys):
                 self.groups.setdefault(key, {})[name] = record
         for key in sorted(old_keys | keys):
-            for handler in self._handlers:
-                handler(key)
+            self._subscribers.notify(key)

@@ -15,6 +15,7 @@ from typing import Any, Generic, TypeVar
 
 from discovery.client import Services, Store
 from discovery.errors import NotSynced, RecordUnreadable
+from discovery.kit.notifier import Subscribers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table
 from discovery.types import Instance, InstanceEvent, WatchEvent
@@ -43,8 +44,8 @@ class Informer(Generic[T]):
         self.revisions: dict[str, int] = {}
         self.synced = asyncio.Event()
         self._names_by_owner: dict[str, set[str]] = {}
-        self._handlers: list[Callable[[str], object]] = []
-        self._redeliveries = supervisor.queue(watch_name(table.prefix), self._redeliver)
+        self.supervisor = supervisor
+        self._subscribers: Subscribers[[str]] = Subscribers(table.key)
 
     def get(self, name: str = "") -> T | None:
         """Return a record, or `None` if it is absent. Raises `RecordUnreadable` or `NotSynced`."""
@@ -64,12 +65,11 @@ class Informer(Generic[T]):
     def subscribe(self, handler: Callable[[str], object]) -> None:
         """Call `handler` with the name of each existing record, and then of each one that changes or is deleted.
 
-        A handler should only queue a key or update an index. It must tolerate repeated calls, because a change is
-        delivered again to all handlers if one of them raises.
+        `Subscribers` describes what a handler may do, and what happens if it raises.
         """
-        self._handlers.append(handler)
+        deliver = self._subscribers.add(self.supervisor, handler)
         for name in self.revisions:
-            self._deliver(name, [handler])
+            deliver(name)
 
     def subscribe_owners(self, handler: Callable[[str], object]) -> None:
         """Like `subscribe`, but call `handler` with the ID of the record's owner."""
@@ -82,20 +82,9 @@ class Informer(Generic[T]):
             if name in self.unreadable:
                 raise self.unreadable[name].with_traceback(None)
 
-    def _deliver(self, name: str, handlers: Sequence[Callable[[str], object]]) -> None:
-        for handler in handlers:
-            try:
-                handler(name)
-            except Exception:  # noqa: BLE001 — the queue repeats and reports it, while the watch continues
-                self._redeliveries.add(self.table.key(name))
-
-    async def _redeliver(self, key: str) -> None:
-        for handler in self._handlers:
-            handler(key.removeprefix(self.table.prefix))
-
     def notify(self, name: str) -> None:
         """Call the handlers for a record that `apply` or `load` has changed."""
-        self._deliver(name, self._handlers)
+        self._subscribers.notify(name)
 
     def load(self, snapshot: Sequence[WatchEvent]) -> list[str]:
         """Replace the cache with this table's part of a snapshot. Return the names of all old and new records."""

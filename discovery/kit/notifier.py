@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Generic, ParamSpec
 
-log = logging.getLogger(__name__)
+from discovery.kit.supervisor import Supervisor
+
+HANDLER_TASK = "change handler"
 
 P = ParamSpec("P")
 
@@ -45,20 +47,43 @@ class ChangeNotifier:
 
 
 class Subscribers(Generic[P]):
-    """The handlers of one kind of change. A handler should only queue a key or update an index."""
+    """The handlers of one kind of change. A handler should only queue a key or update an index.
 
-    def __init__(self) -> None:
-        self._handlers: list[Callable[P, object]] = []
+    An exception reaches neither the caller nor the other handlers. The call becomes a supervised task, and is repeated
+    until it succeeds or a later change with the same key replaces it. `key_of` returns that key, which problems show.
+    By default, the key is the argument, if there is one.
+    """
 
-    def add(self, handler: Callable[P, object]) -> Callable[[], None]:
-        """Add a handler, and return a function that removes it."""
-        self._handlers.append(handler)
-        return lambda: self._handlers.remove(handler)
+    def __init__(self, key_of: Callable[..., str] = str) -> None:
+        self._key_of = key_of
+        self._handlers: list[Callable[P, None]] = []
 
-    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
-        """Call every handler. An exception is logged, and reaches neither the caller nor the other handlers."""
-        for handler in self._handlers:
+    def add(self, supervisor: Supervisor, handler: Callable[P, object]) -> Callable[P, None]:
+        """Add a handler until the supervisor ends. Return a function that notifies only this handler."""
+        retries: dict[str, Callable[[], object]] = {}
+
+        async def retry(key: str) -> None:
+            retries[key]()
+            del retries[key]
+
+        def deliver(*args: P.args, **kwargs: P.kwargs) -> None:
+            key = self._key_of(*args, **kwargs)
             try:
                 handler(*args, **kwargs)
-            except Exception:
-                log.exception("a change handler failed")
+            except Exception as error:  # noqa: BLE001 — the supervisor repeats and reports it
+                if key not in retries:
+                    supervisor.health.record_failure(HANDLER_TASK, key, error)
+                    supervisor.start(HANDLER_TASK, partial(retry, key), key=key)
+                retries[key] = partial(handler, *args, **kwargs)
+            else:
+                if key in retries:
+                    retries[key] = lambda: None
+
+        self._handlers.append(deliver)
+        supervisor.on_cancel(lambda: self._handlers.remove(deliver))
+        return deliver
+
+    def notify(self, *args: P.args, **kwargs: P.kwargs) -> None:
+        """Call every handler."""
+        for handler in self._handlers:
+            handler(*args, **kwargs)

@@ -66,7 +66,7 @@ class PrimaryTasks:
         member.loop(supervisor, "databases", self._apply_databases)
         if isinstance(self._provider, Provider):
             self._backups = supervisor.loop("backups", partial(self._back_up, self._provider), backoff=_BACKUP_BACKOFF)
-            supervisor.on_cancel(member.notifier.subscribers.add(self._wake_backups_on_request))
+            member.notifier.subscribers.add(supervisor, self._wake_backups_on_request)
 
     async def _apply_databases(self) -> float:
         databases = self._member.config.databases

@@ -67,7 +67,7 @@ class LocalMember:
     ) -> None:
         """Start a loop that also runs after each change of `config` or `role`."""
         loop = supervisor.loop(name, reconcile, backoff=backoff)
-        supervisor.on_cancel(self.notifier.subscribers.add(loop.wake))
+        self.notifier.subscribers.add(supervisor, loop.wake)
 
     def set_role(self, role: MemberRole) -> None:
         """Report the server's role. A primary receives all connections, and manages databases and backups."""

@@ -8,6 +8,7 @@ import pytest
 
 from discovery.client import Services, Store
 from discovery.errors import NotSynced, RecordUnreadable
+from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers, InstanceInformer, watch_name
 from discovery.kit.supervisor import supervise
 from discovery.types import Instance, InstanceEvent
@@ -91,3 +92,16 @@ async def test_removal_of_an_instance_is_delivered_again_after_its_handler_raise
         await services.deregister("web", "i")
         await async_wait_until("the watch restarts", lambda: events.count("current") == 2)
         assert (events[3:], instances.instances) == (["down", "current"], {})
+
+
+async def test_index_repeats_the_key_of_a_deleted_record_for_a_failing_handler(store: Store) -> None:
+    known = {"7": 1}
+    async with supervise() as supervisor:
+        index = RecordIndex(Informers(store, supervisor).of(SAMPLES), lambda record: [str(record.count)])
+        index.subscribe(known.pop)
+        await SAMPLES.put(store, "a", SampleRecord(count=7))
+        await async_wait_until("the record arrives", lambda: not known)
+        await SAMPLES.delete(store, "a")
+        await async_wait_until("the failure is reported", supervisor.health.problems)
+        known["7"] = 1
+        await async_wait_until("the deletion arrives", lambda: not known and not supervisor.health.problems())

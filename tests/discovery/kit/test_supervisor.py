@@ -9,6 +9,7 @@ from collections import Counter
 import pytest
 
 from discovery.errors import RecordUnreadable
+from discovery.kit.notifier import Subscribers
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 
@@ -153,3 +154,21 @@ async def test_delayed_requeue_resets_the_backoff_and_keeps_one_timer() -> None:
         assert (pass_count, supervisor.health.problems()) == (40, [])
         await asyncio.sleep(1500)
         assert pass_count == 42
+
+
+async def test_failing_handler_is_a_problem_until_it_succeeds_or_its_change_is_replaced() -> None:
+    subscribers = Subscribers[[str, int]](lambda key, _: key)
+    names, handled, seen = {2: "two"}, list[str](), list[str]()
+    async with supervise() as supervisor:
+        subscribers.add(supervisor, lambda key, number: handled.append(f"{key} {names[number]}"))
+        subscribers.add(supervisor, lambda key, _: seen.append(key))
+        for key in "aab":
+            subscribers.notify(key, 1)
+        await asyncio.sleep(30)
+        assert [failure.key for failure in supervisor.health.problems()] == ["a", "b"]
+        subscribers.notify("b", 2)
+        names[1] = "one"
+        await asyncio.sleep(30)
+        assert (handled, supervisor.health.problems()) == (["b two", "a one"], [])
+    subscribers.notify("late", 1)
+    assert seen == list("aabb")
