@@ -6,6 +6,7 @@ docs/scheduler.svg. It fails if the cost grows faster than `check_growth` allows
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import itertools
 import math
@@ -18,6 +19,7 @@ from bench.support.plot import SVG_STYLE
 from controller.scheduler.diff import JobGroup, ObservedJob, diff
 from controller.scheduler.observed import Fleet, HostInfo, workload_of
 from controller.scheduler.placement import PlacementConstraints, place
+from discovery.kit.supervisor import Supervisor, supervise
 
 PLOT_PATH = Path(__file__).parents[2] / "docs" / "scheduler.svg"
 NODE_COUNT, APP_COUNT, JOBS_PER_APP = 1000, 10_000, 5
@@ -33,10 +35,10 @@ SERIES_LABELS = {
 class SchedulerSimulation:
     """A simulated cluster in which a job is up as soon as it is placed."""
 
-    def __init__(self, scale: float) -> None:
+    def __init__(self, scale: float, supervisor: Supervisor) -> None:
         self.fleet = Fleet()
         self.changed_app_ids: set[str] = set()
-        self.fleet.app_changes.add(self.changed_app_ids.add)
+        self.fleet.app_changes.add(supervisor, self.changed_app_ids.add)
         for number in range(round(NODE_COUNT * scale)):
             self.fleet.set_host(f"node-{number:04d}", HostInfo(memory_bytes=64 << 30, cpus=16))
         groups = [JobGroup(f"app-{number:05d}", "v1", "web") for number in range(round(APP_COUNT * scale))]
@@ -79,20 +81,21 @@ def cpu_time_s(operation: Callable[[], object]) -> float:
     return time.process_time() - started_s
 
 
-def measure_cpu_s(scale: float) -> dict[str, float]:
+async def measure_cpu_s(scale: float) -> dict[str, float]:
     """Return the CPU seconds for each of `SERIES_LABELS`, on a cluster of `scale` times the full size."""
-    simulation = SchedulerSimulation(scale)
-    gc.collect()
-    cpu_s = {"reconcile": min(cpu_time_s(lambda: simulation.reconcile(simulation.desired)) for _ in range(3))}
-    cpu_s["event"] = median(cpu_time_s(simulation.replace_job) for _ in range(EVENT_SAMPLE_COUNT))
-    cpu_s["node_loss"] = cpu_time_s(simulation.lose_nodes)
+    async with supervise() as supervisor:
+        simulation = SchedulerSimulation(scale, supervisor)
+        gc.collect()
+        cpu_s = {"reconcile": min(cpu_time_s(lambda: simulation.reconcile(simulation.desired)) for _ in range(3))}
+        cpu_s["event"] = median(cpu_time_s(simulation.replace_job) for _ in range(EVENT_SAMPLE_COUNT))
+        cpu_s["node_loss"] = cpu_time_s(simulation.lose_nodes)
     return cpu_s
 
 
 def check_growth() -> None:
     """Assert that the cost of an event is independent of the cluster's size, and that the other costs are linear."""
     factor = 8
-    rounds = [(measure_cpu_s(0.01), measure_cpu_s(0.01 * factor)) for _ in range(5)]
+    rounds = [(asyncio.run(measure_cpu_s(0.01)), asyncio.run(measure_cpu_s(0.01 * factor))) for _ in range(5)]
     # The best of five rounds filters out CPU frequency changes. Quadratic growth would show in every round.
     growth = {name: min(large[name] / small[name] for small, large in rounds) for name in SERIES_LABELS}
     assert growth["event"] < factor / 2, growth
@@ -143,7 +146,7 @@ def main() -> None:
     results = {}
     for scale in SCALE_FACTORS:
         job_count = round(APP_COUNT * scale) * JOBS_PER_APP
-        results[job_count] = measure_cpu_s(scale)
+        results[job_count] = asyncio.run(measure_cpu_s(scale))
         print(
             f"{round(NODE_COUNT * scale):5} nodes {job_count:6} jobs",
             *(f"{n} {s * 1000:.3f} ms" for n, s in results[job_count].items()),

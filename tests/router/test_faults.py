@@ -123,8 +123,6 @@ class FaultRig(CertificateRig):
         # These run only when a port or a problem changes, which would restart a proxy.
         for loop in (router._ports_loop, router._internal._report, router._cleanup_loop):
             loop.wake()
-        for informer in (router._internal._routes, router._internal._primaries):
-            informer._redeliveries.wake()
         router._udp._queue.add(str(self.udp_port))
         router._holder.wake("idle")
         with contextlib.suppress(OSError):
@@ -200,7 +198,7 @@ async def test_running_router_keeps_every_record(rig: FaultRig, kind: str, caplo
     async with rig.running():
         await rig.wait_ready()
         pids, watches = await rig.check_serving(), tuple(rig.router.health.pass_counts)
-        watched_tables = [table for table in tables.CATALOG if watch_name(table.prefix) in watches]
+        watched_tables = [table for table in tables.CATALOG if watch_name(table.prefix).startswith(watches)]
         assert tables.ROUTES in watched_tables
         keys = [key for table in watched_tables for key in await rig.damage(table, kind)]
         await async_wait_until("all are seen", lambda: all(f"{key} is unreadable" in caplog.text for key in keys))

@@ -18,6 +18,7 @@ from controller.scheduler.placement import (
     place,
     rejection_reason,
 )
+from discovery.kit.supervisor import supervise
 from hostd.types import MIB, Port, Resources
 
 GROUP = JobGroup("app", "v1", "web")
@@ -220,35 +221,36 @@ def test_move_must_improve_the_load_and_keep_the_spread(
     assert improves_balance(job, source, target, dict(zip("ab", loads, strict=True))) == is_moved
 
 
-def test_fleet_reports_changed_apps_and_new_capacity() -> None:
+async def test_fleet_reports_changed_apps_and_new_capacity() -> None:
     fleet = Fleet([HostLoad("a"), HostLoad("b")])
     app_ids: set[str] = set()
     capacity_changes: list[None] = []
-    fleet.app_changes.add(app_ids.add)
-    fleet.capacity_changes.add(lambda: capacity_changes.append(None))
+    async with supervise() as supervisor:
+        fleet.app_changes.add(supervisor, app_ids.add)
+        fleet.capacity_changes.add(supervisor, lambda: capacity_changes.append(None))
 
-    def take_changes() -> tuple[set[str], bool]:
-        result = set(app_ids), bool(capacity_changes)
-        app_ids.clear()
-        capacity_changes.clear()
-        return result
+        def take_changes() -> tuple[set[str], bool]:
+            result = set(app_ids), bool(capacity_changes)
+            app_ids.clear()
+            capacity_changes.clear()
+            return result
 
-    take_changes()
-    fleet.put(ObservedJob("1", GROUP, "a", "up"))
-    for id, claim in (
-        ("2", ResourceClaim()),
-        ("3", ResourceClaim(frozenset({80}))),
-        ("4", ResourceClaim(has_volumes=True)),
-    ):
-        fleet.put(ObservedJob(id, GROUP, "b", "up", claim=claim))
-    assert take_changes() == ({"app"}, False)
-    for expected in (({"app"}, True), (set(), False)):
-        fleet.set_host("b", HostInfo(cpus=8, is_draining=True, tags={"ssd": "1"}))
-        assert take_changes() == expected
-    assert [host.id for host in fleet.hosts_by_load()] == ["b", "a"]
-    assert [host.id for host in fleet.hosts_by_load("a")] == ["a"]
-    assert (fleet.evicted_job_ids(fleet.jobs_of("app")), fleet.with_tags({"ssd": "1"})) == ({"2"}, ["b"])
-    fleet.remove("1")
-    assert take_changes() == ({"app"}, True)
-    fleet.remove_host("b")
-    assert not fleet.app_ids()
+        take_changes()
+        fleet.put(ObservedJob("1", GROUP, "a", "up"))
+        for id, claim in (
+            ("2", ResourceClaim()),
+            ("3", ResourceClaim(frozenset({80}))),
+            ("4", ResourceClaim(has_volumes=True)),
+        ):
+            fleet.put(ObservedJob(id, GROUP, "b", "up", claim=claim))
+        assert take_changes() == ({"app"}, False)
+        for expected in (({"app"}, True), (set(), False)):
+            fleet.set_host("b", HostInfo(cpus=8, is_draining=True, tags={"ssd": "1"}))
+            assert take_changes() == expected
+        assert [host.id for host in fleet.hosts_by_load()] == ["b", "a"]
+        assert [host.id for host in fleet.hosts_by_load("a")] == ["a"]
+        assert (fleet.evicted_job_ids(fleet.jobs_of("app")), fleet.with_tags({"ssd": "1"})) == ({"2"}, ["b"])
+        fleet.remove("1")
+        assert take_changes() == ({"app"}, True)
+        fleet.remove_host("b")
+        assert not fleet.app_ids()
