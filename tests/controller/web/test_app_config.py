@@ -35,6 +35,7 @@ from tests.controller.fake_host import FakeHost
 from tests.controller.resources.inventories import applied_status
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient
+from tests.support.task_faults import task_faults
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
 
@@ -108,6 +109,21 @@ async def test_missed_restart_is_offered(
     await wait_for_text(web, DATABASES, "Restart app")
     await web.post(f"{DATABASES}/restart", {})
     await wait_for_variable(host)
+
+
+@pytest.mark.usefixtures("postgres_image")
+async def test_restart_is_offered_after_the_background_task_has_failed(
+    web: PageClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
+) -> None:
+    await running_app(client, host, 1)
+    with task_faults() as faults:
+        faults.set("detached request")
+        await web.post(DATABASES, {"provider": "postgres"})
+        await report_ready(store)
+        await wait_for_text(web, DATABASES, "Restart app")
+        await web.post(f"{DATABASES}/restart", {})
+        await wait_for_variable(host)
+    assert "Restart app" not in (await web.get(DATABASES)).text
 
 
 async def test_routes_are_added_and_removed(web: PageClient, client: FullControllerClient) -> None:
