@@ -61,6 +61,13 @@ async def report_ready(store: ControllerStore) -> None:
     )
 
 
+async def act_as_server(store: ControllerStore) -> None:
+    async with aclosing(store.raw.watch(INVENTORY_PREFIX)) as changes:
+        while not (await InventoryStore(store.raw).read()).resources:
+            await anext(changes)
+    await report_ready(store)
+
+
 async def wait_for_variable(host: FakeHost) -> None:
     await async_wait_until(
         "the job has the URL", lambda: ["DATABASE_URL" in job.spec.env for job in host.running_jobs()] == [True]
@@ -118,8 +125,7 @@ async def test_restart_is_offered_after_the_background_task_has_failed(
     await running_app(client, host, 1)
     with task_faults() as faults:
         faults.set("detached request")
-        await web.post(DATABASES, {"provider": "postgres"})
-        await report_ready(store)
+        await asyncio.gather(act_as_server(store), web.post(DATABASES, {"provider": "postgres"}))
         await wait_for_text(web, DATABASES, "Restart app")
         await web.post(f"{DATABASES}/restart", {})
         await wait_for_variable(host)
@@ -221,14 +227,7 @@ async def test_added_database_restarts_the_app_once(
     web: PageClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
 ) -> None:
     await running_app(client, host, 1)
-
-    async def act_as_server() -> None:
-        async with aclosing(store.raw.watch(INVENTORY_PREFIX)) as changes:
-            while not (await InventoryStore(store.raw).read()).resources:
-                await anext(changes)
-        await report_ready(store)
-
-    await asyncio.gather(act_as_server(), web.post(DATABASES, {"provider": "postgres"}))
+    await asyncio.gather(act_as_server(store), web.post(DATABASES, {"provider": "postgres"}))
     await wait_for_variable(host)
     for provider in ("postgres", "mysql"):
         assert "unused variable" in (await web.post(DATABASES, {"provider": provider})).text
