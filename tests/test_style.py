@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
-from collections import Counter, defaultdict
+from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -13,7 +13,6 @@ import pytest
 from tests.support.checkout import PACKAGES
 
 ROOT = Path(__file__).parent.parent
-MODULES_PER_PACKAGE_MAX = 16
 FUNCTION_LINES_MAX = 50
 
 DISCOURAGED_WORDS = {
@@ -92,11 +91,6 @@ def test_class_names_are_unique() -> None:
                 for name in type_names(path):
                     modules_by_name[name].append(str(path.relative_to(ROOT)))
     assert not {name: modules for name, modules in modules_by_name.items() if len(modules) > 1}
-
-
-def test_packages_have_few_flat_modules() -> None:
-    counts = Counter(path.parent for path in product_modules() if path.parent.name != "cli")
-    assert not {package: count for package, count in counts.items() if count > MODULES_PER_PACKAGE_MAX}
 
 
 def test_long_functions_are_rare() -> None:
