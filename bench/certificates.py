@@ -23,9 +23,9 @@ from discovery.client import Services, Store
 from discovery.types import Put
 from discovery.wire.errors import ServiceError
 from discovery.wire.tls import certificates
-from router.client import encode_route, route_key
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.routes import encode_route, route_key
 from router.tables import CERTIFICATES
 from router.types import CertificateRecord, Route
 

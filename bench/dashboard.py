@@ -18,9 +18,9 @@ from playwright.async_api import async_playwright
 from bench.idle import running_platform
 from bench.measure import Row, interleave, row
 from bench.support.interrupts import raise_if_interrupted
-from controller.auth.directory import UserDirectory
-from controller.auth.permissions import ROOT_GRANT
 from controller.model.auth import User
+from controller.model.permissions import ROOT_GRANT
+from controller.server.auth.directory import UserDirectory
 from controller.state.store import ControllerStore, new_id
 from discovery.client import Services, Store
 from vagrant.lab.apps import new_app

@@ -26,8 +26,8 @@ import psycopg
 from bench.measure import Row, interleave, row
 from bench.support.interrupts import forward_interrupts, raise_if_interrupted
 from bench.support.patroni import StockPatroni, has_full_quorum, running_etcd, start_job
+from controller.appliances.providers.postgres.client import BIN_DIR
 from controller.model.resources import BackupReport, ResourceInfo
-from controller.resources.providers.postgres.client import BIN_DIR
 from discovery.types import StoreStatus
 from hostd.types import HostStatus, Job
 from vagrant.lab.cluster import Lab

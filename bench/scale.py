@@ -9,9 +9,9 @@ import msgspec
 
 from bench.idle import SETTLE_S, interruptible_sleep, running_platform
 from bench.measure import Row, interleave, row
-from controller.types import AppJob
+from controller.model.jobs import AppJob
+from discovery import clock
 from discovery.client import Store
-from discovery.wire import clock
 from vagrant.lab.apps import new_app
 from vagrant.lab.copies import store_stopped_copies
 from vagrant.lab.sandbox import ROOT, Sandbox

@@ -13,7 +13,7 @@ from collections import Counter
 from bench.idle import SETTLE_S, interruptible_sleep, measure_cpu_percent, platform_processes, running_platform
 from bench.measure import Row, interleave, pss_mib, row
 from bench.support.interrupts import raise_if_interrupted
-from controller.types import App
+from controller.model.apps import App
 from discovery.client import Services, Store
 from vagrant.lab.apps import new_app
 from vagrant.lab.copies import AppCopies, request_status

@@ -13,30 +13,16 @@ from contextlib import asynccontextmanager
 from typing import Any, Self, TypeVar
 from urllib.parse import quote, urlsplit
 
-from controller.types import (
-    App,
-    AppDeleted,
-    AppJob,
-    AppProbe,
-    AppSetup,
-    AppSetupResult,
-    Artifact,
-    ClusterInfo,
-    Deployment,
-    DeploymentEvent,
-    GitAccess,
-    GitPermissions,
-    NewArtifact,
-    NewDeployment,
-    NewJob,
-    NewRelease,
-    NewReviewApp,
-    Release,
-    ReviewResource,
-    SshKey,
-)
+from controller.model.apps import App, AppDeleted, AppSetup, AppSetupResult, NewReviewApp, ReviewResource
+from controller.model.builds import GitAccess
+from controller.model.cluster import ClusterInfo
+from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
+from controller.model.jobs import AppJob, NewJob
+from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.model.routes import AppProbe
+from controller.model.ssh_keys import GitPermissions, SshKey
+from discovery import clock
 from discovery.client import resolve
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import ServicePeer

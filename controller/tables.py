@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import router.tables
 from controller.model.alerts import Alert, AlertChannel, NodeList, Problem
-from controller.model.apps import BundleChain, ParkedRecord, PortReservation, RestoreJournal
+from controller.model.apps import App, BundleChain, DeletedApp, ParkedRecord, PortReservation, RestoreJournal
 from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
+from controller.model.deployments import Deployment, DeploymentEvent
+from controller.model.events import Event
+from controller.model.formations import AutoscaleRule, Formation
 from controller.model.quotas import JobMaximum, Quota
+from controller.model.releases import Artifact, Release
 from controller.model.resources import (
     Appliance,
     ApplianceConfig,
@@ -27,6 +31,7 @@ from controller.model.resources import (
     Resource,
     VolumeBackupPolicy,
 )
+from controller.model.schedules import Schedule
 from controller.model.signin import (
     CheckedPassword,
     OfferedFactor,
@@ -36,20 +41,8 @@ from controller.model.signin import (
     StoredLink,
     UserCredentials,
 )
+from controller.model.ssh_keys import SshKey
 from controller.model.volume_backups import VolumeBackupState
-from controller.types import (
-    App,
-    Artifact,
-    AutoscaleRule,
-    DeletedApp,
-    Deployment,
-    DeploymentEvent,
-    Event,
-    Formation,
-    Release,
-    Schedule,
-    SshKey,
-)
 from discovery.kit.stored_task import StoredTask
 from discovery.kit.table import CUSTOM, INCLUDE, OMIT, Owner, Table, TableCatalog, check_name
 

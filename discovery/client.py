@@ -18,6 +18,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Any, Self, TypeVar
 from urllib.parse import quote
 
+from discovery import clock
 from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.etcd import replies
 from discovery.etcd.replies import KeepAliveReply, Kv, Reply, WatchReply
@@ -34,7 +35,6 @@ from discovery.types import (
     WatchEvent,
     WriteOperation,
 )
-from discovery.wire import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 

@@ -32,7 +32,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from discovery.etcd import api, tls_listener
 from discovery.etcd.gateway import Gateway
 from discovery.etcd.maintenance import NO_TASKS, MaintenanceApi, TaskReport
+from discovery.kit import config
+from discovery.kit import logging as wire_logging
 from discovery.kit.backoff import Backoff
+from discovery.kit.cli import run_cli
+from discovery.kit.config import Setting
 from discovery.kit.health import TaskHealth, first_leaf
 from discovery.kit.metrics import task_metrics
 from discovery.kit.supervisor import Supervisor, supervise
@@ -49,10 +53,6 @@ from discovery.store.codec import CodecError
 from discovery.store.operations import StateSnapshot
 from discovery.store.watches import WatchRegistry
 from discovery.types import StoreMember, StoreStatus
-from discovery.wire import config
-from discovery.wire import logging as wire_logging
-from discovery.wire.cli import run_cli
-from discovery.wire.config import Setting
 from discovery.wire.errors import Internal, Invalid, ServiceError, Unavailable
 from discovery.wire.http import server
 from discovery.wire.tls.contexts import client_context

@@ -17,7 +17,7 @@ from typing import TypedDict, TypeVar, cast
 from msgspec.structs import replace
 from starlette.responses import FileResponse, Response
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from discovery.wire.http import server
 from discovery.wire.http.server import Endpoint, RequestContext

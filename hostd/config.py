@@ -16,8 +16,8 @@ from typing import Any
 
 import msgspec
 
-from discovery.wire import config
-from discovery.wire.config import Setting
+from discovery.kit import config
+from discovery.kit.config import Setting
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import APP_PORTS, INTERNAL_ROUTER_PORTS
 from rootfs.types import DEBIAN_SUITE

@@ -24,13 +24,13 @@ from zlib import crc32
 
 import msgspec
 
+from discovery import clock
 from discovery.client import Services
+from discovery.kit import logging as wire_logging
 from discovery.kit.health import TaskHealth, first_leaf
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor, supervise
 from discovery.types import Instance
-from discovery.wire import clock
-from discovery.wire import logging as wire_logging
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http import server
 from discovery.wire.tls.services import CA_FILE, TlsFiles

@@ -27,6 +27,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from discovery.client import Services, Store
+from discovery.kit import logging as wire_logging
 from discovery.kit.backoff import Backoff
 from discovery.kit.health import TaskHealth
 from discovery.kit.informer import Informer, Informers
@@ -35,15 +36,11 @@ from discovery.kit.supervisor import supervise
 from discovery.kit.table import Transaction, transact
 from discovery.kit.workqueue import WorkQueue
 from discovery.types import Instance
-from discovery.wire import logging as wire_logging
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import report_task_failures
 from hostd.tables import ROUTED_TCP_PORTS, ROUTED_UDP_PORTS
 from hostd.types import INTERNAL_ROUTER_HOST, ROUTER_STATS_SOCKET
 from router import tables
-from router.client import (
-    CERTIFICATE_PROBLEM_PREFIX,
-)
 from router.files import watch_directory
 from router.haproxy.config import BUFFER_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
@@ -54,7 +51,7 @@ from router.records import EdgeRecords
 from router.sleep.holder import RequestHolder
 from router.sleep.load import LoadReporter
 from router.table import RoutingTable, build_table, with_instances
-from router.types import Route
+from router.types import CERTIFICATE_PROBLEM_PREFIX, Route
 from router.udp import UdpRouter
 
 log = logging.getLogger(__name__)

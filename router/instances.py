@@ -6,11 +6,11 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection
 
+from discovery import clock
 from discovery.client import Services
 from discovery.kit.informer import InstanceInformer
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Instance, InstanceEvent
-from discovery.wire import clock
 from hostd.types import HOST_SERVICE, serious_conditions
 from router.expired import ExpiredInstances, has_expired
 

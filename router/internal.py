@@ -23,9 +23,9 @@ from discovery.wire.errors import ServiceError
 from hostd.problems import report_conditions
 from hostd.types import Condition
 from router import tables
-from router.client import INTERNAL_PORTS
 from router.haproxy.config import HaproxySettings
 from router.haproxy.internal import InternalHaproxy, PrimaryTarget, Targets
+from router.validation import INTERNAL_PORTS
 
 log = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ import msgspec
 
 from discovery.wire.errors import ServiceError
 from hostd.types import RouteStats
-from router.client import UNKNOWN_OWNER, route_name
 from router.haproxy.process import Haproxy
 from router.haproxy.runtime_api import RuntimeApi
 from router.haproxy.stats import parse_stats
-from router.types import Route
+from router.routes import route_name
+from router.types import UNKNOWN_OWNER, Route
 
 log = logging.getLogger(__name__)
 

@@ -17,9 +17,10 @@ from msgspec.structs import replace
 
 from discovery.kit.informer import Informers
 from router import tables
-from router.client import NO_SERVICE, placeholder_route, validate_route
 from router.errors import InvalidCertificate, InvalidRoute
-from router.types import AppPolicy, EdgeSettings, Route
+from router.routes import placeholder_route
+from router.types import NO_SERVICE, AppPolicy, EdgeSettings, Route
+from router.validation import validate_route
 
 log = logging.getLogger(__name__)
 

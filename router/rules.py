@@ -15,8 +15,8 @@ from urllib.parse import unquote_to_bytes
 
 import msgspec
 
-from router.client import NO_SERVICE, UNKNOWN_OWNER, covering_names, host_names, is_host_name
-from router.types import AppPolicy, EdgeSettings, Route
+from router.names import covering_names, host_names, is_host_name
+from router.types import NO_SERVICE, UNKNOWN_OWNER, AppPolicy, EdgeSettings, Route
 
 _APP_ID_PATTERN = re.compile(r"[a-z0-9-]{1,64}")
 """The owners that are safe to write to the route map and the access log."""

@@ -20,7 +20,7 @@ import msgspec
 
 from discovery.types import Instance
 from discovery.wire.tls.services import HTTPS_SERVICES, server_name
-from router.client import host_names, is_host_name
+from router.names import host_names, is_host_name
 from router.rules import HttpRule, http_rules, with_auto_redirects
 from router.types import AppPolicy, BackendProtocol, Balance, CertificateRecord, EdgeSettings, ProxyProtocol, Route
 

@@ -20,6 +20,11 @@ from router.types import (
     SleepState,
 )
 
+ROUTES_PREFIX = "/router/routes/"
+ACME_WORK_PREFIX = "/router/acme/work/"
+"""The only keys that the ACME job can access. It cannot read the routes or the keys of installed certificates."""
+INTERNAL_PREFIX = "/router/internal/"
+
 CATALOG = TableCatalog(hostd.tables.CATALOG)
 
 

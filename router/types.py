@@ -6,6 +6,17 @@ from typing import Literal
 
 import msgspec
 
+LOAD_INTERVAL_S = 2.0
+"""How often a router measures the load."""
+ACME_REQUEST_PATH = "/run/secrets/acme.json"
+"""The file with the job's `AcmeJobRequest`."""
+CERTIFICATE_PROBLEM_PREFIX = "certificate/"
+"""Followed by a host name, this takes the place of a route ID for a problem with that name's certificate."""
+UNKNOWN_OWNER = "?"
+"""The owner of a `placeholder_route`."""
+NO_SERVICE = "?"
+"""A service name that no instance can register."""
+
 RouteKind = Literal["http", "tcp", "udp"]
 BackendProtocol = Literal["http1", "h2c"]
 Balance = Literal["round_robin", "least_connections", "random"]
@@ -18,7 +29,7 @@ AcmeErrorKind = Literal["", "precheck", "unavailable", "refused"]
 
 
 class BasicAuthUser(msgspec.Struct, frozen=True, kw_only=True):
-    """A login for HTTP basic authentication (RFC 7617). `digest` is the result of `router.client.basic_auth_digest`."""
+    """A login for HTTP basic authentication (RFC 7617). `digest` comes from `router.settings.basic_auth_digest`."""
 
     username: str
     digest: str

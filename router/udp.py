@@ -24,8 +24,8 @@ from asyncio.subprocess import Process
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from router.haproxy.config import HaproxySettings
 from router.table import UdpRule
 

@@ -14,7 +14,7 @@ import pytest
 
 from bench import measure, report
 from controller.cli.main import flynn
-from discovery.wire.cli import HELP_OPTIONS, CliGroup
+from discovery.kit.cli import HELP_OPTIONS, CliGroup
 from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
 from hostd.cli.node import run_daemon

@@ -13,8 +13,9 @@ import msgspec
 import pytest
 
 from controller import tables
-from controller.api.app import ENDPOINTS
-from controller.types import NewRelease, Release, RouteChange
+from controller.model.releases import NewRelease, Release
+from controller.model.routes import RouteChange
+from controller.server.api.app import ENDPOINTS
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import decode_request
 from discovery.wire.limits import NameStr
@@ -28,7 +29,9 @@ def body_types() -> set[Any]:
     types: set[Any] = {endpoint.body_type for endpoint in ENDPOINTS}
     for path in (path for package in PACKAGES for path in (ROOT / package).rglob("*.py")):
         module, source = ".".join(path.relative_to(ROOT).with_suffix("").parts), path.read_text()
-        if module == "controller.api.app" or ("Endpoint(" not in source and "receive_first_message(" not in source):
+        if module == "controller.server.api.app" or (
+            "Endpoint(" not in source and "receive_first_message(" not in source
+        ):
             continue
         for call in (node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Call)):
             arguments = {

@@ -10,7 +10,7 @@ from typing import Any
 import anyio.to_thread
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from tests.support.virtual_time import VirtualTimeLoop, real_time, step_wall_clock
 
 

@@ -12,8 +12,8 @@ from typing import Any
 import psycopg
 
 from bench.support.wrk import free_ports
+from controller.appliances.providers.postgres.client import BIN_DIR
 from controller.model.resources import JOB_UID
-from controller.resources.providers.postgres.client import BIN_DIR
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.types import Job, JobSpec, LayerRef
 from vagrant.lab.cluster import Lab

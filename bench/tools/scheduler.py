@@ -16,9 +16,9 @@ from pathlib import Path
 from statistics import median
 
 from bench.support.plot import SVG_STYLE
-from controller.scheduler.diff import JobGroup, ObservedJob, diff
-from controller.scheduler.observed import Fleet, HostInfo, workload_of
-from controller.scheduler.placement import PlacementConstraints, place
+from controller.state.fleet.diff import JobGroup, ObservedJob, diff
+from controller.state.fleet.observed import Fleet, HostInfo, workload_of
+from controller.state.fleet.placement import PlacementConstraints, place
 from discovery.kit.supervisor import Supervisor, supervise
 
 PLOT_PATH = Path(__file__).parents[2] / "docs" / "scheduler.svg"

@@ -6,7 +6,7 @@ this package can import only the standard library and `packaging`.
 
 Environment:
     APP_NAME, APP_ENV: the app's name, and its environment as JSON.
-    BUILD_MEMORY_BYTES, PLACEHOLDER_ENV: see `controller.apps.builds`. APP_ENV overrides the placeholders.
+    BUILD_MEMORY_BYTES, PLACEHOLDER_ENV: see `controller.state.jobs.builds`. APP_ENV overrides the placeholders.
     KEEPS_BUILDPACK: `true` or `false`; see `buildpack.types.BuildResult`.
     SOURCE_URL, SLUG_URL, RESULT_URL: one-time blob store URLs.
     SOURCE_VERSION, SUBMODULES: the commit, and its submodules as `git ls-tree` lines.

@@ -14,7 +14,7 @@ from pathlib import Path
 from buildpack.builder import context
 
 PLACEHOLDER_HOST = "unavailable-during-build.invalid"
-"""The host in a build's resource variables. Must match `controller.apps.builds`."""
+"""The host in a build's resource variables. Must match `controller.state.jobs.builds`."""
 _OOM_COUNTER_FILES = (Path("/sys/fs/cgroup/memory.events"), Path("/sys/fs/cgroup/memory/memory.oom_control"))
 _HEAP_EXHAUSTED = re.compile(r"JavaScript heap out of memory|ERR_WORKER_OUT_OF_MEMORY|OutOfMemoryError: Java heap")
 _NETWORK_ERROR = re.compile(

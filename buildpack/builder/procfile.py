@@ -10,7 +10,7 @@ from pathlib import Path
 
 from buildpack.builder.errors import BuildError
 
-_PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # must match controller.types
+_PROCESS_TYPE = re.compile(r"[a-z0-9](?:[a-z0-9_-]{0,30}[a-z0-9])?", re.IGNORECASE)  # as in controller.model.names
 _SYNTAX_HINT = "Each line must be `type: command`, for example `web: node server.js`."
 
 

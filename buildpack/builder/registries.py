@@ -23,7 +23,7 @@ PULLED_IMAGES_DIR = "pulled-images"
 
 
 def read_settings() -> dict[str, dict[str, Any]]:
-    """Return the fields of each `controller.types.ImageRegistry` by host. Only a pull job also sees `password`."""
+    """Return the fields of each `ImageRegistry` by host. Only a pull job also sees `password`."""
     text = context.read_optional(Path(os.environ.get("REGISTRIES_FILE", "/run/registries.json")))
     return {registry["host"]: registry for registry in json.loads(text or "[]")}
 

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager, suppress
 from buildpack.errors import KeyNotAllowed, PushRefused
 from buildpack.receive.ssh_server import Pusher
 from controller.client import ControllerClient
-from controller.errors import AppNotFound
-from controller.types import App, GitAccess
+from controller.model.apps import App
+from controller.model.builds import GitAccess
+from controller.model.errors import AppNotFound
 from discovery.kit.health import first_leaf
 from discovery.wire.errors import Forbidden, NotFound, Unavailable
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from controller.client import ControllerClient
-from controller.types import GitAccess
+from controller.model.builds import GitAccess
 from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)

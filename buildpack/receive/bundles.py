@@ -32,10 +32,10 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound
 from controller.model.apps import Bundle, BundleChain
 from controller.tables import LFS_UPLOADS, PUSH_LOCKS, REPOSITORIES
+from discovery import clock
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.kit.table import Listing, Transaction, transact
-from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)

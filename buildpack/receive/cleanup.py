@@ -16,8 +16,8 @@ from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
-from controller.errors import AppNotFound
 from controller.model.apps import BundleChain
+from controller.model.errors import AppNotFound
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Unavailable
 

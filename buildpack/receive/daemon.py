@@ -71,13 +71,15 @@ from buildpack.receive.repositories import (
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
-from controller.errors import AppProtected
-from controller.types import App, GitAccess, parse_app_name
+from controller.model.apps import App
+from controller.model.builds import GitAccess
+from controller.model.errors import AppProtected
+from controller.model.names import parse_app_name
+from discovery import clock
 from discovery.client import Store
+from discovery.kit import logging as wire_logging
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor, supervise
-from discovery.wire import clock
-from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import Acceptor, run_until_signal
 from discovery.wire.errors import Forbidden, Invalid, ServiceError
 from discovery.wire.tls.contexts import store_context

@@ -28,11 +28,11 @@ from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
 from controller.client import ControllerClient
-from controller.model.apps import BundleChain
-from controller.types import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, GitAccess
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, BundleChain
+from controller.model.builds import GitAccess
+from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
-from discovery.wire.sanitize import escape_controls
 
 log = logging.getLogger(__name__)
 

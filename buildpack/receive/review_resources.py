@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 from buildpack.errors import PushRefused
 from controller.client import ControllerClient
-from controller.types import App
-from discovery.wire import clock
+from controller.model.apps import App
+from discovery import clock
 
 POLL_INTERVAL_S = 0.5
 READY_TIMEOUT_S = 1800.0

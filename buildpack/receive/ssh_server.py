@@ -22,7 +22,9 @@ from buildpack.receive import proxyheader
 from buildpack.receive.activator import PING_REQUEST_PREFIX, PING_RESPONSE
 from buildpack.receive.audit import report_access
 from controller.client import ControllerClient
-from controller.types import App, GitAccess, SshKey
+from controller.model.apps import App
+from controller.model.builds import GitAccess
+from controller.model.ssh_keys import SshKey
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import NotFound, ServiceError
 

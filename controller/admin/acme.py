@@ -20,13 +20,16 @@ from msgspec.structs import replace
 from controller.admin import rootcommand
 from controller.admin.rootcommand import print_line
 from controller.cli.output import print_fields, print_json, print_table
-from controller.edge.acme import planning
-from controller.edge.acme.names import select_names
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup, parse_url
+from controller.loops.certificates.acme import planning
+from controller.loops.certificates.acme.names import select_names
+from discovery import clock
+from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, Unavailable
 from discovery.wire.tls.contexts import read_ca_file
-from router import client
+from router.certificates import Certificates
+from router.names import is_host_name
+from router.routes import Routes
+from router.settings import read_acme_settings, read_acme_statuses, read_settings, update_acme_settings
 from router.types import AcmeCa, AcmeRegistration, AcmeSettings, DnsHook, Rfc2136Server
 
 LETS_ENCRYPT = "https://acme-v02.api.letsencrypt.org/directory"
@@ -52,9 +55,7 @@ class AcmeNameState(msgspec.Struct, frozen=True, kw_only=True):
 def _change_settings(run_dir: Path, change: Callable[[AcmeSettings], AcmeSettings]) -> AcmeSettings:
     async def run() -> AcmeSettings:
         async with rootcommand.connect(run_dir) as clients:
-            return await client.update_acme_settings(
-                clients.store, lambda old: replace(change(old), serial=old.serial + 1)
-            )
+            return await update_acme_settings(clients.store, lambda old: replace(change(old), serial=old.serial + 1))
 
     return asyncio.run(run())
 
@@ -62,7 +63,7 @@ def _change_settings(run_dir: Path, change: Callable[[AcmeSettings], AcmeSetting
 def _read_settings(run_dir: Path) -> AcmeSettings:
     async def run() -> AcmeSettings:
         async with rootcommand.connect(run_dir) as clients:
-            return await client.read_acme_settings(clients.store)
+            return await read_acme_settings(clients.store)
 
     return asyncio.run(run())
 
@@ -103,7 +104,7 @@ def _read_base64_secret(file: str) -> bytes:
 def _parse_server(text: str) -> tuple[str, int]:
     hint = "use HOST, HOST:PORT or [IPV6]:PORT"
     url = parse_url(f"dns://[{text}]" if text.count(":") > 1 and "[" not in text else f"dns://{text}", hint=hint)
-    if not url.hostname or url.path or not (_is_address(url.hostname) or client.is_host_name(url.hostname)):
+    if not url.hostname or url.path or not (_is_address(url.hostname) or is_host_name(url.hostname)):
         raise Invalid(f"invalid DNS server {text[:80]!r}", hint=hint)
     return url.hostname, url.port or 53
 
@@ -257,7 +258,7 @@ def _dns_options(command: CommandT) -> CommandT:
 def _set_dns(run_dir: Path, provider: Rfc2136Server | DnsHook, domains: Sequence[str], timeout_s: int) -> None:
     names = tuple(domain.lower().rstrip(".") for domain in domains)
     for name in names:
-        if not client.is_host_name(name) or "*" in name:
+        if not is_host_name(name) or "*" in name:
             raise Invalid(f"invalid domain {name[:80]!r}", hint="use a name such as example.com, without `*.`")
     fields = {"dns_provider": provider, "dns_domains": names, "propagation_timeout_s": timeout_s}
     _change_settings(run_dir, lambda old: replace(_require_enabled(old), **fields))
@@ -276,7 +277,7 @@ def _set_dns(run_dir: Path, provider: Rfc2136Server | DnsHook, domains: Sequence
 def use_rfc2136(run_dir: Path, /, server: str, key_name: str, key_file: str, algorithm: str, **options: Any) -> None:
     """Publish challenges with dynamic DNS updates."""
     host, port = _parse_server(server)
-    if not client.is_host_name(key_name.lower().rstrip(".").replace("_", "x")):
+    if not is_host_name(key_name.lower().rstrip(".").replace("_", "x")):
         raise Invalid(f"invalid key name {key_name[:80]!r}", hint="use the key's name in the server's configuration")
     secret = base64.b64encode(_read_base64_secret(key_file)).decode()
     provider = Rfc2136Server(host=host, port=port, key_name=key_name, algorithm=algorithm, secret=secret)
@@ -315,9 +316,9 @@ def use_no_dns(run_dir: Path) -> None:
 async def _read_state(run_dir: Path) -> tuple[AcmeSettings, list[AcmeNameState]]:
     async with rootcommand.connect(run_dir) as clients:
         store = clients.store
-        settings, edge = await client.read_acme_settings(store), await client.read_settings(store)
-        records, statuses = await client.Certificates(store).list(), await client.read_acme_statuses(store)
-        owners, skipped = select_names(await client.Routes(store).list(), edge, settings, records)
+        settings, edge = await read_acme_settings(store), await read_settings(store)
+        records, statuses = await Certificates(store).list(), await read_acme_statuses(store)
+        owners, skipped = select_names(await Routes(store).list(), edge, settings, records)
     snapshot = planning.AcmeSnapshot(
         now_s=clock.now_s(), settings=settings, owners=owners, records=records, statuses=statuses
     )

@@ -25,9 +25,9 @@ from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.evacuation import evacuate
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
+from controller.model.cluster import BucketAccess
 from controller.state.bucket import read_bucket
-from controller.types import BucketAccess
-from discovery.wire.cli import CliGroup, parse_url
+from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.tls.contexts import read_ca_file
 from hostd.types import MIB

@@ -1,7 +1,7 @@
 """`hostd domain`: show or change the domain under which apps have their default routes.
 
 One transaction switches the domain and records the old one. From then on, a route under either domain serves both
-names (`router.client.host_names`). The default routes are moved afterwards, so an interruption breaks no name.
+names (`router.names.host_names`). The default routes are moved afterwards, so an interruption breaks no name.
 
 The controller's route is never moved. Clients connect to it by its initial name and verify its pinned certificate.
 """
@@ -23,22 +23,25 @@ from controller.admin.bootstrap import dashboard
 from controller.admin.bootstrap.command import parse_domain
 from controller.admin.rootcommand import print_line
 from controller.cli import output
-from controller.edge.dashboard import DASHBOARD, dashboard_app, dashboard_origins
-from controller.edge.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
+from controller.model.apps import App
+from controller.state.dashboard import DASHBOARD, dashboard_app, dashboard_origins
+from controller.state.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
-from controller.types import App
+from discovery import clock
 from discovery.client import Store, compare_revision
+from discovery.kit.cli import CliGroup
 from discovery.kit.table import Transaction, transact
 from discovery.types import Delete, Put
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from hostd.client import NodeRecords
 from hostd.tables import NODES
 from hostd.types import Node
-from router import client as router
+from router.certificates import Certificates, certificate_record
 from router.errors import InvalidCertificate
+from router.names import canonical_name, cluster_suffix
+from router.routes import find_other_owner, route_key, route_name
+from router.settings import read_settings, update_settings
 from router.tables import LAST_ADDED, ROUTES, SETTINGS
 from router.types import EdgeSettings, Route
 
@@ -48,7 +51,7 @@ MOVED_ROUTES_MAX = 50
 
 async def current_settings(store: Store) -> EdgeSettings:
     """Return the routers' settings with the cluster's domain. Raises `Unavailable` if it is not bootstrapped."""
-    settings = await router.read_settings(store)
+    settings = await read_settings(store)
     if settings.domain:
         return settings
     if (cluster := await tables.BOOTSTRAP_OUTPUTS.get(store, "cluster")) is None:
@@ -89,7 +92,7 @@ async def forget_domain(store: Store, domain: str) -> None:
         previous_domains = tuple(name for name in settings.previous_domains if name != domain)
         return with_aliases(replace(settings, previous_domains=previous_domains), nodes)
 
-    await router.update_settings(store, change)
+    await update_settings(store, change)
 
 
 async def set_dashboard_domain(store: Store, name: str) -> None:
@@ -101,7 +104,7 @@ async def set_dashboard_domain(store: Store, name: str) -> None:
         RouteExists: An app has the name.
     """
     records, settings = ControllerStore(store), await current_settings(store)
-    if suffix := router.cluster_suffix(name, settings):
+    if suffix := cluster_suffix(name, settings):
         raise Invalid(f"{name} is under the apps' domain {suffix}", hint="choose a name outside it, or use --reset")
     if (app := await dashboard_app(records)) is None:
         raise NotFound("the dashboard is not installed", hint="see `hostd doctor`")
@@ -114,21 +117,21 @@ async def _all_nodes(store: Store) -> list[Node]:
 
 async def _check_names(store: Store, settings: EdgeSettings) -> None:
     """Raise `Conflict` if a route under the new domain has a name that another app would get."""
-    if router.cluster_suffix(settings.dashboard_domain, settings):
+    if cluster_suffix(settings.dashboard_domain, settings):
         raise Conflict(
             f"the dashboard's separate domain {settings.dashboard_domain} is under {settings.domain}",
             hint="choose another domain, or run `hostd domain dashboard --reset`",
         )
     routes = list((await ROUTES.list(store)).complete().values())
     app_names = {id: app.name for id, app in (await tables.APPS.list(store)).complete().items()}
-    for route in (route for route in routes if router.cluster_suffix(route.domain, settings) == settings.domain):
+    for route in (route for route in routes if cluster_suffix(route.domain, settings) == settings.domain):
         # A wildcard for a parent of the domain is no conflict, as default routes are exempt from it.
-        other_routes = [r for r in routes if r.owner != route.owner and router.cluster_suffix(r.domain, settings)]
-        if other := router.find_other_owner(route, other_routes, settings, is_default=not route.domain.startswith("*")):
+        other_routes = [r for r in routes if r.owner != route.owner and cluster_suffix(r.domain, settings)]
+        if other := find_other_owner(route, other_routes, settings, is_default=not route.domain.startswith("*")):
             name, other_name = (app_names.get(owner, "(deleted)") for owner in (route.owner, other.owner))
             raise Conflict(
-                f"app {other_name} would get {router.canonical_name(other.domain, settings)}, "
-                f"but app {name} has the route {router.route_name(route)}",
+                f"app {other_name} would get {canonical_name(other.domain, settings)}, "
+                f"but app {name} has the route {route_name(route)}",
                 hint=f"choose another domain, or run `flynn -a {name} route remove {route.id}`",
             )
 
@@ -148,10 +151,10 @@ async def _move_default_routes(store: Store) -> None:
         routes, new_domain = _routes_to_move(app, own_routes, settings)
         for route in routes:
             await _keep_certificate(store, route)
-            item = items[router.route_key(route)]
+            item = items[route_key(route)]
             moved = replace(route, domain=new_domain, certificate="", private_key="")
             transaction.require(compare_revision(item.key, item.mod_revision))
-            transaction.add(Delete(item.key), Put(router.route_key(moved), ROUTES.encode(moved, replacing=item.value)))
+            transaction.add(Delete(item.key), Put(route_key(moved), ROUTES.encode(moved, replacing=item.value)))
 
     for app in (await tables.APPS.list(store)).complete().values():
         if not is_system(app) or app.name == DASHBOARD:
@@ -174,13 +177,13 @@ async def _keep_certificate(store: Store, route: Route) -> None:
     """Store a route's own certificate as the record of its old name, which clients of that name still need."""
     if route.certificate:
         try:
-            record = router.certificate_record(
+            record = certificate_record(
                 route.domain, "custom", route.certificate, route.private_key, now_s=clock.now_s(), owner=route.owner
             )
         except InvalidCertificate as error:
             print_line(f"Dropping the certificate of {route.domain}: {error.message}")
         else:
-            await router.Certificates(store).put(record)
+            await Certificates(store).put(record)
 
 
 async def describe(store: Store) -> str:

@@ -10,7 +10,7 @@ from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, BLOBSTORE_SERVICE, RootClients, print_line
 from controller.blobstore.client import BlobClient
 from controller.state.missing_blobs import find_missing, read_blobstore_key, read_records
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
 

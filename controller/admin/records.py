@@ -18,9 +18,9 @@ from controller.state.record_check import printable
 from controller.state.store import new_id
 from discovery.client import VALUE_MAX_BYTES, Store
 from discovery.errors import RecordUnreadable
+from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.kit.table import Owner
 from discovery.types import KeyValue
-from discovery.wire.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
 _revision_option = click.option(

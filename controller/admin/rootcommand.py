@@ -11,10 +11,10 @@ from typing import NamedTuple
 import click
 
 from controller.blobstore.client import BlobClient
-from controller.scheduler.translate import DEFAULT_RUN_DIR
+from controller.state.fleet.translate import DEFAULT_RUN_DIR
 from controller.state.missing_blobs import read_blobstore_key
 from discovery.client import Services, Store
-from discovery.wire.cli import EXIT_INTERRUPTED, require_socket_access, run_cli
+from discovery.kit.cli import EXIT_INTERRUPTED, require_socket_access, run_cli
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls.services import CA_FILE, ServicePeer, TlsFiles
 from hostd.client import HostClient

@@ -44,15 +44,15 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.rootcommand import RootClients, print_line
-from controller.edge.dashboard import dashboard_app
 from controller.model.resources import Appliance, Inventory
-from controller.resources.inventory import InventoryStore
+from controller.state.dashboard import dashboard_app
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from discovery import clock
 from discovery.client import Store, compare_value
 from discovery.errors import TransactionFailed
+from discovery.kit.cli import CliCommand
 from discovery.types import Put
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.client import HostClient

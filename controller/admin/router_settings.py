@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from controller.admin import rootcommand
 from controller.cli import output
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
-from router.client import parse_network, update_settings
+from router.settings import update_settings
 from router.types import EdgeSettings
+from router.validation import parse_network
 
 CLOUDFLARE_NETWORKS = (
     *("173.245.48.0/20", "103.21.244.0/22", "103.22.200.0/22", "103.31.4.0/22", "141.101.64.0/18"),

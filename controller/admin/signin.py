@@ -12,15 +12,15 @@ import click
 
 from controller import tables
 from controller.admin import rootcommand
-from controller.auth.directory import UserDirectory
-from controller.auth.signin import links
-from controller.auth.signin.accounts import SigninAccounts
-from controller.auth.signin.worker import SigninWorkers
 from controller.cli import output
-from controller.edge.dashboard import require_dashboard_origins
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
+from controller.server.auth.directory import UserDirectory
+from controller.server.auth.signin import links
+from controller.server.auth.signin.accounts import SigninAccounts
+from controller.server.auth.signin.worker import SigninWorkers
+from controller.state.dashboard import require_dashboard_origins
 from controller.state.store import ControllerStore
-from discovery.wire.cli import CliGroup, parse_url
+from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Invalid, ServiceError
 
 T = TypeVar("T")

@@ -23,7 +23,7 @@ import msgspec
 from controller.blobstore.errors import BlobMalformed, BlobNotFound, InsufficientStorage
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
 from controller.client import service_of
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess
 from discovery.client import resolve
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient

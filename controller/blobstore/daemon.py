@@ -44,11 +44,11 @@ from controller.blobstore.replication import Replicator
 from controller.blobstore.tickets import Ticket, TicketRegistry
 from controller.blobstore.transfer_limits import AppQuotas, TransferPool
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess
+from discovery import clock
 from discovery.client import Store
+from discovery.kit import logging as wire_logging
 from discovery.kit.supervisor import supervise
-from discovery.wire import clock
-from discovery.wire import logging as wire_logging
 from discovery.wire.acceptor import run_until_signal
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 from discovery.wire.http.server import (

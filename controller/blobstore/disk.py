@@ -33,7 +33,7 @@ from controller.blobstore.errors import (
     InsufficientStorage,
 )
 from controller.blobstore.types import Blob, DiskStatus
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid
 from hostd.types import MIB
 

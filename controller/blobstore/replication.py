@@ -16,8 +16,8 @@ from controller.blobstore.client import STALL_TIMEOUT_S, BlobClient
 from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.types import DiskStatus
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 
 log = logging.getLogger(__name__)

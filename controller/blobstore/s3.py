@@ -27,7 +27,7 @@ from controller.blobstore.disk import CHUNK_BYTES, BlobDisk, DigestVerifier
 from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.replication import Replicator
 from controller.blobstore.types import Blob
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess
 from discovery.wire.errors import Unavailable
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from controller.blobstore.errors import BlobTooLarge, TicketRefused
 from controller.blobstore.types import NewTicket, part_name
-from discovery.wire import clock
+from discovery import clock
 
 TTL_MAX_S = 3600.0
 

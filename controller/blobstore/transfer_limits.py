@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 
 from controller.blobstore.errors import QuotaExceeded
-from discovery.wire import clock
+from discovery import clock
 from hostd.types import MIB
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
 from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
-from discovery.wire.cli import CliCommand, CliGroup
+from discovery.kit.cli import CliCommand, CliGroup
 
 group = CliGroup("alert", help="Send problems to e-mail addresses and webhooks.", default_command="list")
 

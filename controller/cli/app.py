@@ -13,22 +13,15 @@ from controller.cli.edge import sleep
 from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
-from controller.errors import AppHasVolumes
+from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, AppDeleted, AppStatus, NewApp
+from controller.model.errors import AppHasVolumes
+from controller.model.formations import Formation
+from controller.model.names import parse_app_name
+from controller.model.releases import Release
 from controller.model.resources import ResourceInfo
-from controller.types import (
-    APPLIANCE_META_KEY,
-    REVIEW_PARENT_META_KEY,
-    App,
-    AppDeleted,
-    AppStatus,
-    AppVolume,
-    Formation,
-    Maintenance,
-    NewApp,
-    Release,
-    parse_app_name,
-)
-from discovery.wire.cli import CliCommand, CommandFailed
+from controller.model.routes import Maintenance
+from controller.model.volumes import AppVolume
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from router.types import RouteStatus
 

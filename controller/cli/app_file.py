@@ -11,12 +11,12 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from controller.auth.redaction import has_hidden_values, hidden_values_error
 from controller.cli import output
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
-from controller.types import App
-from discovery.wire.cli import CliCommand, CommandFailed
+from controller.model.apps import App
+from controller.model.redaction import has_hidden_values, hidden_values_error
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 
 
@@ -30,10 +30,10 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
     Variables are listed as null, which keeps their values when the file is applied. The output has no data,
     certificates or route passwords.
     """
-    from controller.appconfig.diff import without_secrets
-    from controller.appconfig.document import format_config, to_document
-    from controller.appconfig.snapshot import exported_config
     from controller.cli.apply import read_snapshot
+    from controller.server.changes.appconfig.diff import without_secrets
+    from controller.server.changes.appconfig.document import format_config, to_document
+    from controller.server.changes.appconfig.snapshot import exported_config
     from controller.state.validation import check_changeable
 
     app = session.request("GET", session.app_path(), App)
@@ -63,11 +63,11 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
     The app is the one that -a or FLYNN_APP selects, then the file's `name`, then that of the git remote. It is created
     if necessary. No database or volume is ever deleted. Repeating the command completes an interrupted one.
     """
-    from controller.appconfig.diff import for_app
-    from controller.appconfig.document import parse_config
-    from controller.appconfig.types import PRUNABLE_SECTIONS
     from controller.cli.apply import apply_plan, plan_config
     from controller.cli.deploy_checks import check_image, not_serving, probe_app
+    from controller.model.app_config import PRUNABLE_SECTIONS
+    from controller.server.changes.appconfig.diff import for_app
+    from controller.server.changes.appconfig.document import parse_config
 
     config = parse_config(_read_file(file), "<stdin>" if file == "-" else file)
     if session.has_explicit_app or not config.name:

@@ -8,18 +8,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from controller.appconfig import planning
-from controller.appconfig.diff import route_label
-from controller.appconfig.planning import RESTART_META_KEY, ConfigPlan
-from controller.appconfig.snapshot import (
-    AppSnapshot,
-    convert,
-    current_config,
-    route_config,
-    route_request,
-    target_release,
-)
-from controller.appconfig.types import NO_RELEASE, AppConfig
 from controller.cli.app import current_release, get_release
 from controller.cli.deploy import deploy_directory, deploy_image, source_digest
 from controller.cli.deployment import apply_release, create_release
@@ -28,28 +16,31 @@ from controller.cli.resources.manage import resize_resource
 from controller.cli.resources.selection import find_resource
 from controller.cli.scale import scale_and_wait
 from controller.cli.session import Session
-from controller.errors import ReleaseOutdated
+from controller.model.app_config import NO_RELEASE, AppConfig
+from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, AppChange, NewApp
+from controller.model.builds import BUILD_MEMORY_META_KEY
+from controller.model.cluster import ClusterInfo
+from controller.model.errors import ReleaseOutdated
+from controller.model.formations import AutoscaleStatus, Formation, SleepSettings, SleepStatus
+from controller.model.logs import AccessLogSetting
+from controller.model.names import parse_app_name
+from controller.model.releases import STAGED_ON_META_KEY
 from controller.model.resources import NewAttachment, NewResource, ResourceInfo
+from controller.model.routes import RouteChange
+from controller.model.schedules import Schedule
 from controller.model.volume_backups import VolumeBackupReport
-from controller.types import (
-    BUILD_MEMORY_META_KEY,
-    REVIEW_COPY_META_KEY,
-    REVIEW_TEMPLATE_META_KEY,
-    STAGED_ON_META_KEY,
-    AccessLogSetting,
-    App,
-    AppChange,
-    AutoscaleStatus,
-    ClusterInfo,
-    Formation,
-    NewApp,
-    RouteChange,
-    Schedule,
-    SleepSettings,
-    SleepStatus,
-    parse_app_name,
+from controller.server.changes.appconfig import planning
+from controller.server.changes.appconfig.diff import route_label
+from controller.server.changes.appconfig.planning import RESTART_META_KEY, ConfigPlan
+from controller.server.changes.appconfig.snapshot import (
+    AppSnapshot,
+    convert,
+    current_config,
+    route_config,
+    route_request,
+    target_release,
 )
-from discovery.wire.cli import CommandFailed
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import Invalid
 from router.types import Route, RouteStatus
 

@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from controller.cli.output import format_bytes, print_notice
-from controller.types import UPLOAD_MAX_BYTES, UploadInfo
+from controller.model.builds import UPLOAD_MAX_BYTES, UploadInfo
 from discovery.wire.errors import Invalid
 
 FILES_MAX = 200_000

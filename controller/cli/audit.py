@@ -11,8 +11,8 @@ from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
 from controller.model.audit import PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery import clock
+from discovery.kit.cli import CliCommand
 
 
 @click.command("audit", cls=CliCommand, example="flynn audit --user alice --since 7d")

@@ -15,8 +15,8 @@ from controller.cli import completion, config, output, ssh
 from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.options import json_option
 from controller.cli.session import SyncControllerClient, is_plaintext, refresh_cluster_profile
-from controller.types import ClusterInfo
-from discovery.wire.cli import CliCommand, CliGroup
+from controller.model.cluster import ClusterInfo
+from discovery.kit.cli import CliCommand, CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
 

@@ -18,7 +18,7 @@ REQUEST_TIMEOUT_S = 1.5
 
 
 class _CompletionFields(msgspec.Struct, frozen=True):
-    """The fields of API objects that completion uses. Importing `controller.types` would delay it."""
+    """The fields of API objects that completion uses. Importing `controller.model` would delay it."""
 
     id: str = ""
     name: str = ""

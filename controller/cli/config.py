@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 import msgspec
 
 from controller.cli.output import print_notice
-from discovery.wire.cli import WriteFailed
+from discovery.kit.cli import WriteFailed
+from discovery.kit.files import write_private
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound
-from discovery.wire.files import write_private
 
 GIT_PORT = 2222
 _CLUSTER_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")

@@ -24,7 +24,7 @@ from controller.cli.exec import select_job
 from controller.cli.extract import extract, merge
 from controller.cli.options import user_option, with_app
 from controller.cli.session import Session
-from discovery.wire.cli import CliCommand, CommandFailed
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
 from hostd.errors import LaunchFailed
 from hostd.types import ExecSpec
@@ -95,7 +95,7 @@ class _JobShell:
 
     def run(self, script: str, *args: str, stdin: int | None = None, stdout: BinaryIO | None = None) -> None:
         """Run a shell script in the job. Raises `CommandFailed`, with the end of its error output."""
-        from discovery.wire import terminal
+        from discovery.kit import terminal
 
         errors = bytearray()
 

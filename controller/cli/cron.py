@@ -11,10 +11,10 @@ import click
 from controller.cli import output
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
-from controller.errors import ScheduleNotFound
-from controller.types import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup
+from controller.model.errors import ScheduleNotFound
+from controller.model.schedules import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
+from discovery import clock
+from discovery.kit.cli import CliGroup
 
 RECORD_TIMEOUT_S = 10.0
 
@@ -97,7 +97,7 @@ def run_now(session: Session, name: str, is_detached: bool) -> int:
     The run has the schedule's timeout and appears in its history. It is refused while another run is active. The exit
     status is the command's.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     run = session.request("POST", session.app_path("schedules", name, "runs"), ScheduleRun)
     if is_detached:

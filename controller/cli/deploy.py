@@ -19,8 +19,8 @@ import msgspec
 from controller.cli import archive, output
 from controller.cli.options import with_app
 from controller.cli.session import Session
-from controller.types import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
-from discovery.wire.cli import CliCommand
+from controller.model.builds import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, Unavailable
 
 SILENCE_TIMEOUT_S = 120.0

@@ -7,12 +7,14 @@ import secrets
 import time
 from contextlib import redirect_stdout
 
-from controller.appconfig.types import AppConfig, ProcessConfig
 from controller.cli.apply import apply_plan, plan_config
 from controller.cli.session import Session
-from controller.types import PLACEHOLDER_PROCESS, AppProbe, NewApp
-from discovery.wire import clock
-from discovery.wire.cli import CommandFailed
+from controller.model.app_config import AppConfig, ProcessConfig
+from controller.model.apps import NewApp
+from controller.model.releases import PLACEHOLDER_PROCESS
+from controller.model.routes import AppProbe
+from discovery import clock
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import ServiceError
 
 WARM_UP_S = 15.0

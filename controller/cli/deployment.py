@@ -11,25 +11,16 @@ import click
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from controller import types
 from controller.cli import output
 from controller.cli.app import get_release, release_label
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.errors import DeploymentInProgress
-from controller.types import (
-    COMPOSE_PROJECT_META_KEY,
-    App,
-    AppChange,
-    Deployment,
-    DeploymentEvent,
-    NewDeployment,
-    NewRelease,
-    Release,
-    ReleaseRef,
-)
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
+from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment
+from controller.model.errors import DeploymentInProgress
+from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
+from discovery import clock
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.fields import refuse_unknown_fields
 
@@ -118,7 +109,7 @@ def apply_release(session: Session, current: Release | None, new: NewRelease) ->
     print(f"Created release v{release.number}", flush=True)
     base_id = current.id if current else ""
     if release.artifact_ids:
-        deploy(session, release, base_id, types.initial_counts(release, current))
+        deploy(session, release, base_id, initial_counts(release, current))
     else:
         session.request("PUT", session.app_path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
 
@@ -215,17 +206,17 @@ def show(session: Session, deployment_id: str, is_json: bool) -> None:
 
 
 @group.command("timeout", example="flynn deployment timeout 180")
-@click.argument("seconds", required=False, type=float, help=f"From 1 to {types.DEPLOY_TIMEOUT_MAX_S:g}.")
+@click.argument("seconds", required=False, type=float, help=f"From 1 to {DEPLOY_TIMEOUT_MAX_S:g}.")
 @json_option
 @with_app
 def timeout(session: Session, seconds: float | None, is_json: bool) -> None:
     """Show or set how long a deployment waits for each job."""
     if seconds is None:
         app = session.request("GET", session.app_path(), App)
-    elif 1 <= seconds <= types.DEPLOY_TIMEOUT_MAX_S:
+    elif 1 <= seconds <= DEPLOY_TIMEOUT_MAX_S:
         app = session.request("POST", session.app_path(), App, AppChange(deploy_timeout_s=seconds))
     else:
-        raise Invalid(f"timeout {seconds:g} is out of range", hint=f"use 1 to {types.DEPLOY_TIMEOUT_MAX_S:g} seconds")
+        raise Invalid(f"timeout {seconds:g} is out of range", hint=f"use 1 to {DEPLOY_TIMEOUT_MAX_S:g} seconds")
     if is_json:
         output.print_json({"timeout_s": app.deploy_timeout_s})
     else:

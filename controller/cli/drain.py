@@ -11,8 +11,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import LogDrainInfo, NewLogDrain
-from discovery.wire.cli import CliGroup
+from controller.model.logs import LogDrainInfo, NewLogDrain
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, Unavailable
 
 _CONNECT_TIMEOUT_S = 15.0

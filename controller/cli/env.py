@@ -8,15 +8,15 @@ from collections.abc import Iterable
 import click
 import msgspec
 
-from controller.appconfig.envfile import check_value, parse_env_file, quote_value
-from controller.auth.redaction import hidden_values_error
 from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import HIDDEN_VALUE, Release
-from discovery.wire.cli import CliGroup
+from controller.model.envfile import check_value, parse_env_file, quote_value
+from controller.model.redaction import hidden_values_error
+from controller.model.releases import HIDDEN_VALUE, Release
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
 _VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")

@@ -12,9 +12,9 @@ from controller.cli import completion, output
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
-from controller.errors import AppJobNotFound
-from controller.types import DEFAULT_SHELL, AppJob
-from discovery.wire.cli import CliCommand
+from controller.model.errors import AppJobNotFound
+from controller.model.jobs import DEFAULT_SHELL, AppJob
+from discovery.kit.cli import CliCommand
 from hostd.types import ExecSpec
 
 
@@ -83,7 +83,7 @@ def exec_in_job(
     disconnects. When run from a terminal, it gets a terminal. The exit status is the command's, or 128+N if signal N
     killed it.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     refuse_misplaced_app(session, command)
     env = parse_assignments(assignments)

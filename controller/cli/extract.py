@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
-from discovery.wire.cli import CommandFailed
+from discovery.kit.cli import CommandFailed
 
 
 def extract(stream: BinaryIO, root: Path, file_name: str) -> list[str]:

@@ -15,8 +15,9 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.types import App, is_web, service_name
-from discovery.wire.cli import CliGroup, WholeNumber
+from controller.model.apps import App
+from controller.model.names import is_web, service_name
+from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
 from hostd.types import HealthCheck, ImageDefaults, Port
 

@@ -18,8 +18,11 @@ from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.types import AppJob, ClusterInfo, NewJob, Release, is_web
-from discovery.wire.cli import CliCommand
+from controller.model.cluster import ClusterInfo
+from controller.model.jobs import AppJob, NewJob
+from controller.model.names import is_web
+from controller.model.releases import Release
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from hostd.types import parse_job_id
 
@@ -133,7 +136,7 @@ def run(
     When run from a terminal, the job gets a terminal. Otherwise stdin, stdout and stderr are piped and signals are
     forwarded. The exit status is the job's, or 128+N if signal N killed it.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     refuse_misplaced_app(session, command)
     env = parse_assignments(assignments)
@@ -174,7 +177,7 @@ def attach_to_job(
 
     `stdin` is a descriptor to send instead of standard input. The callbacks are those of `terminal.attach`.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     if stdin is None:
         stdin = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()

@@ -14,9 +14,10 @@ import click
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import APP_OPTION, Session
+from controller.model.apps import App
 from controller.model.auth import CallerInfo, UserInfo
-from controller.types import App, NewSshKey, SshKey
-from discovery.wire.cli import CliGroup
+from controller.model.ssh_keys import NewSshKey, SshKey
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 KEY_FILE_MAX_BYTES = 64 * 1024

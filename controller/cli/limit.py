@@ -13,18 +13,12 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import WITHOUT_SECRETS, Session
+from controller.model.apps import App, AppChange
+from controller.model.builds import BUILD_MEMORY_META_KEY
+from controller.model.names import parse_process_type
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
-from controller.types import (
-    BUILD_MEMORY_META_KEY,
-    App,
-    AppChange,
-    NewRelease,
-    ProcessType,
-    Release,
-    common_volumes,
-    parse_process_type,
-)
-from discovery.wire.cli import CliGroup
+from controller.model.releases import NewRelease, ProcessType, Release, common_volumes
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 LimitsT = TypeVar("LimitsT", bound=JobMaximum)

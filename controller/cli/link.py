@@ -7,8 +7,9 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import App, AppChange, Link, is_port
-from discovery.wire.cli import CliGroup
+from controller.model.apps import App, AppChange, Link
+from controller.model.names import is_port
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 _address_argument = click.argument("address", metavar="NAME:PORT", help="The address that the app connects to.")

@@ -14,9 +14,9 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.types import AccessLogSetting
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, WholeNumber
+from controller.model.logs import AccessLogSetting
+from discovery import clock
+from discovery.kit.cli import CliCommand, WholeNumber
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import LogLine
 

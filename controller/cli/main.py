@@ -10,7 +10,7 @@ import click
 from controller.cli import output
 from controller.cli.equivalents import find_equivalent
 from controller.cli.options import HAS_SEPARATOR, app_option, cluster_option, json_option
-from discovery.wire.cli import CliGroup, completion_command, run_cli
+from discovery.kit.cli import CliGroup, completion_command, run_cli
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 

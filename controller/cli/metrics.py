@@ -11,9 +11,9 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.metrics.summary import summarize
-from controller.metrics.types import DEFAULT_RANGE, RANGES_S, MetricSeries
-from discovery.wire.cli import CliCommand
+from controller.model.metrics import DEFAULT_RANGE, RANGES_S, MetricSeries
+from controller.model.metrics_summary import summarize
+from discovery.kit.cli import CliCommand
 
 _BARS = "▁▂▃▄▅▆▇█"
 _SPARKLINE_WIDTH_MAX = 36

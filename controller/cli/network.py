@@ -7,8 +7,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import NetworkAccess, NetworkPeer
-from discovery.wire.cli import CliGroup
+from controller.model.apps import NetworkAccess, NetworkPeer
+from discovery.kit.cli import CliGroup
 
 _name_argument = click.argument("name", metavar="NAME", help="The app that connects, or with --team, its team.")
 _team_option = click.option("--team", "is_team", is_flag=True, help="NAME is a team.")

@@ -10,7 +10,7 @@ from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
 from controller.model.alerts import JoinCommand, NodeList
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import NotFound
 
 group = CliGroup("node", help="List, drain and add the cluster's nodes.", default_command="list")

@@ -99,7 +99,7 @@ def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
 
 def refuse_misplaced_app(session: Session, command: tuple[str, ...]) -> None:
     """Raise `Invalid` for `flynn run COMMAND -a APP`, which is valid on Heroku but would run in the default app."""
-    from controller.types import App
+    from controller.model.apps import App
 
     ctx = click.get_current_context()
     names = {value for option, value in pairwise(command) if option in ("-a", "--app")}

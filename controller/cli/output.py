@@ -13,9 +13,9 @@ from typing import Any, Self
 
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
+from discovery.kit.sanitize import write_unescaped
 from discovery.wire.errors import Invalid
-from discovery.wire.sanitize import write_unescaped
 
 SPINNER_DELAY_S = 2.0
 SPINNER_FRAMES = "|/-\\"

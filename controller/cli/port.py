@@ -13,8 +13,9 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.types import App, is_port, is_web, service_name
-from discovery.wire.cli import CliGroup
+from controller.model.apps import App
+from controller.model.names import is_port, is_web, service_name
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 from hostd.types import HealthCheck, Port
 

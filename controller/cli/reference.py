@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from controller.cli.main import flynn
-from discovery.wire.cli import markdown_reference
+from discovery.kit.cli import markdown_reference
 
 INTRODUCTION = """\
 # The `flynn` command

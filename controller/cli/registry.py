@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
-from controller.types import DEFAULT_REGISTRY, REGISTRY_LOGIN_TIMEOUT_S, ImageRegistry, RegistryChange
-from discovery.wire.cli import CliGroup
+from controller.model.builds import DEFAULT_REGISTRY, REGISTRY_LOGIN_TIMEOUT_S, ImageRegistry, RegistryChange
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 _LIST_HINT = "`flynn registry` lists the settings"

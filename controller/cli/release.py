@@ -8,15 +8,16 @@ import sys
 
 import click
 
-from controller.auth.redaction import has_hidden_values
 from controller.cli import output
 from controller.cli.app import current_release, get_release
 from controller.cli.deployment import deploy
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.state import release_history
-from controller.types import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, App, Release
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model import release_history
+from controller.model.apps import App
+from controller.model.redaction import has_hidden_values
+from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, Release
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
 _RELEASE_REFERENCE_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9-]{0,62}")

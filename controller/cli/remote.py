@@ -8,8 +8,8 @@ from controller.cli import git
 from controller.cli.app import confirm_remote
 from controller.cli.options import with_app
 from controller.cli.session import DEFAULT_REMOTE, Session
-from controller.types import App
-from discovery.wire.cli import CliGroup
+from controller.model.apps import App
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 
 group = CliGroup("remote", help="Connect a git repository to an existing app.")

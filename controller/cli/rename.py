@@ -11,8 +11,10 @@ from controller.cli.deployment import watch_deployment
 from controller.cli.edge.urls import get_urls, print_urls
 from controller.cli.options import with_app, yes_option
 from controller.cli.session import Session
-from controller.types import App, AppRename, Deployment, RenamePlan, parse_app_name
-from discovery.wire.cli import CliCommand, CommandFailed
+from controller.model.apps import App
+from controller.model.deployments import AppRename, Deployment, RenamePlan
+from controller.model.names import parse_app_name
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Unavailable
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from controller.cli import output
 from controller.cli.options import with_app, yes_option
 from controller.cli.session import Session
-from controller.types import App
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model.apps import App
+from discovery.kit.cli import CliGroup, CommandFailed
 
 group = CliGroup("repository", help="Manage an app's git repository.")
 

@@ -8,9 +8,9 @@ from controller.cli import completion
 from controller.cli.deployment import watch_deployment
 from controller.cli.options import with_app
 from controller.cli.session import Session
-from controller.types import Deployment, NewRestart
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, CommandFailed
+from controller.model.deployments import Deployment, NewRestart
+from discovery import clock
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid
 
 

@@ -9,15 +9,9 @@ from controller.cli.edge.urls import get_urls
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.selection import find_resource
 from controller.cli.session import Session
-from controller.types import (
-    REVIEW_BRANCH_META_KEY,
-    REVIEW_COPY_META_KEY,
-    REVIEW_TEMPLATE_META_KEY,
-    App,
-    AppChange,
-    parse_app_name,
-)
-from discovery.wire.cli import CliGroup
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, AppChange
+from controller.model.names import parse_app_name
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 
 group = CliGroup("review", help="Deploy branches as review apps.", default_command="list")

@@ -16,9 +16,12 @@ from controller.cli.deployment import create_release, deploy, next_release
 from controller.cli.job import waiting_reasons
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.types import PROCESS_COUNT_MAX, AppJob, Formation, ProcessType, Release, Scale, parse_process_type
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, CommandFailed
+from controller.model.formations import PROCESS_COUNT_MAX, Formation, Scale
+from controller.model.jobs import AppJob
+from controller.model.names import parse_process_type
+from controller.model.releases import ProcessType, Release
+from discovery import clock
+from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
 TERMINAL_JOB_STATES = ("down", "crashed", "failed")

@@ -24,14 +24,14 @@ import msgspec
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
 from controller.cli.output import Spinner
-from discovery.wire import clock
-from discovery.wire.cli import WriteFailed, parse_url
+from discovery import clock
+from discovery.kit.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
 if TYPE_CHECKING:
-    from controller.types import App, NewApp
+    from controller.model.apps import App, NewApp
 
 T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
@@ -95,7 +95,7 @@ class Session:
         if not self._app:
             raise Invalid("no app is selected", hint="use `flynn -a APP`, or run this in the app's git repository")
         if not _APP_NAME_OR_ID.fullmatch(self._app):
-            from controller.types import parse_app_name
+            from controller.model.names import parse_app_name
 
             parse_app_name(self._app)
         return self._app
@@ -146,7 +146,7 @@ class Session:
 
     def create_app(self, new: NewApp) -> App:
         """Create an app. `FLYNN_TEAM` is the default of its team."""
-        from controller.types import App  # Shell completion starts faster without this module.
+        from controller.model.apps import App  # Shell completion starts faster without this module.
 
         team = new.team or os.environ.get("FLYNN_TEAM") or msgspec.UNSET
         return self.request("POST", "/apps", App, msgspec.structs.replace(new, team=team))
@@ -184,7 +184,7 @@ class Session:
 
 
 class _ClusterAddresses(msgspec.Struct, frozen=True):
-    """The part of `controller.types.ClusterInfo` that clients store. That module takes too long to import."""
+    """The part of `controller.model.cluster.ClusterInfo` that clients store. That module takes too long to import."""
 
     addresses: tuple[IPv4, ...] = ()
     git_host_keys: tuple[str, ...] = ()

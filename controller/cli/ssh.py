@@ -13,7 +13,7 @@ from pathlib import Path
 
 from controller.cli import config
 from controller.cli.output import print_notice
-from discovery.wire.files import write_private
+from discovery.kit.files import write_private
 
 HOST_KEY_PATTERN = re.compile(r"[a-z0-9@.-]+ [A-Za-z0-9+/]+=*")
 _GIT_ADDRESS_PATTERN = re.compile(r"\[?([A-Za-z0-9.:_-]+?)\]?:(\d{1,5})")

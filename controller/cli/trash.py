@@ -9,9 +9,9 @@ import click
 from controller.cli import git, output
 from controller.cli.options import json_option, with_cluster, yes_option
 from controller.cli.session import DEFAULT_REMOTE, Session
-from controller.errors import AppNotFound
-from controller.types import App, AppRestored, DeletedApp, NewAppRestore
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model.apps import App, AppRestored, DeletedApp, NewAppRestore
+from controller.model.errors import AppNotFound
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict
 
 ID_CHARS = 8

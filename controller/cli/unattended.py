@@ -16,19 +16,23 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec.structs import replace
 
-from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.appconfig.envfile import parse_env_file
 from controller.cli.app import current_release
 from controller.cli.compose.deployer import ProjectDeployer, project_apps
 from controller.cli.config import ClusterProfile
 from controller.cli.deploy import deploy_build
 from controller.cli.deployment import create_release, next_release
 from controller.cli.session import Session, SyncControllerClient
-from controller.compose.report import format_plan, format_remarks
-from controller.compose.types import Remarks
-from controller.compose.untrusted import read_untrusted_project
-from controller.types import STAGED_ON_META_KEY, App, ClusterInfo, NewApp, NewBuild, RouteUrl
-from discovery.wire.cli import CommandFailed
+from controller.model.apps import App, NewApp
+from controller.model.builds import NewBuild
+from controller.model.cluster import ClusterInfo
+from controller.model.envfile import parse_env_file
+from controller.model.releases import STAGED_ON_META_KEY
+from controller.model.routes import RouteUrl
+from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
+from controller.server.changes.compose.report import format_plan, format_remarks
+from controller.server.changes.compose.types import Remarks
+from controller.server.changes.compose.untrusted import read_untrusted_project
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.tls.services import TlsFiles, server_name
 

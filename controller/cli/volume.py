@@ -13,9 +13,10 @@ from controller.cli.deployment import apply_release
 from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.types import AppVolume, MoveVolume, ProcessType, Release
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model.releases import ProcessType, Release
+from controller.model.volumes import AppVolume, MoveVolume
+from discovery import clock
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import AlreadyExists, Invalid, NotFound, Unavailable
 from hostd.types import VolumeMount
 

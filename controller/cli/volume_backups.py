@@ -10,14 +10,9 @@ from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
 from controller.cli.resources.operations import BACKUP_KEYS_ADVICE
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.model.volume_backups import (
-    NewVolumeBackupPolicy,
-    NewVolumeRestore,
-    VolumeBackupReport,
-    VolumeRunKind,
-)
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, CliGroup, CommandFailed
+from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport, VolumeRunKind
+from discovery import clock
+from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from hostd.types import MIB
 

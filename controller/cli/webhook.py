@@ -10,9 +10,9 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.builds import GitBranch
 from controller.model.ci import DeliveryLog, WebhookInfo
-from controller.types import GitBranch
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 group = CliGroup("webhook", help="Deploy on pushes to GitHub, GitLab or Forgejo.", default_command="show")

@@ -2,7 +2,29 @@
 
 from __future__ import annotations
 
+from typing import Annotated, Literal
+
 import msgspec
+
+from controller.model.releases import PROCESS_TYPES_MAX
+from discovery.wire.limits import LineStr, Metadata, NameStr, max_entries, max_items
+from hostd.types import LINKS_MAX, Variables
+
+REVIEW_TEMPLATE_META_KEY = "review.template"
+"""Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
+REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
+"""Metadata keys of a review app: the ID of its parent, and its branch."""
+COMPOSE_PROJECT_META_KEY = "compose.project"
+"""Metadata key of an app that `flynn compose` manages. Its value is the name of the project."""
+COMPOSE_SERVICE_META_KEY = "compose.service"
+"""Metadata key of such an app: the name of its main service."""
+APPLIANCE_META_KEY = "appliance"
+"""Metadata key of a system app that runs a database service. Its value is the name of the provider."""
+REVIEW_COPY_META_KEY = "review.copy"
+"""Metadata key of a parent app: the name of the resource whose data new review apps copy."""
+DELETED_APP_RETENTION_S = 7 * 86400.0
+SETUP_COUNT_MAX = 4
+"""The maximum number of jobs of one process type that app.json can start."""
 
 
 class RestoreJournal(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,3 +68,151 @@ class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
     bundles: tuple[Bundle, ...]
     head: str
     lfs_digests: tuple[str, ...] = ()
+
+
+class NetworkPeer(msgspec.Struct, frozen=True, kw_only=True, order=True):
+    """One app, or all apps of a team."""
+
+    kind: Literal["app", "team"]
+    name: NameStr
+
+
+class NetworkAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """Who can connect to an app's ports: `allowed`, and its own `team`. If that is empty, the apps without a team."""
+
+    team: str
+    allowed: tuple[NetworkPeer, ...]
+
+
+class Link(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A host name and TCP port at which an app's jobs reach either a `service` or an attached resource.
+
+    `variable` identifies the resource by the variable that holds its URL.
+    """
+
+    hostname: NameStr
+    port: int
+    service: NameStr = ""
+    variable: NameStr = ""
+
+
+class App(msgspec.Struct, frozen=True, kw_only=True):
+    """An application.
+
+    `release_id` is the current release, or empty if there is none yet. `meta["system"]` marks a system app.
+    Changes to `links` apply to jobs that start afterwards.
+    """
+
+    id: str
+    name: str
+    release_id: str = ""
+    meta: dict[str, str] = {}
+    deploy_timeout_s: float = 120.0
+    links: tuple[Link, ...] | msgspec.UnsetType = msgspec.UNSET
+    team_id: str | msgspec.UnsetType = msgspec.UNSET
+    allowed_clients: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """The other teams and apps that can connect to its ports (`controller.state.network_access`)."""
+    created_at: float = 0
+    updated_at: float = 0
+
+
+AppState = Literal["new", "deploying", "up", "degraded", "down", "stopped", "asleep", "maintenance"]
+
+
+class AppStatus(App, frozen=True, kw_only=True):
+    """An app with its state and its best URL, which is empty if it has no HTTP route.
+
+    `new` was never deployed, and `stopped` is scaled to 0. `degraded` lacks some healthy jobs, and `down` has none.
+    """
+
+    state: AppState
+    url: str = ""
+    host_names: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+
+class NewApp(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to create an app. An empty `name` selects a random one. Setting `id` makes the request idempotent."""
+
+    name: NameStr = ""
+    id: NameStr = ""
+    meta: Metadata = {}
+    team: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """A team's name. The default is no team if the caller may deploy to the whole cluster, or else the only choice."""
+
+
+class NewReviewApp(msgspec.Struct, frozen=True, kw_only=True):
+    """A request for the review app of a branch."""
+
+    branch: LineStr
+
+
+class AppSetup(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to set up an app before its first deploy, as its app.json describes.
+
+    `defaults` are values of variables, `generated` are the names of random secrets, and `required` has the description
+    of each variable that the operator must set. `resources` maps variables to providers, and `counts` process types to
+    numbers of jobs. A request with `is_postdeploy_done` only records that the `postdeploy` script has succeeded.
+    """
+
+    defaults: Variables = {}
+    generated: Annotated[tuple[NameStr, ...], max_items(1024)] = ()
+    required: Variables = {}
+    resources: Metadata = {}
+    counts: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)] = {}
+    is_postdeploy_done: bool = False
+
+
+class AppSetupResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Lines that describe an app's setup without secret values, and whether its `postdeploy` script has succeeded."""
+
+    summary: tuple[str, ...] = ()
+    is_postdeploy_done: bool = False
+
+
+class ReviewResource(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of a review app's resource. The fields are those of `controller.model.resources.ResourceInfo`."""
+
+    name: str
+    variable: str
+    state: str
+    message: str = ""
+
+
+class AppChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An update to an app. Fields that are `None` are left unchanged."""
+
+    meta: Metadata | None = None
+    deploy_timeout_s: float | None = None
+    links: Annotated[tuple[Link, ...], max_items(LINKS_MAX)] | None = None
+
+
+class AppDeleted(msgspec.Struct, frozen=True, kw_only=True):
+    """The number of objects that were deleted with an app."""
+
+    app_id: str
+    route_count: int
+    release_count: int
+    volume_count: int = 0
+
+
+class DeletedApp(msgspec.Struct, frozen=True, kw_only=True):
+    """An app that can be restored. `expires_in_s` counts down only while the cluster runs."""
+
+    app: App
+    deleted_at: float
+    deleted_by: str
+    expires_in_s: float
+
+
+class NewAppRestore(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to restore a deleted app, optionally under another name or without routes that are in use."""
+
+    name: NameStr = ""
+    skips_conflicts: bool = False
+
+
+class AppRestored(msgspec.Struct, frozen=True, kw_only=True):
+    """A restored app, and the names of its former routes that other apps now use."""
+
+    app: App
+    skipped_routes: tuple[str, ...] = ()

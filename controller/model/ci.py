@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from controller.types import GitBranch
+from controller.model.builds import GitBranch
 
 DeliveryAction = Literal["none", "deploy", "review", "close"]
 DeliveryState = Literal["queued", "running", "deployed", "released", "deleted", "skipped", "ignored", "failed"]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from controller.types import BucketAccess, ImageRegistry
+from controller.model.builds import ImageRegistry
+from discovery.wire.limits import LineStr, NameStr, TextStr
 
 
 class ClusterCa(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,3 +33,41 @@ def bucket_of(setting: dict[str, str]) -> BucketAccess | None:
     if "access" not in setting:
         raise ValueError("the field `access` is missing")
     return msgspec.json.decode(setting["access"], type=BucketAccess) if setting["access"] else None
+
+
+class ClusterInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """General information about a cluster."""
+
+    version: str
+    domain: str
+    git_address: str
+    host_count: int = 0
+    member_count: int = 0
+    """The number of nodes in the cluster, including those that are down."""
+    addresses: tuple[str, ...] = ()
+    """The IP address at which clients reach each node."""
+    git_host_keys: tuple[str, ...] = ()
+    """git-receive's public keys, each as `TYPE BASE64`."""
+
+
+class DashboardInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """Where the dashboard is served. Each origin is `https://HOST`, and the first is the one for links."""
+
+    origins: tuple[str, ...]
+
+
+class BucketAccess(msgspec.Struct, frozen=True, kw_only=True):
+    """The location of an S3-compatible blob bucket, and the credentials for it.
+
+    `url` is `https://HOST/BUCKET` or `https://BUCKET.HOST`. `prefix` is this cluster's key prefix in the bucket.
+    `ca_pem` is the CA certificate of the S3 server, if it does not use a public CA. `is_draining` means that the blobs
+    are being moved back to the nodes' disks.
+    """
+
+    url: LineStr
+    prefix: LineStr
+    region: NameStr
+    access_key_id: LineStr
+    secret_access_key: LineStr
+    ca_pem: TextStr = ""
+    is_draining: bool = False

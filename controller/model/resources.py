@@ -13,7 +13,7 @@ from typing import Literal
 
 import msgspec
 
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess
 from discovery.errors import RecordUnreadable
 from discovery.wire.limits import LineStr, NameStr
 from hostd.types import ArgumentList
@@ -352,7 +352,7 @@ class ImageStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TaskRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """The input of a one-off job that runs `controller.resources.job.task`.
+    """The input of a one-off job that runs `controller.appliances.task`.
 
     Attributes:
         url: The database to work on, or the target of a copy.

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from controller import tables
-from controller.model.cluster import bucket_of
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess, bucket_of
 from discovery.client import Store
 
 

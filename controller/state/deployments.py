@@ -12,20 +12,15 @@ from collections.abc import AsyncIterator, Sequence
 import msgspec
 
 from controller import tables
-from controller.errors import DeploymentNotFound
-from controller.state.store import (
-    ControllerStore,
-    event_put,
-    outcome_put,
-    require_app,
-    require_lock,
-    reserved_names,
-)
-from controller.types import App, Deployment, DeploymentEvent, DeploymentStatus, Formation
+from controller.model.apps import App
+from controller.model.deployments import Deployment, DeploymentEvent, DeploymentStatus
+from controller.model.errors import DeploymentNotFound
+from controller.model.formations import Formation
+from controller.state.store import ControllerStore, event_put, outcome_put, require_app, require_lock, reserved_names
+from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision, compare_value
 from discovery.kit.table import Transaction, transact
 from discovery.types import Compare, Put
-from discovery.wire import clock
 from router.tables import SLEEP_STATES
 
 

@@ -22,13 +22,13 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 
+from discovery import clock
 from discovery.client import Store, compare_exists, compare_lease
 from discovery.errors import LeaseNotFound, RecordUnreadable, TransactionFailed
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier
 from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd import cluster_version
 from hostd.errors import StaleLeader

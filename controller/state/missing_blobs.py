@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from controller import tables
 from controller.blobstore.client import BlobClient
-from controller.types import App
+from controller.model.apps import App
 from discovery.client import Services, Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.supervisor import Supervisor

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Any
 
 from controller import tables
-from controller.types import Deployment
+from controller.model.deployments import Deployment
 from discovery.kit.table import Owner, Table
 from discovery.types import Delete
 from router.types import CertificateRecord, Route

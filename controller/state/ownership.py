@@ -13,7 +13,11 @@ from collections.abc import Collection, Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from controller.types import App, NewRoute, ProcessType, Release, RenamePlan, service_name
+from controller.model.apps import App
+from controller.model.deployments import RenamePlan
+from controller.model.names import service_name
+from controller.model.releases import ProcessType, Release
+from controller.model.routes import NewRoute
 from discovery.wire.errors import Invalid
 from hostd.types import VolumeMount
 from router.errors import InvalidRoute

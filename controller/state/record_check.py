@@ -13,9 +13,10 @@ from collections import Counter
 from typing import Any, NamedTuple
 
 from controller import tables
+from controller.model.apps import App, DeletedApp
+from controller.model.releases import Artifact, Release
 from controller.model.resources import Resource
 from controller.state.owned_records import owning_app_id
-from controller.types import App, Artifact, DeletedApp, Release
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.notifier import ChangeNotifier

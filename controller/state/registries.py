@@ -8,9 +8,9 @@ import ssl
 from msgspec.structs import asdict, replace
 
 from controller import tables
+from controller.model.builds import DEFAULT_REGISTRY, RegistryChange
 from controller.model.cluster import StoredRegistry
 from controller.state.store import ControllerStore
-from controller.types import DEFAULT_REGISTRY, RegistryChange
 from discovery.wire.errors import Invalid
 
 SETTINGS_MAX_BYTES = 64 * 1024

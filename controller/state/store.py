@@ -17,7 +17,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from controller import tables
-from controller.errors import (
+from controller.model.apps import App, BundleChain, DeletedApp
+from controller.model.deployments import Deployment
+from controller.model.errors import (
     AppExists,
     AppNotFound,
     ArtifactNotFound,
@@ -27,24 +29,17 @@ from controller.errors import (
     SshKeyExists,
     SshKeyNotFound,
 )
-from controller.model.apps import BundleChain
+from controller.model.events import Event
+from controller.model.formations import Formation
+from controller.model.releases import Artifact, Release
+from controller.model.ssh_keys import SshKey
 from controller.state import ownership
 from controller.state.owned_records import owned_deletes
-from controller.types import (
-    App,
-    Artifact,
-    DeletedApp,
-    Deployment,
-    Event,
-    Formation,
-    Release,
-    SshKey,
-)
+from discovery import clock
 from discovery.client import Store, compare_exists, compare_missing
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Owner, Table, Transaction, transact
 from discovery.types import Delete, Put, WriteOperation
-from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from hostd.tables import VOLUMES
 from hostd.types import MIB, VolumeMount, VolumeRecord

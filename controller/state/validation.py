@@ -17,47 +17,32 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from controller.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
-from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
-from controller.types import (
+from controller.model.apps import App, Link, NewApp
+from controller.model.builds import BUILD_COMMAND, BUILD_MEMORY_META_KEY, PULL_COMMAND
+from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
+from controller.model.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
+from controller.model.formations import PROCESS_COUNT_MAX, Scale
+from controller.model.jobs import NewJob
+from controller.model.names import parse_app_name, parse_process_type, service_name
+from controller.model.releases import (
     APP_ENV_MAX_BYTES,
-    BASIC_AUTH_PASSWORD_LENGTH_MIN,
-    BUILD_COMMAND,
-    BUILD_MEMORY_META_KEY,
-    DEPLOY_TIMEOUT_MAX_S,
-    PROCESS_COUNT_MAX,
-    PULL_COMMAND,
     RELEASE_FILES_MAX_BYTES,
     RELEASE_PROCESS,
-    App,
     Artifact,
-    Link,
-    NewApp,
     NewArtifact,
-    NewJob,
     NewRelease,
-    NewRoute,
     ProcessType,
     Release,
     ReleaseRef,
-    Scale,
-    SshKey,
-    parse_app_name,
-    parse_process_type,
-    service_name,
 )
+from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN, NewRoute
+from controller.model.ssh_keys import SshKey
+from controller.state.ownership import JOB_PORT_MIN, SYSTEM_PORTS, qualify_volumes
 from discovery.wire.errors import Invalid
 from discovery.wire.limits import check_maxima
-from hostd.types import (
-    BUILD_CACHE_VOLUME,
-    MIB,
-    BindMount,
-    VolumeMount,
-    check_link_names,
-    check_mounts,
-)
-from router.client import basic_auth_digest
+from hostd.types import BUILD_CACHE_VOLUME, MIB, BindMount, VolumeMount, check_link_names, check_mounts
 from router.errors import InvalidRoute
+from router.settings import basic_auth_digest
 from router.types import BasicAuthUser, Route
 
 _APP_SERVICE_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9-]*(-web|--[a-z0-9-]*[a-z0-9])")
@@ -279,7 +264,7 @@ def _check_process(owner: App, name: str, process: ProcessType) -> None:
 
 
 def validate_release(new: NewRelease, owner: App, now_s: float) -> Release:
-    """Validate a new release and return its record. The caller must also apply `controller.admission`."""
+    """Validate a new release and return its record. The caller must also apply `controller.state.admission`."""
     if re.fullmatch(r"v[0-9]+", new.id):  # A lookup of this ID would find the release with that number.
         raise Invalid(f"release ID {new.id[:80]!r} looks like a release number", hint="choose another ID, or omit it")
     check_release(new, owner)

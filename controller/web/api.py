@@ -9,10 +9,10 @@ from contextlib import aclosing, asynccontextmanager
 from typing import Any, LiteralString, TypeVar
 from urllib.parse import quote, urlsplit
 
-from controller.appconfig.creation import ControllerAccess
 from controller.client import PING_TIMEOUT_S, service_of
+from controller.server.changes.appconfig.creation import ControllerAccess
+from discovery import clock
 from discovery.client import resolve
-from discovery.wire import clock
 from discovery.wire.attach.websocket import ClientWebSocket
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.client import HttpClient

@@ -19,11 +19,11 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.websockets import WebSocketDisconnect
 
-from controller.auth.admission import UnfinishedBodies
-from controller.auth.permissions import Permission
-from controller.auth.signin.throttle import network_of
+from controller.model.apps import App, DeletedApp
 from controller.model.auth import Team
-from controller.types import App, DeletedApp
+from controller.model.permissions import Permission
+from controller.server.auth.admission import UnfinishedBodies
+from controller.server.auth.signin.throttle import network_of
 from controller.web import security, views
 from controller.web.api import ControllerPool, SessionApi
 from controller.web.assets import StaticAssets

@@ -19,10 +19,10 @@ from pathlib import Path
 
 import msgspec
 
-from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
+from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
+from discovery import clock
 from discovery.client import resolve
 from discovery.kit.supervisor import Supervisor, supervise
-from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from discovery.wire.http.sync_client import SyncHttpClient
 

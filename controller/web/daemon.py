@@ -21,9 +21,9 @@ from pathlib import Path
 
 from controller.web.api import ControllerPool
 from controller.web.app import WebFrontend
+from discovery.kit.logging import configure
 from discovery.kit.supervisor import supervise
 from discovery.wire.http.server import listen_tcp
-from discovery.wire.logging import configure
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 
 log = logging.getLogger(__name__)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from controller.state.release_history import changed_variables
-from controller.types import Deployment, Release
+from controller.model.deployments import Deployment
+from controller.model.release_history import changed_variables
+from controller.model.releases import Release
 from controller.web.pages import PageRequest
 
 REDACTED = {"redact": "1"}

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from starlette.responses import Response
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 
 UPDATE_INTERVAL_S = 0.25

@@ -20,9 +20,9 @@ import jinja2
 from starlette.datastructures import ImmutableMultiDict
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from controller.auth.permissions import Permission
+from controller.model.apps import App
 from controller.model.auth import Team
-from controller.types import App
+from controller.model.permissions import Permission
 from controller.web.api import SessionApi
 from controller.web.background import DetachedTasks
 from controller.web.creations import AppCreations

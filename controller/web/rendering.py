@@ -10,7 +10,7 @@ from markupsafe import Markup
 
 from controller.web.api import fill_path
 from controller.web.assets import StaticAssets
-from discovery.wire import clock
+from discovery import clock
 
 
 def format_bytes(size_bytes: float) -> str:

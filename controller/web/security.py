@@ -11,9 +11,9 @@ import re
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from controller.types import DashboardInfo
+from controller.model.cluster import DashboardInfo
 from controller.web.api import SessionApi
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Forbidden, NotFound
 
 SESSION_COOKIE = "session"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
-from controller.auth.permissions import AccessTarget, Permission, check_permission, is_allowed
 from controller.model.auth import CallerInfo, PrincipalKind
+from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
 from controller.web.api import SessionApi
 from discovery.wire.errors import ServiceError
 

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from discovery import clock
 from discovery.etcd import requests
 from discovery.etcd.access import Role
 from discovery.etcd.jsonstream import JsonSplitter
@@ -21,7 +22,6 @@ from discovery.etcd.requests import Json
 from discovery.store.operations import INVALID_ARGUMENT, KeyEvent, RequestRefused
 from discovery.store.state import KeyValueState
 from discovery.store.watches import Watch, WatchRegistry
-from discovery.wire import clock
 
 PROGRESS_INTERVAL_S = 60.0
 """How long a watch with `progress_notify` may be idle before it is sent the current revision."""

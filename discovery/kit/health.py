@@ -8,8 +8,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from discovery import clock
 from discovery.errors import RecordUnreadable
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 
 log = logging.getLogger(__name__)

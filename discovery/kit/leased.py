@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Generic, TypeVar
 
+from discovery import clock
 from discovery.client import Store
 from discovery.errors import LeaseNotFound
 from discovery.kit.table import Table
-from discovery.wire import clock
 
 T = TypeVar("T")
 

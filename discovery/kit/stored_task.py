@@ -21,12 +21,12 @@ from typing import Any, Literal, Protocol, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informer
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 
 R = TypeVar("R")

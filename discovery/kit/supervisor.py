@@ -7,10 +7,10 @@ import contextlib
 import contextvars
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 
+from discovery import clock
 from discovery.kit.backoff import DEFAULT_BACKOFF, Backoff
 from discovery.kit.health import TaskHealth
 from discovery.kit.workqueue import Reconciler, WorkQueue
-from discovery.wire import clock
 
 STABLE_AFTER_S, STABLE_AFTER_MAX_S = 10.0, 40.0
 """A restarted task has recovered once it outlasts its failed attempt by the first time, or has run for the second.

@@ -19,8 +19,8 @@ from typing import Any
 
 import msgspec
 
+from discovery import clock
 from discovery.store.operations import DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, RequestRefused
-from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 

@@ -21,13 +21,13 @@ from typing import Protocol
 
 import msgspec
 
+from discovery import clock
 from discovery.raft.core import RaftCore
 from discovery.raft.membership import voters
 from discovery.raft.membership.config import Identity, Membership, Peer, RaftConfig
 from discovery.raft.proposals import Proposals, not_leader
 from discovery.raft.transport.messages import ErrorReply, Join, MembershipChange, OkReply, Probe, ProbeReply, RpcResult
 from discovery.raft.transport.rpc import RpcClient
-from discovery.wire import clock
 from discovery.wire.errors import (
     Conflict,
     DeadlineExceeded,

@@ -21,6 +21,7 @@ import math
 import random
 from collections.abc import Callable
 
+from discovery import clock
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, RaftTimeouts
 from discovery.raft.pysyncobj_adapter import Consensus, Progress
@@ -36,7 +37,6 @@ from discovery.raft.transport.messages import (
     VoteReply,
     VoteRequest,
 )
-from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 

@@ -16,12 +16,12 @@ import logging
 import math
 import secrets
 
+from discovery import clock
 from discovery.raft.member import Member
 from discovery.raft.membership.config import MemberStatus
 from discovery.raft.replica import Listeners
 from discovery.raft.transport.messages import GetLeaseTtls, RenewLeases
 from discovery.store.operations import NOT_FOUND, ApplyResult, Lease, LeaseGrant, LeaseRevoke, RequestRefused
-from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 

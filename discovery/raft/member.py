@@ -20,6 +20,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from discovery import clock
 from discovery.raft.bootstrap import MembershipManager
 from discovery.raft.core import LogConflict, RaftCore
 from discovery.raft.fsm import StateMachine
@@ -58,7 +59,6 @@ from discovery.raft.transport.messages import (
 )
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store.operations import ApplyResult, Operation, RangeRequest, RangeResult
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotLeader, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)

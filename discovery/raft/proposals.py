@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from discovery import clock
 from discovery.raft.core import ENTRY_REGULAR, RaftCore
 from discovery.raft.fsm import StateMachine, result_lost_error
 from discovery.raft.storage.disk import DiskIO
@@ -20,7 +21,6 @@ from discovery.raft.transport.messages import ErrorReply, Propose, RpcResult
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store import codec
 from discovery.store.operations import INVALID_ARGUMENT, ApplyResult, Operation, RequestRefused, StoreCommand
-from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotLeader, Unavailable
 
 DISK_RESERVE_BYTES = 32 * 1024 * 1024

@@ -20,10 +20,10 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
+from discovery import clock
 from discovery.raft.membership.config import RaftTimeouts
 from discovery.raft.storage.wal import NO_OP_COMMAND, WriteAheadLog
 from discovery.raft.transport.messages import VoteRequest
-from discovery.wire import clock
 
 # Importing pysyncobj replaces `socket.inet_ntop` in the whole process with a version that works only on Windows.
 _inet_ntop = socket.inet_ntop

@@ -11,11 +11,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from discovery import clock
 from discovery.raft.core import RaftCore
 from discovery.raft.timer import MIN_SCAN_INTERVAL_S, DeadlineTimer
 from discovery.raft.transport.messages import OkReply, ReadIndex, RpcResult
 from discovery.raft.transport.rpc import RpcClient
-from discovery.wire import clock
 
 _RETRY_DELAY_S = 0.05
 _RESPONSE_TIMEOUT_S, _RESPONSE_TIMEOUT_MAX_S = 1.0, 8.0

@@ -14,10 +14,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from discovery import clock
 from discovery.raft.membership import config as membership
 from discovery.raft.storage.disk import lock_directory
 from discovery.raft.storage.frames import CorruptFile
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, NotFound, ServiceError
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
+from discovery import clock
 from discovery.raft.core import RaftCore
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
@@ -26,7 +27,6 @@ from discovery.raft.transport.messages import SnapshotChunk, SnapshotChunkReply
 from discovery.raft.transport.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from discovery.store import codec
 from discovery.store.operations import StateSnapshot
-from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 

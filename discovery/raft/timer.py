@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from discovery.wire import clock
+from discovery import clock
 
 MIN_SCAN_INTERVAL_S = 0.01
 """Minimum interval between scans for expired requests, of which thousands may be pending."""

@@ -18,7 +18,7 @@ import socket
 import struct
 from pathlib import Path
 
-from discovery.wire import clock
+from discovery import clock
 
 FORWARD_TIMEOUT_S = 2.0
 DEMOTION_PERIOD_S = 30.0

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.options import detach_keys_option, job_argument
 from hostd.cli.target import DaemonTarget, job_path
@@ -30,7 +30,7 @@ def attach_job(target: DaemonTarget, job_id: str, detach_keys: str, logs: bool) 
 
 def attach_terminal(client: SyncHttpClient, spec: JobSpec, detach_keys: str, *, replay_log: bool) -> int:
     """Relay a job's streams until it exits or the user detaches, and return the command's exit status."""
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     status = terminal.attach(
         client,

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.config import HostdConfig

@@ -10,8 +10,8 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, require_socket_access
+from discovery import clock
+from discovery.kit.cli import CliCommand, require_socket_access
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.external import require_program

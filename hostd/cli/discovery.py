@@ -16,9 +16,9 @@ from urllib.parse import quote
 import click
 import msgspec
 
+from discovery import clock
+from discovery.kit.cli import CliGroup, WriteFailed
 from discovery.types import StoreStatus
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup, WriteFailed
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, NotFound, ServiceError, Unavailable
 from hostd.cli.external import RecordCommand
 from hostd.cli.options import json_option

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from hostd.cli.options import json_option
 from hostd.cli.output import format_mib, print_list
 from hostd.cli.target import SLOW_TIMEOUT_S, DaemonTarget

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Unavailable
 from hostd.cli.options import json_option
 from hostd.cli.output import print_json

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from hostd.cli.options import KeyValuePairs, json_option, label_filter_option, labels_query
 from hostd.cli.target import DaemonTarget
 from hostd.types import JobEvent

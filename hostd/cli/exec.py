@@ -7,7 +7,7 @@ import os
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from hostd.cli.options import KeyValuePairs, detach_option, env_option, job_argument, stdin_option, tty_option
 from hostd.cli.target import DaemonTarget, job_path
 from hostd.types import ExecSpec, ExecStarted
@@ -50,7 +50,7 @@ def exec_in_job(
     If `hostd exec` disconnects, the command receives SIGHUP, and SIGKILL 3 seconds later. With -d, it may run until the
     job or hostd stops, and its output is discarded.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     client = target.client()
     rows, columns = terminal.window_size(0) if tty else (24, 80)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Unauthorized, Unavailable
 from hostd.cli.options import SETTINGS_EPILOG, always_json_option, hidden_setting_options, json_option
 from hostd.cli.output import format_mib, print_json, print_list

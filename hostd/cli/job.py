@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid
 from hostd.cli.options import (
     KeyValuePairs,

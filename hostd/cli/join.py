@@ -16,9 +16,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from discovery import clock
+from discovery.kit.cli import CliCommand, parse_url
 from discovery.types import StoreStatus
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, parse_url
 from discovery.wire.errors import Conflict, Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import read_ca_file

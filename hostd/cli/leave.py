@@ -8,8 +8,8 @@ import sys
 
 import click
 
+from discovery.kit.cli import CliCommand
 from discovery.types import StoreStatus
-from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.cli.target import DaemonTarget

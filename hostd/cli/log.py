@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import click
 import msgspec
 
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery import clock
+from discovery.kit.cli import CliCommand
+from discovery.kit.sanitize import escape_controls
 from discovery.wire.errors import Invalid, Unavailable
-from discovery.wire.sanitize import escape_controls
 from hostd.cli.options import job_argument, json_option
 from hostd.cli.target import DaemonTarget, job_path
 from hostd.types import LogLine

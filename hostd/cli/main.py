@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from discovery.wire.cli import CliGroup, completion_command, run_cli
+from discovery.kit.cli import CliGroup, completion_command, run_cli
 from hostd.cli.external import ADMIN_COMMANDS, ExternalCommand, find_program
 from hostd.cli.target import DaemonTarget
 

@@ -9,8 +9,8 @@ import traceback
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
-from discovery.wire.config import setting_options
+from discovery.kit.cli import CliCommand
+from discovery.kit.config import setting_options
 from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
 from hostd.cli.options import SETTINGS_EPILOG, hidden_setting_options, json_option

@@ -7,7 +7,7 @@ from urllib.parse import urlencode
 
 import click
 
-from discovery.wire.config import setting_options
+from discovery.kit.config import setting_options
 from discovery.wire.errors import ServiceError
 from hostd.cli.target import DaemonTarget
 from hostd.config import SETTINGS

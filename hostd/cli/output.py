@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.types import MIB
 
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid
 from hostd import imagejob
 from hostd.cli.attach import attach_terminal
@@ -277,7 +277,7 @@ def run_job(
 
 
 def _job_spec(options: _JobOptions, resources: Resources, image: HostImage, user: ImageUser) -> JobSpec:
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     volume_bytes = options.volume_size_mib * MIB
     volumes = tuple(msgspec.structs.replace(volume, size_bytes=volume_bytes) for volume in options.volumes)

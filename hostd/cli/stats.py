@@ -10,9 +10,9 @@ from itertools import pairwise
 import click
 import msgspec
 
-from discovery.wire.cli import CliCommand, WholeNumber
+from discovery.kit.cli import CliCommand, WholeNumber
+from discovery.kit.sanitize import write_unescaped
 from discovery.wire.errors import NotFound
-from discovery.wire.sanitize import write_unescaped
 from hostd.cli.options import complete_job_id, json_option
 from hostd.cli.output import format_age, print_json, print_table
 from hostd.cli.target import DaemonTarget

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from discovery.wire.cli import CliCommand, require_socket_access
+from discovery.kit.cli import CliCommand, require_socket_access
 from discovery.wire.errors import Unavailable
 from hostd.cli.target import DaemonTarget
 

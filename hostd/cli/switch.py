@@ -19,9 +19,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from discovery import clock
 from discovery.client import Store
-from discovery.wire import clock
-from discovery.wire.config import setting_options
+from discovery.kit.config import setting_options
 from discovery.wire.errors import Conflict, Internal, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.contexts import client_context

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import quote
 
-from discovery.wire.cli import parse_url, require_socket_access
+from discovery.kit.cli import parse_url, require_socket_access
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.contexts import client_context

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import click
 
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 from discovery.wire.tls.identity import ROLES
 from hostd.cli.options import json_option

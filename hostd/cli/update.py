@@ -13,9 +13,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import click
 
+from discovery import clock
 from discovery.client import Store
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Internal, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.version import MAX_CLUSTER_VERSION

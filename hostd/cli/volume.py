@@ -6,7 +6,7 @@ from urllib.parse import quote
 
 import click
 
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 from hostd.cli.options import json_option
 from hostd.cli.output import format_age, format_mib, print_list

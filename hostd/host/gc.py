@@ -23,9 +23,9 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+from discovery import clock
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from hostd.config import HostdConfig
 from hostd.jobs.jobs import JobManager, expired_job_ids, needs_restart
 from hostd.runtime.storage.manager import StorageStep

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.jobs.context import HostContext
 from hostd.jobs.store import JobRecord
 from hostd.runtime.cgroup.tree import LimitEvents, read_file, read_pressure, stat_value

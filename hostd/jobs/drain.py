@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-from discovery.wire import clock
+from discovery import clock
 
 MIN_DRAIN_S = 0.3
 """Time for discovery watchers to receive the deregistration. Until then the router may still open connections."""

@@ -24,8 +24,8 @@ from functools import cache
 
 import msgspec
 
+from discovery import clock
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from hostd.jobs.execs import ExecManager, ExecProcess
 from hostd.node.registry import Registry

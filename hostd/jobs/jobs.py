@@ -20,8 +20,8 @@ from functools import partial
 
 import msgspec
 
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, Unavailable
 from hostd import admission
 from hostd.errors import JobExists, JobNotFound, JobNotRunning

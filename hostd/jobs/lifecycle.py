@@ -18,8 +18,8 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 from zlib import crc32
 
+from discovery import clock
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.errors import ErrorBody, Internal, ServiceError
 from hostd.errors import JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.jobs import drain

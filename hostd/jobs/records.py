@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import ErrorBody, Unavailable
 from hostd.errors import JobNotFound
 from hostd.jobs.store import JobRecord, JobStore

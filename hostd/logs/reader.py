@@ -16,7 +16,7 @@ from io import FileIO
 from pathlib import Path
 from typing import NamedTuple
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.logs.lines import LINE_MAX_BYTES, LineAssembler, LineBlock, LogFragment
 from hostd.logs.segments import (
     KIND_DROPPED,

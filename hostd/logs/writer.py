@@ -19,7 +19,7 @@ import select
 from collections.abc import Callable
 from pathlib import Path
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.logs.segments import (
     KIND_CLOSED,
     KIND_MIDLINE,

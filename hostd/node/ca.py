@@ -42,7 +42,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from discovery.wire.tls import certificates
 from discovery.wire.tls import identity as tls_identity

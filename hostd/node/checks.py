@@ -8,10 +8,10 @@ import re
 from collections.abc import Callable
 from functools import partial
 
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.supervisor import Supervisor
 from discovery.types import StoreStatus
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.conditions import Conditions

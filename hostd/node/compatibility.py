@@ -17,10 +17,10 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable
 
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import Conflict
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd import cluster_version

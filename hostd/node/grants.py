@@ -16,11 +16,11 @@ import secrets
 from collections.abc import Callable, Collection
 from functools import partial
 
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor
 from discovery.tables import GRANTS
-from discovery.wire import clock
 from discovery.wire.errors import Internal, ServiceError, Unavailable
 from hostd.admission import STORE_FILES, user_of
 from hostd.config import HostdConfig

@@ -19,13 +19,13 @@ import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
 from discovery.kit.backoff import Backoff
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)

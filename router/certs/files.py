@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from discovery.wire.files import write_private
+from discovery.kit.files import write_private
 
 
 @dataclass(frozen=True)

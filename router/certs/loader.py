@@ -29,16 +29,13 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Internal, Unavailable
 from router import tables
+from router.certificates import is_record_for
 from router.certs.files import CrtListEntry, write_certificates
 from router.certs.selection import CertificateSelection, is_ecdsa
-from router.client import (
-    CERTIFICATE_PEM_MAX_BYTES,
-    covering_names,
-    is_host_name,
-    is_record_for,
-)
 from router.errors import InvalidCertificate
+from router.names import covering_names, is_host_name
 from router.types import CertificateRecord
+from router.validation import CERTIFICATE_PEM_MAX_BYTES
 
 log = logging.getLogger(__name__)
 

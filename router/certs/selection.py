@@ -6,8 +6,8 @@ import binascii
 import re
 from collections.abc import Callable
 
-from router.client import UNKNOWN_OWNER, host_names
-from router.types import CertificateRecord, EdgeSettings, Route
+from router.names import host_names
+from router.types import UNKNOWN_OWNER, CertificateRecord, EdgeSettings, Route
 
 _PEM_BLOCK_PATTERN = re.compile(
     r"-----BEGIN ((?:[A-Z]+ )?(?:CERTIFICATE|PRIVATE KEY))-----([A-Za-z0-9+/=\s]+)-----END \1-----", re.ASCII

@@ -16,13 +16,13 @@ from asyncio.subprocess import Process
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from discovery.kit.files import write_private
 from discovery.wire.errors import Internal, Unavailable
-from discovery.wire.files import write_private
-from router.client import INTERNAL_PORTS
 from router.haproxy.config import HaproxySettings
 from router.haproxy.ports import Descriptors, ListeningSockets, all_descriptors, bind_line
 from router.haproxy.process import kill_process, start_process
 from router.haproxy.runtime_api import RuntimeApi
+from router.validation import INTERNAL_PORTS
 
 THREADS_MAX = 4
 DISCONNECT_ATTEMPTS_MAX = 3

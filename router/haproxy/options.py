@@ -173,7 +173,7 @@ def _redirect_rules(settings: HaproxySettings) -> list[str]:
 
 
 def _basic_auth_rules(settings: HaproxySettings) -> list[str]:
-    """Compare the result of `router.client.basic_auth_digest`, and keep the credentials from the app."""
+    """Compare the result of `router.settings.basic_auth_digest`, and keep the credentials from the app."""
     has_auth = has_flag(RouteFlag.BASIC_AUTH)
     key = f"%[{_field(RouteField.ROUTE_ID)}]:%[{_field(RouteField.LOGIN_SALT)},concat(,txn.credentials),sha2(256),hex]"
     is_basic = "{ req.fhdr(authorization) -m reg -i '^basic +[^ ]+$' }"

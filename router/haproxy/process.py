@@ -20,9 +20,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
 from pathlib import Path
 
-from discovery.wire.clock import monotonic_s, now_s
+from discovery.clock import monotonic_s, now_s
+from discovery.kit.files import write_private
 from discovery.wire.errors import Internal, Unavailable
-from discovery.wire.files import write_private
 from router.certs.loader import CertificateLoader
 from router.haproxy import config
 from router.haproxy.hold import render_script

@@ -14,13 +14,13 @@ import shutil
 from collections import Counter
 from collections.abc import Callable
 
+from discovery import clock
 from discovery.client import Store, compare_revision
 from discovery.kit.backoff import Backoff
 from discovery.kit.health import TaskHealth
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Delete, Instance
-from discovery.wire import clock
 from router import tables
 from router.haproxy.config import HaproxySettings
 from router.haproxy.hold import HOLD_TIMEOUT_S

@@ -23,13 +23,12 @@ from discovery.kit.leased import LeasedRecords
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
 from router import tables
-from router.client import LOAD_INTERVAL_S
 from router.haproxy.process import Haproxy
 from router.haproxy.runtime_api import RuntimeApi
 from router.haproxy.stats import parse_stats
 from router.sleep.holder import RequestHolder
 from router.table import Backend, BackendServer
-from router.types import LoadReport, ServiceLoad
+from router.types import LOAD_INTERVAL_S, LoadReport, ServiceLoad
 
 LEASE_TTL_S = 15
 SERVICES_MAX = 4000

@@ -14,32 +14,23 @@ from typing import Any
 
 from starlette.responses import Response
 
-from controller.admission import specs
-from controller.errors import AppNotFound, NoRelease, SshKeyNotFound
-from controller.types import (
+from controller.model.apps import (
     REVIEW_BRANCH_META_KEY,
     REVIEW_PARENT_META_KEY,
     App,
     AppDeleted,
-    AppJob,
-    AppProbe,
-    Artifact,
-    ClusterInfo,
-    Deployment,
-    DeploymentEvent,
-    GitAccess,
-    GitPermissions,
-    JobState,
-    NewArtifact,
-    NewDeployment,
-    NewJob,
-    NewRelease,
     NewReviewApp,
-    Release,
     ReviewResource,
-    RouteUrl,
-    SshKey,
 )
+from controller.model.builds import GitAccess
+from controller.model.cluster import ClusterInfo
+from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
+from controller.model.errors import AppNotFound, NoRelease, SshKeyNotFound
+from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.model.routes import AppProbe, RouteUrl
+from controller.model.ssh_keys import GitPermissions, SshKey
+from controller.state.admission import specs
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, send_events
 from hostd.types import LogLine

@@ -14,7 +14,7 @@ from urllib.parse import urljoin
 import packaging
 import pytest
 
-from controller.types import NewJob
+from controller.model.jobs import NewJob
 from rootfs.build.images import build_images
 from rootfs.layers.unpack import unpack
 from rootfs.oci.store import ImageStore

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from controller.types import Release
+from controller.model.releases import Release
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import push
 

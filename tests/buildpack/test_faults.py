@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.types import BUILD_COMMAND
+from controller.model.builds import BUILD_COMMAND
 from tests.buildpack.conftest import BLOBSTORE_KEY, TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import PROJECT_ROOT, SLOW_BUILD_COMMAND, wait_for_build_output
 from tests.support.ports import free_port

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from controller.types import NewJob, Release
+from controller.model.jobs import NewJob
+from controller.model.releases import Release
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import (
     BUILD_ENV,

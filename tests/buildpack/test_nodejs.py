@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.types import Release
+from controller.model.releases import Release
 from tests.buildpack.conftest import GitTestServer
 from tests.buildpack.image_chroot import ImageChroot, push, request_paths, run_in_slug, unpack_slug
 

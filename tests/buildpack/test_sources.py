@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 import msgspec
 import pytest
 
-from controller.types import Release
+from controller.model.releases import Release
 from tests.buildpack.conftest import TIMEOUT_S, Git, GitTestServer
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
 from tests.support.ports import free_port

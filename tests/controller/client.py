@@ -8,30 +8,15 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 
 from controller import client
-from controller.types import (
-    App,
-    AppChange,
-    AppJob,
-    AppRename,
-    AppVolume,
-    Artifact,
-    CertificateInfo,
-    Deployment,
-    Event,
-    Formation,
-    MoveVolume,
-    NewApp,
-    NewCertificate,
-    NewRestart,
-    NewRoute,
-    NewSshKey,
-    Release,
-    ReleaseRef,
-    RouteChange,
-    RouteUrl,
-    Scale,
-    SshKey,
-)
+from controller.model.apps import App, AppChange, NewApp
+from controller.model.deployments import AppRename, Deployment, NewRestart
+from controller.model.events import Event
+from controller.model.formations import Formation, Scale
+from controller.model.jobs import AppJob
+from controller.model.releases import Artifact, Release, ReleaseRef
+from controller.model.routes import CertificateInfo, NewCertificate, NewRoute, RouteChange, RouteUrl
+from controller.model.ssh_keys import NewSshKey, SshKey
+from controller.model.volumes import AppVolume, MoveVolume
 from hostd.types import LogLine
 from router.types import Route, RouteStatus
 

@@ -12,12 +12,15 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from controller.apps import rollout
-from controller.daemon import ControllerDaemon, ControllerSettings
-from controller.edge.certificates import cluster_ca, signer
+from controller.loops.certificates import cluster_ca, signer
+from controller.loops.rollouts import rollout
+from controller.model.apps import App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.formations import Scale
+from controller.model.releases import NewArtifact, NewRelease, ProcessType, Release
+from controller.server.daemon import ControllerDaemon, ControllerSettings
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
-from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType, Release, Scale
 from discovery.client import Services, Store
 from hostd.types import LayerRef
 from tests.controller.client import FullControllerClient

@@ -30,9 +30,9 @@ from pathlib import Path
 import msgspec
 from starlette.responses import Response
 
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, ServiceError, Unavailable
 from discovery.wire.http.server import (

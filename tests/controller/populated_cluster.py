@@ -12,10 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
-from controller.daemon import ControllerDaemon
+from controller.model.apps import App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.resources import ImageStatus, MemberReport
+from controller.server.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
-from controller.types import App, NewApp, NewArtifact, NewDeployment, NewRelease, ProcessType
 from discovery.client import Store
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
@@ -26,8 +28,8 @@ from hostd.types import ClusterReport, ClusterVersion, Node, NodeReport, VolumeM
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
-from tests.controller.resources.inventories import applied_status
-from tests.controller.resources.test_volume_backups import BUCKET
+from tests.controller.loops.backups.test_manager import BUCKET
+from tests.controller.state.resources.inventories import applied_status
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 from uvicorn.config import Config
 
-from controller.apps import jobs
-from controller.daemon import ControllerDaemon
-from controller.types import NewApp, NewJob
+from controller.model.apps import NewApp
+from controller.model.jobs import NewJob
+from controller.server.daemon import ControllerDaemon
+from controller.state.jobs import service as jobs
 from discovery.wire.attach import frames
 from discovery.wire.errors import Unavailable
 from discovery.wire.http import protocol

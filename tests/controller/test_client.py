@@ -15,13 +15,13 @@ from controller import client as client_module
 from controller.blobstore import client as blob_client
 from controller.blobstore.client import BlobClient
 from controller.client import service_of
-from controller.errors import AppNotFound
-from controller.types import NewApp
-from discovery.wire import clock
+from controller.model.apps import NewApp
+from controller.model.errors import AppNotFound
+from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import report_jobs, web_job
+from tests.controller.state.fleet.test_hosts import report_jobs, web_job
 from tests.support.web import serving
 
 KEY = "0123456789abcdef"

@@ -19,8 +19,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from discovery import clock
 from discovery.client import Services, Store
-from discovery.wire import clock
 from discovery.wire.attach import frames
 from discovery.wire.attach.websocket import ClientWebSocket
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, NotFound, Unavailable

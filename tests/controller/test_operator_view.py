@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from controller.apps import logs
-from controller.daemon import ControllerDaemon
-from controller.errors import AppJobNotFound
-from controller.types import NewRoute
+from controller.model.errors import AppJobNotFound
+from controller.model.routes import NewRoute
+from controller.server import logs
+from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS
@@ -19,7 +19,7 @@ from router.errors import InvalidRoute
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_many_hosts import deploy_app
+from tests.controller.loops.scheduler.test_many_hosts import deploy_app
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 

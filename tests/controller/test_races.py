@@ -8,27 +8,30 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from controller import tables
-from controller.apps.provisioning import AppProvisioner
-from controller.apps.rename import begin_rename
-from controller.apps.trash import AppTrash
-from controller.daemon import ControllerDaemon
-from controller.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseNotFound, ReleaseOutdated
-from controller.scheduler.hosts import SINGLETON_GRACE_S
+from controller.loops.rollouts.rename import begin_rename
+from controller.loops.trash import AppTrash
+from controller.model.apps import NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseNotFound, ReleaseOutdated
+from controller.model.formations import Scale
+from controller.model.routes import NewRoute
+from controller.server.daemon import ControllerDaemon
+from controller.state.fleet.hosts import SINGLETON_GRACE_S
+from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
-from controller.types import NewApp, NewDeployment, NewRoute, Scale
 from discovery.client import Services, Store
 from discovery.types import Compare, Instance, KeyValue, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import HostClient
 from hostd.tables import CONTROLLER_LEADER
 from hostd.types import HOST_SERVICE
-from router.client import Routes
+from router.routes import Routes
 from router.tables import ROUTES
-from tests.controller.apps.test_rollout import wait_finished
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.scheduler.test_hosts import tracking, web_job
+from tests.controller.loops.rollouts.test_rollout import wait_finished
+from tests.controller.state.fleet.test_hosts import tracking, web_job
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from controller.types import NewRelease, ProcessType, common_volumes, initial_counts, is_port
+from controller.model.names import is_port
+from controller.model.releases import NewRelease, ProcessType, common_volumes, initial_counts
 from hostd.types import VolumeMount
 
 

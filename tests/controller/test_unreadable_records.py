@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.scheduler.gc import SLUG_MIN_AGE_S
+from controller.loops.scheduler.gc import SLUG_MIN_AGE_S
+from controller.model.apps import App
 from controller.state.store import _OUTLIVE_THE_APP, ControllerStore
-from controller.types import App
 from discovery.client import Store
 from discovery.kit.table import Owner, Table
 from discovery.tables import INSTANCES

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from discovery import clock
 from discovery.client import (
     VALUE_MAX_BYTES,
     Services,
@@ -23,7 +24,6 @@ from discovery.client import (
 )
 from discovery.errors import Compacted, LeaseNotFound, TransactionFailed
 from discovery.types import Delete, Instance, KeyValue, Put, WatchEvent
-from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from tests.discovery.conftest import DaemonProcess

@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_unix

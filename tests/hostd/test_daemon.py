@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import Internal, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_unix

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from discovery import clock
 from discovery.client import Services
-from discovery.wire import clock
 from discovery.wire.attach import frames as attach_frames
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http import server

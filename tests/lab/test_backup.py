@@ -21,7 +21,8 @@ import msgspec
 from controller.cli.app import current_release
 from controller.cli.deployment import deploy
 from controller.cli.session import Session
-from controller.types import NewRelease, Release
+from controller.model.releases import NewRelease
+from controller.model.releases import Release
 from hostd.types import MIB, VolumeMount
 
 session = Session("hello")

@@ -13,11 +13,11 @@ from typing import Any
 import psycopg
 import pytest
 
+from controller.appliances.providers.postgres.patroni import REINITIALIZE_AFTER_S
+from controller.appliances.providers.postgres.settings import LEASE_TTL_S, wal_limit_bytes
+from controller.appliances.store_keys import patroni_prefix
 from controller.model.resources import JOB_UID, ResourceInfo
-from controller.resources.providers.postgres.patroni import REINITIALIZE_AFTER_S
-from controller.resources.providers.postgres.settings import LEASE_TTL_S, wal_limit_bytes
-from controller.resources.records import APPLIANCE_VOLUME_MIN_BYTES as VOLUME_BYTES
-from controller.resources.store_keys import patroni_prefix
+from controller.state.resources.records import APPLIANCE_VOLUME_MIN_BYTES as VOLUME_BYTES
 from hostd.types import MIB, Job
 from tests.lab.app_databases import BUILD_TIMEOUT_S, DatabaseApp
 from tests.lab.database_sessions import InsertWorkload, split_brain_problems

@@ -12,9 +12,9 @@ from urllib.parse import urlsplit
 import psycopg
 import pytest
 
+from controller.appliances.providers.base import COPY_STARTED
+from controller.appliances.providers.postgres.provider import SHARED_CONNECTIONS_MAX
 from controller.model.resources import JOB_UID, StoredBackup
-from controller.resources.providers.base import COPY_STARTED
-from controller.resources.providers.postgres.provider import SHARED_CONNECTIONS_MAX
 from hostd.types import MIB, Job
 from tests.e2e.readme import README_PATH, command_blocks
 from tests.lab.app_databases import BUILD_TIMEOUT_S, CONNECT_TIMEOUT_S, DatabaseApp
@@ -40,7 +40,9 @@ SET work_mem = '128MB'; SET enable_mergejoin = off; SET parallel_setup_cost = 0;
 """
 REPEAT_COPY_SCRIPT = """
 import asyncio, sys
-from controller.resources.job.task import TaskRequest, copy_once, find_provider
+from controller.appliances.task import TaskRequest
+from controller.appliances.task import copy_once
+from controller.appliances.task import find_provider
 name, source_url, url, *markers = sys.argv[1:]
 for marker in markers:
     asyncio.run(find_provider(name).set_copy_marker(url, marker))

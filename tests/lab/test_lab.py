@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import ServiceError
 from hostd.types import HostStatus, Job
 from tests.lab.snapshots import is_serving

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.version import MAX_CLUSTER_VERSION
 from hostd.types import Job
 from tests.lab import database_failover as failover

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from controller.types import App
+from controller.model.apps import App
 from discovery.client import Services, Store
-from router.client import Routes
+from router.routes import Routes
 from router.types import Route
 from tests.lab.snapshots import is_serving
 from tests.support.waiting import wait_until

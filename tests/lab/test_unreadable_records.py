@@ -10,9 +10,9 @@ import pytest
 
 from controller import tables
 from controller.state.record_check import REPORTED_KEYS_MAX
+from discovery import clock
 from discovery.etcd.replies import Kv, Reply, decode
 from discovery.kit.table import Table
-from discovery.wire import clock
 from hostd.tables import CONTROLLER_LEADER
 from tests.lab.snapshots import is_serving, up_jobs
 from tests.support.records import CORRUPTIONS, corrupted, is_opaque, with_unknown_fields

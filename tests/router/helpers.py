@@ -19,9 +19,9 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import ServiceError
-from router.client import Routes
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
+from router.routes import Routes
 from router.types import Route, RouteKind
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until

@@ -23,12 +23,14 @@ from hostd.conditions import Conditions
 from hostd.tables import ROUTED_TCP_PORTS
 from hostd.types import Condition, RouteStats
 from router import tables
-from router.client import ROUTES_PREFIX, Routes, backend_ports, read_problems, request_backend_ports
 from router.daemon import RouterDaemon, connections_max
 from router.errors import RouteExists, RouteNotFound
 from router.expired import RETENTION_S, ExpiredInstances, has_expired
 from router.haproxy.config import HaproxySettings
+from router.routes import Routes, backend_ports, request_backend_ports
+from router.settings import read_problems
 from router.table import RoutingTable, build_table
+from router.tables import ROUTES_PREFIX
 from router.types import Route
 from tests.router.helpers import (
     backend,

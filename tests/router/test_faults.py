@@ -23,13 +23,16 @@ from discovery.kit.table import Table
 from discovery.types import Instance
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK
 from hostd.tables import PROBLEMS
-from router import client, tables
-from router.client import INTERNAL_PORTS, Certificates, Routes
+from router import tables
+from router.certificates import Certificates
 from router.daemon import RouterDaemon
 from router.errors import RouteExists
 from router.haproxy.config import HaproxySettings
+from router.routes import Routes, request_backend_ports
+from router.settings import update_policy, update_settings
 from router.sleep import load
-from router.types import AppPolicy, EdgeSettings, SleepState
+from router.types import UNKNOWN_OWNER, AppPolicy, EdgeSettings, SleepState
+from router.validation import INTERNAL_PORTS
 from tests.router import test_udp
 from tests.router.certs.test_loader import CertificateRig, new_record
 from tests.router.helpers import backend, get, port_route, route, wait_for_status
@@ -80,7 +83,7 @@ class FaultRig(CertificateRig):
         await tables.SLEEP_STATES.put(store, "idle", SleepState(phase="draining"))
         await tables.INTERNAL_ROUTES.put(store, str(INTERNAL_PORTS[0]), "web")
         await tables.PRIMARIES.put(store, "web/job", "primary")
-        await client.request_backend_ports(store, "first")
+        await request_backend_ports(store, "first")
 
     async def statuses(self, *urls: str) -> list[int]:
         parts = (url.partition("/") for url in urls)
@@ -117,7 +120,7 @@ class FaultRig(CertificateRig):
         await tables.SLEEP_STATES.put(self.store, "idle", SleepState(phase="asleep"))
         await self.store.put(tables.PRIMARIES.key("other/job"), b"%d" % number)
         await self.put(replace(CERTIFICATE, issuer=str(number)))
-        await client.request_backend_ports(self.store, str(number))
+        await request_backend_ports(self.store, str(number))
         (self.settings.directory / f"tls/{number}").touch()
         router = self.router
         # These run only when a port or a problem changes, which would restart a proxy.
@@ -226,7 +229,7 @@ async def test_new_router_closes_only_what_unreadable_records_could_restrict(rig
             assert "configuration of this site is unreadable" in (await get(rig.settings, host))[1]
         assert await rig.statuses("blog.test/%61dmin/") == [400]
         assert await rig.served("shop.c.test") == CERTIFICATE.certificate
-        assert client.UNKNOWN_OWNER not in {stats.app_id for stats in await rig.router._metrics.report()}
+        assert UNKNOWN_OWNER not in {stats.app_id for stats in await rig.router._metrics.report()}
         for item in originals:
             await rig.store.put(item.key, item.value)
         for host in ("office.test", "shop.localhost"):
@@ -248,8 +251,8 @@ async def test_updates_keep_unknown_fields(rig: FaultRig) -> None:
         await rig.damage(table, "unknown field")
     revision = (await rig.store.range("/router/")).revision
     await Routes(rig.store).update("blog.test/", is_sticky=True)
-    await client.update_policy(rig.store, "closed", lambda _: AppPolicy())
-    await client.update_settings(rig.store, lambda settings: replace(settings, has_http3=True))
+    await update_policy(rig.store, "closed", lambda _: AppPolicy())
+    await update_settings(rig.store, lambda settings: replace(settings, has_http3=True))
     assert await Certificates(rig.store).replace(CERTIFICATE, replace(CERTIFICATE, issuer="new"))
     items = (await rig.store.range("/router/")).items
     assert [json.loads(item.value)["unknown"] for item in items if item.mod_revision > revision] == [1] * 4

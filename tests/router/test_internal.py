@@ -18,13 +18,14 @@ from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Internal
 from hostd.tables import PROBLEMS
-from router.client import INTERNAL_PORTS, Routes, internal_route_key, primary_key
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.internal import PrimaryTarget
 from router.haproxy.runtime_api import RuntimeApi
 from router.internal import select_target
+from router.routes import Routes, internal_route_key, primary_key
 from router.types import Route
+from router.validation import INTERNAL_PORTS
 from tests.router.helpers import running_discovery, wait_for_status
 from tests.support.ports import free_port
 from tests.support.waiting import TIMEOUT_MULTIPLIER, async_wait_until

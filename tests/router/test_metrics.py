@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.types import service_name
+from controller.model.names import service_name
 from discovery.types import Instance
 from hostd.types import RouteStats
 from router.haproxy import spares

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.wire.tls import certificates as x509
-from router.client import Certificates, certificate_names, certificate_record, covering_record, inline_record
+from router.certificates import Certificates, certificate_names, certificate_record, covering_record, inline_record
 from router.errors import InvalidCertificate
 from router.tables import CERTIFICATES
 from router.types import CertificateRecord

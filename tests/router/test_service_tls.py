@@ -9,10 +9,10 @@ from pathlib import Path
 from discovery.client import Services, Store
 from discovery.types import Instance
 from hostd.node.ca import CertificateAuthority
-from router.client import Routes
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
+from router.routes import Routes
 from router.table import build_table
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status

@@ -22,16 +22,17 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Instance
 from router import tables
-from router.client import LOAD_INTERVAL_S, Routes, read_load, update_policy
 from router.daemon import RouterDaemon
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
+from router.routes import Routes
+from router.settings import read_load, update_policy
 from router.sleep import holder, load
 from router.sleep.holder import STOP_TIMEOUT_S, RequestHolder
 from router.sleep.load import LoadReporter
 from router.table import BackendServer, RoutingTable, build_table
 from router.tables import LOAD_REPORTS, SLEEP_STATES
-from router.types import AppPolicy, LoadReport, Route, ServiceLoad
+from router.types import LOAD_INTERVAL_S, AppPolicy, LoadReport, Route, ServiceLoad
 from tests.discovery.wire.tls.test_services import ensure_tls_dir, serving
 from tests.router.helpers import backend, get, route, running_discovery, wait_for_status
 from tests.support import machine

@@ -21,17 +21,13 @@ import msgspec
 import psycopg
 import pytest
 
-from router.client import Routes, certificate_record, update_settings
+from router.certificates import certificate_record
+from router.routes import Routes
+from router.settings import update_settings
 from router.table import build_table
 from router.tables import CERTIFICATES
 from router.types import EdgeSettings, Route
-from tests.router.helpers import (
-    EC_KEY_OPTIONS,
-    RouterHarness,
-    create_certificate_and_key,
-    port_route,
-    router_harness,
-)
+from tests.router.helpers import EC_KEY_OPTIONS, RouterHarness, create_certificate_and_key, port_route, router_harness
 from tests.support.ports import free_port
 from tests.support.waiting import async_wait_until, wait_until
 

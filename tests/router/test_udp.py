@@ -17,8 +17,9 @@ import pytest
 from discovery.kit.supervisor import supervise
 from hostd.tables import ROUTED_UDP_PORTS
 from router import udp
-from router.client import Routes, read_problems, update_settings
 from router.haproxy.config import HaproxySettings
+from router.routes import Routes
+from router.settings import read_problems, update_settings
 from router.table import UdpRule
 from router.types import EdgeSettings
 from tests.router.helpers import RouterHarness, port_route, router_harness

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from controller.model.apps import App
 from controller.state.store import ControllerStore
-from controller.types import App
-from router.client import Routes, update_settings
+from router.routes import Routes
+from router.settings import update_settings
 from router.types import Route
 
 

@@ -15,6 +15,7 @@ from typing import cast
 
 from starlette.types import Receive, Scope, Send
 
+from discovery import clock
 from discovery.daemon import Daemon
 from discovery.raft.fsm import StateMachine
 from discovery.raft.member import Member
@@ -31,7 +32,6 @@ from discovery.store.operations import (
     RequestRefused,
     StoreCommand,
 )
-from discovery.wire import clock
 from discovery.wire.http.server import Application, listen_unix
 from tests.support.supervised import run_supervised
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from controller.types import BucketAccess
+from controller.model.cluster import BucketAccess
 from hostd.node.ca import CertificateAuthority
 from tests.support.ports import free_port
 from tests.support.waiting import wait_until

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import hmac
 
-from discovery.wire import clock
+from discovery import clock
 
 PASSWORD = "tangerine walrus 9 orbits"
 

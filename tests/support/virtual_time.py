@@ -1,6 +1,6 @@
 """An event loop whose clock jumps to the next timer whenever there is nothing else to do.
 
-Use it with `asyncio.Runner(loop_factory=VirtualTimeLoop)`. While it runs, `discovery.wire.clock` follows it.
+Use it with `asyncio.Runner(loop_factory=VirtualTimeLoop)`. While it runs, `discovery.clock` follows it.
 
 Work takes no virtual time, however busy the machine is. The clock therefore stands still while a worker thread or a
 child process of the loop runs. It cannot see other threads and processes. Code that talks to those, or a thread or
@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 import anyio.to_thread
 
-from discovery.wire import clock
+from discovery import clock
 
 T = TypeVar("T")
 ReadyFiles = list[tuple[selectors.SelectorKey, int]]

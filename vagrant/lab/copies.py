@@ -8,19 +8,24 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller import tables
-from controller.apps import rollout
-from controller.apps.provisioning import AppProvisioner
-from controller.apps.review_apps import initial_release
+from controller.loops.rollouts import rollout
+from controller.model.apps import App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.formations import Formation
+from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.deployments import DeploymentStore
+from controller.state.provisioning import AppProvisioner
+from controller.state.review_apps import initial_release
 from controller.state.store import ControllerStore, new_id
-from controller.types import App, Formation, NewApp, NewDeployment, NewRoute
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.kit.table import Table
 from discovery.types import Put
-from discovery.wire import clock
-from router.client import Routes, route_key, update_policy, validate_route
+from router.routes import Routes, route_key
+from router.settings import update_policy
 from router.tables import ROUTES, SLEEP_STATES
+from router.validation import validate_route
 
 POLL_INTERVAL_S = 0.2
 TIMEOUT_S = 180.0

@@ -27,16 +27,10 @@ from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobMalformed, BlobNotFound
 from controller.blobstore.types import part_name
 from controller.client import ControllerClient
-from controller.types import (
-    APP_ENV_MAX_BYTES,
-    BUILD_COMMAND,
-    App,
-    AppJob,
-    Artifact,
-    NewArtifact,
-    NewJob,
-    Release,
-)
+from controller.model.apps import App
+from controller.model.builds import BUILD_COMMAND
+from controller.model.jobs import AppJob, NewJob
+from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
 from hostd.types import ImageDefaults, LayerRef, Resources, VolumeMount
 

@@ -9,15 +9,9 @@ import shlex
 
 from msgspec.structs import replace
 
-from controller.types import (
-    IMAGE_DIGEST_META_KEY,
-    IMAGE_REFERENCE_META_KEY,
-    PULL_COMMAND,
-    PULL_VARIABLES,
-    RELEASE_PROCESS,
-    NewJob,
-    Release,
-)
+from controller.model.builds import PULL_COMMAND, PULL_VARIABLES
+from controller.model.jobs import NewJob
+from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, RELEASE_PROCESS, Release
 from hostd.types import MIB, ImageDefaults
 
 _PULL_MEMORY_BYTES = 512 * MIB

@@ -15,14 +15,10 @@ from typing import TypeVar
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline.types import ProgressCallback
 from controller.client import ControllerClient
-from controller.types import (
-    BUILD_COMMAND,
-    PULL_COMMAND,
-    App,
-    AppJob,
-    NewJob,
-)
-from discovery.wire import clock
+from controller.model.apps import App
+from controller.model.builds import BUILD_COMMAND, PULL_COMMAND
+from controller.model.jobs import AppJob, NewJob
+from discovery import clock
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,7 @@ from buildpack.types import BuiltLayer
 from controller.blobstore.client import BlobClient
 from controller.blobstore.types import Blob
 from controller.client import ControllerClient
-from controller.types import Release
+from controller.model.releases import Release
 from discovery.errors import RecordUnreadable
 from hostd.types import MIB, LayerRef
 

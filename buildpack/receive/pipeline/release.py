@@ -21,27 +21,22 @@ from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSo
 from buildpack.receive.pipeline.verification import verify
 from buildpack.types import BuildResult
 from controller.client import ControllerClient
-from controller.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
-from controller.types import (
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppSetup
+from controller.model.builds import SOURCE_META_KEY
+from controller.model.deployments import Deployment, NewDeployment
+from controller.model.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
+from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
+from controller.model.names import is_web, service_name
+from controller.model.releases import (
     BUILD_ENV_META_KEY,
-    COMPOSE_PROJECT_META_KEY,
     DETECTED_PORT_META_KEY,
-    POSTDEPLOY_PURPOSE,
     RELEASE_COMMAND,
     RELEASE_PROCESS,
-    SOURCE_META_KEY,
-    App,
-    AppSetup,
-    Deployment,
-    NewDeployment,
-    NewJob,
     NewRelease,
     ProcessType,
     Release,
     common_volumes,
     initial_counts,
-    is_web,
-    service_name,
 )
 from discovery.wire.errors import ServiceError
 from hostd.types import Port

@@ -6,11 +6,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
 from buildpack.types import BuildResult
-from controller.types import (
-    DEPLOY_JOB_TIMEOUT_S,
-    App,
-    Artifact,
-)
+from controller.model.apps import App
+from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
+from controller.model.releases import Artifact
 from hostd.types import MIB
 
 ProgressCallback = Callable[[str], Awaitable[None]]
@@ -22,7 +20,7 @@ class BuildSettings:
 
     build_artifact: str
     stack_artifact: str
-    memory_bytes: int = 2048 * MIB  # replaced by `controller.apps.builds`, except by an older controller
+    memory_bytes: int = 2048 * MIB  # replaced by `controller.state.jobs.builds`, except by an older controller
     cpu_weight: int = 500
     pids_max: int = 2048
     temp_disk_bytes: int = 16384 * MIB
@@ -55,7 +53,7 @@ class BuildSource:
     repository_id: str = ""
     lfs_objects: frozenset[str] = frozenset()
     staged_release_id: str = ""
-    """A release whose settings are deployed with the code. See `controller.types.STAGED_ON_META_KEY`."""
+    """A release whose settings are deployed with the code. See `controller.model.releases.STAGED_ON_META_KEY`."""
     meta: Mapping[str, str] = field(default_factory=dict)
     """Additional metadata for the release."""
     image_reference: str = ""

@@ -8,8 +8,8 @@ from buildpack.errors import AppNotServing
 from buildpack.receive.pipeline.jobs import RECONNECT_TIMEOUT_S
 from buildpack.receive.pipeline.types import ProgressCallback
 from controller.client import ControllerClient
-from controller.types import COMPOSE_PROJECT_META_KEY, App
-from discovery.wire import clock
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from discovery import clock
 from discovery.wire.errors import Unavailable
 
 WARM_UP_S = 15.0

@@ -23,7 +23,8 @@ from buildpack.receive.pipeline.types import ProgressCallback
 from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.errors import InsufficientStorage
-from controller.types import BuildEvent, BuildOutcome, NewBuild, UploadInfo
+from controller.model.builds import BuildEvent, BuildOutcome, NewBuild, UploadInfo
+from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import Internal, ServiceError, Unauthorized
@@ -32,7 +33,6 @@ from discovery.wire.http import server
 from discovery.wire.http.protocol import protocol_factory
 from discovery.wire.http.server import Endpoint, RequestContext
 from discovery.wire.keepalive import enable_keepalive
-from discovery.wire.sanitize import escape_controls
 from discovery.wire.tls.services import TlsFiles
 from discovery.wire.version import VERSION
 

@@ -23,15 +23,9 @@ from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import CHUNK_BYTES
 from buildpack.receive.review_resources import wait_for_resources
 from controller.client import ControllerClient
-from controller.types import (
-    REVIEW_PARENT_META_KEY,
-    SOURCE_DIGEST_META_KEY,
-    SOURCE_META_KEY,
-    BuildOutcome,
-    NewBuild,
-    UploadInfo,
-)
-from discovery.wire import clock
+from controller.model.apps import REVIEW_PARENT_META_KEY
+from controller.model.builds import SOURCE_DIGEST_META_KEY, SOURCE_META_KEY, BuildOutcome, NewBuild, UploadInfo
+from discovery import clock
 
 log = logging.getLogger(__name__)
 

@@ -16,7 +16,8 @@ from buildpack.receive.pipeline.build import RESULT_MAX_BYTES, Builder
 from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S
 from buildpack.receive.pipeline.types import BuildSettings, BuildSource, ProgressCallback
 from controller.blobstore.client import BlobClient
-from controller.types import BUILD_COMMAND, UPLOAD_MAX_BYTES, GitBranch, NewJob
+from controller.model.builds import BUILD_COMMAND, UPLOAD_MAX_BYTES, GitBranch
+from controller.model.jobs import NewJob
 from discovery.wire.errors import ServiceError
 from hostd.types import BUILD_CACHE_VOLUME, MIB, Resources, VolumeMount
 

@@ -14,7 +14,8 @@ from typing import Any
 import msgspec
 
 from buildpack.errors import PushRefused
-from controller.types import RELEASE_PROCESS, REVIEW_PARENT_META_KEY, SETUP_COUNT_MAX, App, AppSetup
+from controller.model.apps import REVIEW_PARENT_META_KEY, SETUP_COUNT_MAX, App, AppSetup
+from controller.model.releases import RELEASE_PROCESS
 
 _ADDONS = {
     "heroku-postgresql": ("postgres", "DATABASE_URL"),

@@ -14,7 +14,7 @@ from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.app_json import FIX_HINT, parse_app_json
 from controller.client import ControllerClient
-from controller.types import App, AppSetup
+from controller.model.apps import App, AppSetup
 
 APP_JSON_MAX_BYTES = 256 * 1024
 _READER_PATH = Path(__file__).with_name("read_member.py")

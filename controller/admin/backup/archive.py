@@ -26,7 +26,7 @@ import msgspec
 import zstandard
 
 from controller.admin.backup.encryption import decrypting
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid
 from discovery.wire.version import VERSION
 from hostd.cluster_version import BASELINE

@@ -10,11 +10,11 @@ from typing import TypeVar
 
 from controller import tables
 from controller.admin.rootcommand import RootClients, print_line
-from controller.errors import EngineFailed, ResourceNotReady
+from controller.model.errors import EngineFailed, ResourceNotReady
+from controller.model.jobs import AppJob
 from controller.model.quotas import QuotaStatus
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo
-from controller.types import AppJob
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.attach import frames
 from discovery.wire.attach.websocket import ClientWebSocket
 from discovery.wire.errors import ServiceError, Unavailable

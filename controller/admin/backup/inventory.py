@@ -13,9 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller import tables
+from controller.appliances.providers.registry import find_provider
 from controller.model.resources import BACKUP_PROVIDER, Inventory, Resource, Verification
-from controller.resources.providers.registry import find_provider
-from controller.resources.records import attached_as, own_variable
+from controller.state.resources.records import attached_as, own_variable
 from discovery.kit.table import StoredItem, Table
 
 

@@ -42,17 +42,18 @@ from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
-from controller.edge.dashboard import DASHBOARD
-from controller.scheduler.volumes import new_volume_id
+from controller.state.dashboard import DASHBOARD
+from controller.state.fleet.volumes import new_volume_id
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
+from discovery.kit.cli import CliCommand
 from discovery.kit.table import INCLUDE
-from discovery.wire.cli import CliCommand
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.client import NodeRecords
 from hostd.tables import VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord
-from router.client import Routes, update_settings
+from router.routes import Routes
+from router.settings import update_settings
 from router.tables import SETTINGS, SLEEP_STATES
 
 _JOB_TABLES = (tables.FORMATIONS, tables.DEPLOYMENTS, tables.SCHEDULES, tables.WEBHOOK_QUEUES)

@@ -40,29 +40,30 @@ from controller.admin.backup.restore_resources import AppResourceRestore, saved_
 from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
-from controller.admission.usage import mount_sizes
-from controller.apps.cron import next_due_at
 from controller.blobstore.client import BlobClient
+from controller.loops.cron import next_due_at
 from controller.model.apps import RestoreJournal
-from controller.scheduler.volumes import new_volume_id
+from controller.model.formations import Formation
 from controller.state import ownership
+from controller.state.admission.usage import mount_sizes
+from controller.state.fleet.volumes import new_volume_id
 from controller.state.missing_blobs import find_missing, needed_blobs
 from controller.state.store import ControllerStore, event_put
-from controller.types import (
-    Formation,
-)
+from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision
 from discovery.errors import TransactionFailed
 from discovery.kit.table import INCLUDE, Owner, Table, Transaction, transact
 from discovery.types import Compare, Delete, Put, WriteOperation
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.client import NodeRecords
 from hostd.tables import SUSPENSIONS, VOLUMES
 from hostd.types import HOST_SERVICE, VolumeRecord, serious_conditions
-from router import client as router
+from router.certificates import Certificates
+from router.names import canonical_name, covering_names, host_names
+from router.routes import Routes, decode_route, find_conflict, route_key, route_name
 from router.tables import CERTIFICATES, POLICIES, ROUTES, SLEEP_STATES
 from router.types import CertificateRecord, EdgeSettings, Route
+from router.validation import validate_route
 
 T = TypeVar("T")
 DELETION_TIMEOUT_S = 120.0
@@ -168,15 +169,15 @@ class SavedApp:
             else route
             for route in routes
         )
-        return list({router.route_key(route): route for route in moved_routes}.values())
+        return list({route_key(route): route for route in moved_routes}.values())
 
     def certificates(self, names: Collection[str]) -> list[CertificateRecord]:
         """Return the certificates that the app added for these host names, and those that ACME issued for them."""
-        covering_names = {covering_name for name in names for covering_name in router.covering_names(name)}
+        certified_names = {covering_name for name in names for covering_name in covering_names(name)}
         return [
             record
             for record in self._readable(CERTIFICATES)
-            if (record.owner == self.app.id and record.name in covering_names)
+            if (record.owner == self.app.id and record.name in certified_names)
             or (record.source == "acme" and record.name in names)
         ]
 
@@ -188,7 +189,7 @@ class AppRestore:
         self._clients = clients
         self._store = clients.store
         self._records = ControllerStore(clients.store)
-        self._router = router.Routes(clients.store)
+        self._router = Routes(clients.store)
         self._saved_app = saved_app
         self._app = saved_app.app
         self._edge = edge
@@ -333,22 +334,22 @@ class AppRestore:
 
     async def _check_routes(self, names: dict[str, str]) -> None:
         existing_routes = await self._router.claims()
-        own_keys = {router.route_key(route) for route in existing_routes if route.owner == self._app.id}
+        own_keys = {route_key(route) for route in existing_routes if route.owner == self._app.id}
         other_routes = [route for route in existing_routes if route.owner != self._app.id]
-        for route in (route for route in self._routes if router.route_key(route) not in own_keys):
-            if other := router.find_conflict(
-                router.validate_route(route), other_routes, self._edge, is_default=self._is_default_route(route)
+        for route in (route for route in self._routes if route_key(route) not in own_keys):
+            if other := find_conflict(
+                validate_route(route), other_routes, self._edge, is_default=self._is_default_route(route)
             ):
-                await ROUTES.get(self._store, router.route_key(other).removeprefix(ROUTES.prefix))  # may be unreadable
+                await ROUTES.get(self._store, route_key(other).removeprefix(ROUTES.prefix))  # may be unreadable
                 owner_name = names.get(other.owner, "")
                 raise Conflict(
-                    f"{self._app.name} needs {router.route_name(route)}, "
-                    f"but {router.route_name(other)} is now routed to "
+                    f"{self._app.name} needs {route_name(route)}, "
+                    f"but {route_name(other)} is now routed to "
                     + (f"app {owner_name}" if owner_name else "an app that is being deleted"),
                     hint=f"flynn -a {owner_name} route remove {other.id}" if owner_name else "try again in two minutes",
                 )
             for name in set(names.values()) - {self._app.name}:
-                if f".{router.canonical_name(route.domain, self._edge)}".endswith(f".{name}.{self._edge.domain}"):
+                if f".{canonical_name(route.domain, self._edge)}".endswith(f".{name}.{self._edge.domain}"):
                     message = f"{self._app.name} needs {route.domain}, which is in the default domain of app {name}"
                     raise Conflict(message, hint="delete that app first, or restore on another cluster")
 
@@ -585,11 +586,11 @@ class AppRestore:
                             await host.wait(job.spec.id)
 
     async def _set_routes(self) -> None:
-        desired_routes = {router.route_key(route): route for route in self._routes}
+        desired_routes = {route_key(route): route for route in self._routes}
         for route in await self._router.list(self._app.id):
-            if restored_route := desired_routes.pop(key := router.route_key(route), None):
+            if restored_route := desired_routes.pop(key := route_key(route), None):
                 item = await self._store.get(key)
-                if item and router.decode_route(item.value).owner == self._app.id:
+                if item and decode_route(item.value).owner == self._app.id:
                     value = ROUTES.encode(restored_route, replacing=item.value)
                     await self._store.replace(key, value, mod_revision=item.mod_revision)
             else:
@@ -599,8 +600,8 @@ class AppRestore:
 
     async def _set_certificates(self) -> None:
         """Store the saved certificates, unless they have expired or the cluster has a more recent one."""
-        certificates = router.Certificates(self._store)
-        names = {name for route in self._routes for name in router.host_names(route, self._edge)}
+        certificates = Certificates(self._store)
+        names = {name for route in self._routes for name in host_names(route, self._edge)}
         for record in self._saved_app.certificates(names):
             current = await certificates.get(record.name)
             is_replaceable = (

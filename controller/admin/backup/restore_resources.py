@@ -18,21 +18,21 @@ from controller.admin.backup.inventory import readable_inventory, restorable_inv
 from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
-from controller.admission import usage
-from controller.errors import AppNotFound, BudgetExceeded, LimitExceeded
+from controller.appliances.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
+from controller.model.apps import APPLIANCE_META_KEY, App
+from controller.model.errors import AppNotFound, BudgetExceeded, LimitExceeded
 from controller.model.quotas import DEFAULT_JOB_MAXIMUM
 from controller.model.resources import Inventory, NewResource, Resource
-from controller.resources.inventory import InventoryStore, copy_inventory
-from controller.resources.records import attached_as, is_visible
-from controller.resources.service import add_resource
-from controller.resources.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
+from controller.state.admission import usage
+from controller.state.resources.inventory import InventoryStore, copy_inventory
+from controller.state.resources.records import attached_as, is_visible
+from controller.state.resources.service import add_resource
 from controller.state.store import ControllerStore
 from controller.state.validation import is_system
-from controller.types import APPLIANCE_META_KEY, App
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from hostd.types import Resources
-from router.client import INTERNAL_PREFIX
+from router.tables import INTERNAL_PREFIX
 
 _POLL_INTERVAL_S = 0.5
 _RETRY_HINT = "run the same command again"

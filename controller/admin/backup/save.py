@@ -30,17 +30,15 @@ from controller.admin.backup.inventory import omission_reason, readable_inventor
 from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients, print_line
 from controller.model.resources import Inventory
-from controller.resources.records import is_visible
-from controller.scheduler.volumes import problem_of
+from controller.state.fleet.volumes import problem_of
 from controller.state.missing_blobs import find_missing
+from controller.state.resources.records import is_visible
 from controller.state.store import ControllerStore
-from discovery.wire.cli import CliCommand, WriteFailed
+from discovery.kit.cli import CliCommand, WriteFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError, Unavailable
 from hostd.cluster_version import TOLERANT_RECORDS, number_of
 from hostd.tables import CLUSTER_VERSION, NODES
-from hostd.types import (
-    MIB,
-)
+from hostd.types import MIB
 
 
 def _print_omitted_resources(inventory: Inventory) -> None:

@@ -40,24 +40,27 @@ from controller.admin.bootstrap.steps import (
     WaitStep,
 )
 from controller.admin.rootcommand import RootClients
-from controller.apps import rollout
 from controller.client import ControllerClient
-from controller.edge.dashboard import dashboard_app
-from controller.edge.sleep import DRAINING
-from controller.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
-from controller.scheduler import translate
+from controller.loops.rollouts import rollout
+from controller.loops.sleep import DRAINING
+from controller.model.apps import App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
+from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
 from controller.state import validation
+from controller.state.dashboard import dashboard_app
 from controller.state.deployments import DeploymentStore
+from controller.state.fleet import translate
 from controller.state.store import ControllerStore
-from controller.types import App, Artifact, NewApp, NewArtifact, NewDeployment, NewRelease, Release
+from discovery import clock
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import HTTPS_SERVICES
 from hostd.client import HostClient
 from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
-from router.client import Routes, read_policy, update_policy
+from router.routes import Routes
+from router.settings import read_policy, update_policy
 from router.tables import SLEEP_STATES
 
 log = logging.getLogger(__name__)

@@ -35,13 +35,14 @@ from controller.cli import config
 from controller.cli.cluster import VERIFY_TIMEOUT_S
 from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.session import SyncControllerClient, refresh_cluster_profile
-from controller.edge.domains import sslip_domain
-from controller.errors import DomainMismatch
+from controller.model.errors import DomainMismatch
+from controller.state.domains import sslip_domain
+from discovery import clock
 from discovery.client import Store
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError
-from router.client import is_host_name, read_settings
+from router.names import is_host_name
+from router.settings import read_settings
 
 DEFAULT_DOMAIN = "cluster.test"
 MANIFEST_PATH = Path(__file__).parent / "manifest.json"

@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from controller.edge.dashboard import DASHBOARD, dashboard_app
-from controller.errors import AppExists
+from controller.model.apps import App
+from controller.model.errors import AppExists
+from controller.model.routes import NewRoute
 from controller.state import validation
+from controller.state.dashboard import DASHBOARD, dashboard_app
 from controller.state.store import ControllerStore
-from controller.types import App, NewRoute
-from discovery.wire import clock
+from discovery import clock
 from hostd.problems import publish_problems
 from hostd.types import Condition
-from router.client import Routes, read_settings, update_settings
 from router.errors import RouteExists
+from router.routes import Routes
+from router.settings import read_settings, update_settings
 
 
 async def claim_names(store: ControllerStore, app: App, initial_domain: str) -> Condition | None:

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from controller.errors import HostPortTaken
+from controller.model.errors import HostPortTaken
 
 _SS_PROCESS = re.compile(r'"([^"]+)",pid=(\d+)')  # the first process in a line of ss(8) output
 

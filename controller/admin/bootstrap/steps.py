@@ -11,7 +11,8 @@ from collections.abc import Mapping
 
 import msgspec
 
-from controller.types import NewRoute, ProcessType
+from controller.model.releases import ProcessType
+from controller.model.routes import NewRoute
 from discovery.wire.errors import Invalid
 from discovery.wire.fields import DECODE_ERRORS, decode_strict
 

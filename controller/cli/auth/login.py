@@ -22,8 +22,8 @@ from controller.cli.session import (
 )
 from controller.model.auth import TOKEN_PREFIX, CallerInfo, PrincipalKind
 from controller.model.signin import CliLogin, CliLoginPoll, CliLoginResult, NewCliLogin, SetupLink, SignedIn
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand
+from discovery import clock
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import AlreadyExists, Invalid, ServiceError, Unauthorized, Unavailable
 
 POLL_INTERVAL_S = 1.0

@@ -10,10 +10,10 @@ from controller.cli import output
 from controller.cli.limit import amount_texts, with_amounts
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
+from controller.model.apps import App
 from controller.model.auth import AppMove, NewTeam, Team
 from controller.model.quotas import AMOUNT_LABELS, QuotaStatus, format_amount
-from controller.types import App
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 
 group = CliGroup("team", help="Manage teams and their apps.", default_command="list")

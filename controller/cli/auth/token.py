@@ -9,7 +9,7 @@ from controller.cli.auth.user import scope_options, secrets_option, selected_sco
 from controller.cli.options import json_option, parse_duration_s, with_cluster
 from controller.cli.session import Session
 from controller.model.auth import DEFAULT_TOKEN_TTLS_S, ROLES, AccessRole, NewToken, TokenInfo
-from discovery.wire.cli import CliGroup
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import NotFound
 
 _all_option = click.option("--all", "includes_all", is_flag=True, help="Include the tokens of all users.")

@@ -11,7 +11,7 @@ from controller.cli.auth.login import print_setup_link
 from controller.cli.options import CommandCallback, app_option, json_option, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, Session
 from controller.model.auth import ROLES, AccessRole, CallerInfo, GrantInfo, NewUser, RoleChoice, UserInfo
-from discovery.wire.cli import CliGroup, CommandFailed
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 
 secrets_option = click.option("--secrets", "can_read_secrets", is_flag=True, help="Also allow reading secrets.")

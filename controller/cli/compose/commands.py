@@ -7,8 +7,8 @@ import click
 from controller.cli import output
 from controller.cli.options import CommandCallback, with_cluster, yes_option
 from controller.cli.session import Session
-from controller.types import AppVolume
-from discovery.wire.cli import CliGroup, CommandFailed
+from controller.model.volumes import AppVolume
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
 
 _LEADING_OPTIONS = ("-f", "--file", "-p", "--project-name", "--env-file", "--profile", "--cluster")
@@ -75,8 +75,8 @@ def up(
     """
     # Imported here to keep `flynn --help` and shell completion fast.
     from controller.cli.compose.deployer import ProjectDeployer
-    from controller.compose.reader import read_project
-    from controller.compose.report import format_plan, format_remarks
+    from controller.server.changes.compose.reader import read_project
+    from controller.server.changes.compose.report import format_plan, format_remarks
 
     project = read_project(files, name=_checked_name(name), profiles=profiles, env_files=env_files)
     for warning in project.warnings:
@@ -121,7 +121,7 @@ def down(
     """
     from controller.cli.apply import read_config
     from controller.cli.compose.deployer import project_apps, stop_types
-    from controller.compose.reader import read_project
+    from controller.server.changes.compose.reader import read_project
 
     name = _checked_name(name) or read_project(files, env_files=env_files).name
     apps = sorted(project_apps(session, name).values(), key=lambda app: -app.created_at)  # clients first

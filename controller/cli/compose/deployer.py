@@ -16,8 +16,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from controller.appconfig.planning import ConfigPlan
-from controller.appconfig.types import AppConfig, ConfigChange
 from controller.cli import output
 from controller.cli.app import current_release
 from controller.cli.apply import apply_plan, plan_config, read_config
@@ -26,24 +24,25 @@ from controller.cli.edge.urls import port_url
 from controller.cli.job import attach_to_job
 from controller.cli.scale import scale_and_wait
 from controller.cli.session import Session
-from controller.compose.network import HTTP_PORT_LABEL
-from controller.compose.report import format_remarks, replaces_jobs
-from controller.compose.translate import translate_project
-from controller.compose.types import ComposeProject, DeployedApp, ProjectState, ProjectTranslation, ServiceStep
+from controller.model.app_config import AppConfig, ConfigChange
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, AppChange, NewApp
+from controller.model.jobs import AppJob, NewJob
 from controller.model.resources import ResourceInfo
-from controller.types import (
-    COMPOSE_PROJECT_META_KEY,
-    COMPOSE_SERVICE_META_KEY,
-    App,
-    AppChange,
-    AppJob,
-    AppProbe,
-    AppVolume,
-    NewApp,
-    NewJob,
+from controller.model.routes import AppProbe
+from controller.model.volumes import AppVolume
+from controller.server.changes.appconfig.planning import ConfigPlan
+from controller.server.changes.compose.network import HTTP_PORT_LABEL
+from controller.server.changes.compose.report import format_remarks, replaces_jobs
+from controller.server.changes.compose.translate import translate_project
+from controller.server.changes.compose.types import (
+    ComposeProject,
+    DeployedApp,
+    ProjectState,
+    ProjectTranslation,
+    ServiceStep,
 )
-from discovery.wire import clock
-from discovery.wire.cli import CommandFailed
+from discovery import clock
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import ImageDefaults
 from router.types import RouteStatus

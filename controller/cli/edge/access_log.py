@@ -5,8 +5,8 @@ from __future__ import annotations
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import AccessLogSetting
-from discovery.wire.cli import CliGroup
+from controller.model.logs import AccessLogSetting
+from discovery.kit.cli import CliGroup
 
 group = CliGroup("access-log", help="Log an app's HTTP requests.", default_command="status")
 

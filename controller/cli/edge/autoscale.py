@@ -10,8 +10,9 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
-from controller.types import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule, parse_process_type
-from discovery.wire.cli import CliGroup
+from controller.model.formations import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
+from controller.model.names import parse_process_type
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 
 _RANGE_PATTERN = re.compile(r"([0-9]{1,6})\.\.([0-9]{1,6})")

@@ -10,9 +10,9 @@ from controller.cli import output
 from controller.cli.edge.route_options import read_pem
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
-from controller.types import CaCertificate, CertificateInfo, NewCertificate
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup
+from controller.model.routes import CaCertificate, CertificateInfo, NewCertificate
+from discovery import clock
+from discovery.kit.cli import CliGroup
 
 _shared_option = click.option(
     "--shared", "is_shared", is_flag=True, help="A wildcard certificate for the cluster's domain, used by all apps."

@@ -5,8 +5,8 @@ from __future__ import annotations
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import Maintenance
-from discovery.wire.cli import CliGroup
+from controller.model.routes import Maintenance
+from discovery.kit.cli import CliGroup
 
 group = CliGroup("maintenance", help="Show a maintenance page instead of an app.", default_command="status")
 

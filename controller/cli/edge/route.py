@@ -11,8 +11,8 @@ from controller.cli.edge import route_options
 from controller.cli.edge.urls import get_urls, port_url
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.types import NewRoute, RouteChange
-from discovery.wire.cli import CliGroup, WholeNumber
+from controller.model.routes import NewRoute, RouteChange
+from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid, NotFound
 from router.types import Route, RouteStatus
 

@@ -16,8 +16,8 @@ from typing import Any, get_args
 import click
 
 from controller.cli.options import CommandCallback
-from controller.types import BASIC_AUTH_PASSWORD_LENGTH_MIN
-from discovery.wire.cli import WholeNumber
+from controller.model.routes import BASIC_AUTH_PASSWORD_LENGTH_MIN
+from discovery.kit.cli import WholeNumber
 from discovery.wire.errors import Invalid, NotFound
 from router.types import Balance, HttpsRedirect, ProxyProtocol, TlsMode
 

@@ -7,8 +7,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
-from controller.types import DEFAULT_SLEEP_AFTER_S, SleepSettings, SleepStatus
-from discovery.wire.cli import CliGroup
+from controller.model.formations import DEFAULT_SLEEP_AFTER_S, SleepSettings, SleepStatus
+from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
 group = CliGroup("sleep", help="Stop an app's web processes while it gets no requests.", default_command="status")

@@ -12,8 +12,9 @@ import click
 from controller.cli import output
 from controller.cli.options import with_app, with_cluster
 from controller.cli.session import Session
-from controller.types import DashboardInfo, RouteUrl
-from discovery.wire.cli import CliCommand
+from controller.model.cluster import DashboardInfo
+from controller.model.routes import RouteUrl
+from discovery.kit.cli import CliCommand
 from discovery.wire.errors import NotFound
 from router.types import Route
 

@@ -10,7 +10,7 @@ from controller.cli.resources.operations import format_destination, poll
 from controller.cli.resources.selection import DatabaseEngine, find_resource, resource_path
 from controller.cli.session import Session
 from controller.model.resources import BackupReport, ResourceInfo, StoredBackup
-from discovery.wire.cli import CliCommand, CommandFailed
+from discovery.kit.cli import CliCommand, CommandFailed
 
 resource_option = click.option(
     "-r",

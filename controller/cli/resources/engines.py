@@ -27,10 +27,10 @@ from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
 from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource, resource_path
 from controller.cli.session import Session
+from controller.model.apps import App
 from controller.model.resources import CopySource, NewResource, NewResourceJob, ResourceInfo
-from controller.types import App
-from discovery.wire import clock
-from discovery.wire.cli import CliCommand, CliGroup, CommandFailed
+from discovery import clock
+from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 SOURCE_URL_VARIABLE = "FLYNN_SOURCE_URL"
@@ -97,7 +97,7 @@ def console(session: Session, engine: DatabaseEngine, reference: str | None, arg
     The client runs in a job on the cluster, so it cannot read local files. Pass scripts on stdin. The exit status is
     the client's.
     """
-    from discovery.wire import terminal
+    from discovery.kit import terminal
 
     name = find_resource(session, reference, engine.provider).name
     has_tty = sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()

@@ -11,7 +11,9 @@ from controller.cli.resources import operations
 from controller.cli.resources.operations import poll, redeploy, request_with_retry, wait_until_ready
 from controller.cli.resources.selection import ENGINES, app_name, find_resource, resource_path
 from controller.cli.session import Session
-from controller.errors import ResourceNotFound
+from controller.model.apps import App
+from controller.model.errors import ResourceNotFound
+from controller.model.jobs import AppJob
 from controller.model.resources import (
     RETENTION_S,
     ApplianceResize,
@@ -22,9 +24,8 @@ from controller.model.resources import (
     NewResource,
     ResourceInfo,
 )
-from controller.types import App, AppJob
-from discovery.wire import clock
-from discovery.wire.cli import CliGroup, CommandFailed
+from discovery import clock
+from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
 
 RESTART_TIMEOUT_S = 900.0

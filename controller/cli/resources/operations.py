@@ -15,10 +15,10 @@ from controller.cli.deployment import apply_release, next_release
 from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.resources.selection import parse_url_variable, resource_path
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.model.apps import App
 from controller.model.resources import BackupReport, NewResource, ResourceInfo
-from controller.types import App
-from discovery.wire import clock
-from discovery.wire.cli import CommandFailed
+from discovery import clock
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
 T = TypeVar("T")

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from controller.cli.session import Session
-from controller.errors import ResourceNotFound
+from controller.model.apps import App
+from controller.model.errors import ResourceNotFound
 from controller.model.resources import ResourceInfo
-from controller.types import App
 from discovery.wire.errors import Invalid
 
 _VARIABLE_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9_]{0,99}")

@@ -15,11 +15,11 @@ import click
 from controller.cli import output
 from controller.cli.job import attach_to_job
 from controller.cli.session import Session
+from controller.model.jobs import AppJob
 from controller.model.resources import NewResourceJob
-from controller.types import AppJob
-from discovery.wire import clock
-from discovery.wire.cli import EXIT_INTERRUPTED, WriteFailed
-from discovery.wire.sanitize import write_unescaped
+from discovery import clock
+from discovery.kit.cli import EXIT_INTERRUPTED, WriteFailed
+from discovery.kit.sanitize import write_unescaped
 
 REDRAW_INTERVAL_S = 0.2
 _BAR_WIDTH_CHARS = 24

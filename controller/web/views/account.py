@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.auth import TokenInfo
+from controller.model.permissions import Permission
 from controller.model.signin import (
     CliLoginCode,
     CliLoginSource,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 
 pages = PageGroup()

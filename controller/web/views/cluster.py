@@ -6,8 +6,8 @@ from collections import Counter
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.alerts import JoinCommand, NodeList, Problem
+from controller.model.permissions import Permission
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import NotFound

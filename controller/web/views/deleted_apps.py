@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.types import AppRestored, DeletedApp, NewAppRestore
+from controller.model.apps import AppRestored, DeletedApp, NewAppRestore
+from controller.model.permissions import Permission
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 

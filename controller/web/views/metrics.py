@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.metrics.summary import summarize
-from controller.metrics.types import DEFAULT_RANGE, RANGES_S, MetricSeries
+from controller.model.metrics import DEFAULT_RANGE, RANGES_S, MetricSeries
+from controller.model.metrics_summary import summarize
+from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 
 pages = PageGroup()

@@ -10,16 +10,18 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from controller.appconfig.creation import CreationOrder
-from controller.appconfig.envfile import parse_env_file
-from controller.auth.permissions import Permission, has_role
-from controller.ci.builds import check_git_branch
+from controller.loops.webhooks.builds import check_git_branch
+from controller.model.apps import App, NewApp
 from controller.model.auth import PrincipalKind, RoleChoice, Team
-from controller.types import App, GitBranch, NewApp, NewBuild, parse_app_name
+from controller.model.builds import GitBranch, NewBuild
+from controller.model.envfile import parse_env_file
+from controller.model.names import parse_app_name
+from controller.model.permissions import Permission, has_role
+from controller.server.changes.appconfig.creation import CreationOrder
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.viewer import Viewer
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 pages = PageGroup()

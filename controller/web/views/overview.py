@@ -9,11 +9,12 @@ from typing import TypeVar
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.metrics.types import ClusterUsage
 from controller.model.alerts import Problem
+from controller.model.apps import AppStatus
+from controller.model.events import ChangeNotice
+from controller.model.metrics import ClusterUsage
+from controller.model.permissions import Permission
 from controller.state.validation import is_system
-from controller.types import AppStatus, ChangeNotice
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import ServiceError
 

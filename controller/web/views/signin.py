@@ -7,8 +7,8 @@ from urllib.parse import quote, unquote
 
 from starlette.responses import JSONResponse, Response
 
-from controller.auth.permissions import Permission
-from controller.errors import SigninFailed
+from controller.model.errors import SigninFailed
+from controller.model.permissions import Permission
 from controller.model.signin import (
     OIDC_CALLBACK_PATH,
     AccountSetup,

@@ -49,10 +49,10 @@ from pathlib import Path
 
 from prometheus_client import Histogram
 
+from discovery import clock
 from discovery.raft.storage import frames
 from discovery.raft.storage.disk import DISK, DiskIO
 from discovery.raft.storage.frames import CorruptFile
-from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 

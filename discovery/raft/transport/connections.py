@@ -29,9 +29,10 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
+from discovery import clock
 from discovery.raft.transport import messages
 from discovery.raft.transport.messages import LENGTH_PREFIX, InvalidPeerMessage, Message, PeerHello, PeerPing
-from discovery.wire import acceptor, clock
+from discovery.wire import acceptor
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.errors import Unavailable
 from discovery.wire.tls import identity

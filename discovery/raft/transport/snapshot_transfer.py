@@ -11,10 +11,10 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from discovery import clock
 from discovery.raft.storage import snapshot
 from discovery.raft.storage.disk import DiskIO
 from discovery.raft.transport.messages import CHUNK_BYTES, SnapshotChunk, SnapshotChunkReply
-from discovery.wire import clock
 
 log = logging.getLogger(__name__)
 

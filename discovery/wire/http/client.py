@@ -21,7 +21,7 @@ from urllib.parse import quote, urlencode, urlsplit
 import httptools
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import DeadlineExceeded, Internal, Unavailable, error_from_response
 from discovery.wire.keepalive import enable_keepalive
 from discovery.wire.tls.services import ServicePeer

@@ -30,7 +30,7 @@ from starlette.routing import BaseRoute, Route, Router, WebSocketRoute
 from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocket, WebSocketDisconnect
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.acceptor import Acceptor, close_server
 from discovery.wire.attach import frames
 from discovery.wire.connlimit import ConnectionLimit

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid
 
 log = logging.getLogger(__name__)

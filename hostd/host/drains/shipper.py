@@ -18,8 +18,8 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.wire.clock import monotonic_s
-from discovery.wire.files import write_private
+from discovery.clock import monotonic_s
+from discovery.kit.files import write_private
 from hostd.host.drains.destinations import DrainDialer
 from hostd.host.drains.senders import BatchRejected, HttpSender, SyslogSender
 from hostd.jobs.context import HostContext

@@ -7,8 +7,8 @@ import logging
 
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
-from discovery.wire import clock
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.host.history.database import HistoryDatabase
 from hostd.host.history.sampling import JobSampler, TrafficSampler

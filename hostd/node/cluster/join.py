@@ -22,6 +22,7 @@ import msgspec
 from starlette.requests import HTTPConnection
 from starlette.responses import PlainTextResponse, Response
 
+from discovery import clock
 from discovery.client import Store
 from discovery.errors import TransactionFailed
 from discovery.kit.backoff import Backoff
@@ -29,7 +30,6 @@ from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import Supervisor
 from discovery.types import KeyValue
-from discovery.wire import clock
 from discovery.wire.errors import AlreadyExists, Conflict, Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Application, Endpoint, RequestContext, application, listen_tcp, password_of

@@ -16,13 +16,13 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
 from discovery.kit.backoff import Backoff
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.types import Delete, StoreStatus
-from discovery.wire import clock
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import identity as tls_identity

@@ -22,11 +22,11 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.kit.informer import Informer, Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.types import StoreStatus
-from discovery.wire import clock
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.client import HttpClient

@@ -25,9 +25,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from discovery import clock
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.workqueue import WorkQueue
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.conditions import CLOCK_SKEW_MAX_S, Conditions, clock_condition, version_condition
 from hostd.node.cluster import mesh, pathmtu

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import msgspec
 
-from discovery.wire.clock import monotonic_s
+from discovery.clock import monotonic_s
 from hostd.types import JobId, Pressure, Resources, Usage, parse_job_id
 from netns.errors import KernelError
 from netns.syscalls import closing

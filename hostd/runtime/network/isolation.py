@@ -17,20 +17,13 @@ from ipaddress import IPv4Address
 
 import msgspec
 
+from discovery.kit.files import write_private
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.wire.errors import Unavailable
-from discovery.wire.files import write_private
 from hostd.config import HostdConfig
 from hostd.tables import APP_NETWORKS, NETWORK_POLICY
-from hostd.types import (
-    APP_PORTS,
-    BACKUP_CLIENT,
-    INTERNAL_ROUTER_PORTS,
-    PLATFORM_CLIENT,
-    AppNetwork,
-    NetworkPolicy,
-)
+from hostd.types import APP_PORTS, BACKUP_CLIENT, INTERNAL_ROUTER_PORTS, PLATFORM_CLIENT, AppNetwork, NetworkPolicy
 from netns.nat import IsolationRules, Nat, PortGrant
 
 _log = logging.getLogger(__name__)

@@ -19,8 +19,8 @@ from pathlib import Path
 
 import msgspec
 
+from discovery.clock import monotonic_s
 from discovery.kit.supervisor import Supervisor
-from discovery.wire.clock import monotonic_s
 from discovery.wire.errors import Unavailable
 from hostd.config import HostdConfig
 from hostd.errors import HostFull

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Conflict, DeadlineExceeded, Internal, Invalid, ServiceError
 from hostd.errors import JobExists, JobNotFound, LaunchFailed, SpawnerUnavailable
 from hostd.runtime.spawner import adoption

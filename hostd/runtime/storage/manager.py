@@ -50,15 +50,7 @@ from hostd.types import INTERNAL_ROUTER_HOST, ImageUser, JobSpec, LayerRef, Reso
 from netns.syscalls import closing
 from rootfs import mounts
 from rootfs.artifacts import ArtifactFetcher, ResolveService, ServiceTls
-from rootfs.errors import (
-    BlobMismatch,
-    BlobMissing,
-    FetchFailed,
-    ImageMissing,
-    NameInvalid,
-    OutOfSpace,
-    RootfsError,
-)
+from rootfs.errors import BlobMismatch, BlobMissing, FetchFailed, ImageMissing, NameInvalid, OutOfSpace, RootfsError
 from rootfs.layers.cache import LayerCache, lower_dirs
 from rootfs.layers.removal import remove_tree
 from rootfs.layers.stream import UnpackLimits

@@ -16,14 +16,15 @@ from acme import challenges, messages
 from cryptography import x509
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import ServiceError, Unavailable
 from discovery.wire.tls.certificates import create_key_pem
+from router.certificates import certificate_record
 from router.certs.acme import dns01, precheck, renewal
 from router.certs.acme.ca import CaSession, describe_problem
 from router.certs.acme.work import NameWork
-from router.client import certificate_record, lookup_name
 from router.errors import CaRefused, CaUnavailable, DnsUpdateFailed, InvalidCertificate, NameNotReady
+from router.routes import lookup_name
 from router.types import AcmeCa, AcmeErrorKind, AcmeJobRequest, AcmeResult, AcmeTask, CertificateRecord, PendingOrder
 
 log = logging.getLogger(__name__)

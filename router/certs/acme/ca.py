@@ -17,7 +17,7 @@ import josepy
 from acme import challenges, client, crypto_util, errors, messages
 from cryptography import x509
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.version import VERSION
 from router.errors import CaRefused, CaUnavailable
 from router.types import AcmeCa

@@ -26,7 +26,7 @@ import dns.rcode
 import dns.tsig
 import dns.update
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 from router import lookup
 from router.errors import DnsUpdateFailed, NameNotReady

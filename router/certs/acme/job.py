@@ -17,17 +17,17 @@ import msgspec
 
 from discovery.client import Store
 from discovery.kit.informer import Informers
+from discovery.kit.logging import configure
 from discovery.kit.notifier import ChangeNotifier
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import ServiceError
-from discovery.wire.logging import configure
 from discovery.wire.tls.contexts import client_context
 from router import tables
 from router.certs.acme.attempt import CertificateAttempt
 from router.certs.acme.dns01 import ChallengeRecords
 from router.certs.acme.work import NameWork, WorkLost
-from router.client import ACME_REQUEST_PATH, is_host_name
-from router.types import AcmeJobRequest, AcmeResult
+from router.names import is_host_name
+from router.types import ACME_REQUEST_PATH, AcmeJobRequest, AcmeResult
 
 log = logging.getLogger(__name__)
 SYNC_TIMEOUT_S = 30.0

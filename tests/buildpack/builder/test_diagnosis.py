@@ -6,7 +6,7 @@ import pytest
 
 from buildpack.builder import context, diagnosis, output
 from buildpack.builder.errors import BuildError
-from controller.apps import builds
+from controller.state.jobs import builds
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 
 from buildpack.builder import procfile
 from buildpack.builder.errors import BuildError
-from controller.errors import InvalidName
-from controller.types import parse_process_type
+from controller.model.errors import InvalidName
+from controller.model.names import parse_process_type
 
 
 def test_types_keep_file_order_and_skip_comments_and_blank_lines() -> None:

@@ -31,7 +31,8 @@ from buildpack.builder.pull import job
 from buildpack.builder.pull.job import cache_images
 from buildpack.receive.pipeline.images import image_notices
 from buildpack.types import BuildResult
-from controller.types import PULL_COMMAND, ProcessType, Release
+from controller.model.builds import PULL_COMMAND
+from controller.model.releases import ProcessType, Release
 from hostd.types import HealthCheck, ImageDefaults, VolumeMount
 from rootfs.oci.skopeo import Skopeo
 from tests.buildpack.builder.conftest import MemoryBlobServer

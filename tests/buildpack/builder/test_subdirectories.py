@@ -15,7 +15,7 @@ from buildpack.builder import launcher, source
 from buildpack.builder.errors import BuildError
 from buildpack.receive import activator, daemon
 from buildpack.receive.repositories import Repositories
-from controller.types import Release
+from controller.model.releases import Release
 from tests.buildpack.conftest import Git, GitTestCluster, GitTestServer
 
 

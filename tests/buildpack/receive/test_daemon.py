@@ -23,17 +23,11 @@ from buildpack.receive import daemon, ssh_server
 from buildpack.receive.pipeline import jobs
 from buildpack.receive.pipeline.types import BuildSettings
 from controller import tables
-from controller.errors import InvalidName
-from controller.model.apps import BundleChain
-from controller.types import (
-    REVIEW_BRANCH_META_KEY,
-    REVIEW_PARENT_META_KEY,
-    REVIEW_TEMPLATE_META_KEY,
-    GitPermissions,
-    NewJob,
-    ProcessType,
-    Release,
-)
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, BundleChain
+from controller.model.errors import InvalidName
+from controller.model.jobs import NewJob
+from controller.model.releases import ProcessType, Release
+from controller.model.ssh_keys import GitPermissions
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from hostd.types import Port, Resources, VolumeMount

@@ -13,10 +13,11 @@ import pytest
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
 from controller import tables
-from controller.ci import builds
-from controller.ci.builds import BUILD_SERVICE, BuildClient
 from controller.cli import archive
-from controller.types import REVIEW_PARENT_META_KEY, App, BuildEvent, GitBranch, NewBuild, UploadInfo
+from controller.loops.webhooks import builds
+from controller.loops.webhooks.builds import BUILD_SERVICE, BuildClient
+from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.builds import BuildEvent, GitBranch, NewBuild, UploadInfo
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, Unauthorized

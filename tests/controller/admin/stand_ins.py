@@ -13,11 +13,12 @@ from starlette.responses import Response
 
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.types import Blob, DiskStatus
-from controller.errors import ResourceNotReady
+from controller.model.cluster import BucketAccess
+from controller.model.errors import ResourceNotReady
+from controller.model.jobs import AppJob
 from controller.model.quotas import Quota, QuotaStatus
 from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo, ResourceState
-from controller.resources.inventory import InventoryStore
-from controller.types import AppJob, BucketAccess
+from controller.state.resources.inventory import InventoryStore
 from discovery.types import Instance
 from discovery.wire.attach import frames
 from discovery.wire.errors import NotFound, Unauthorized

@@ -16,7 +16,9 @@ from controller.admin import acme
 from discovery.client import Store
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.tls.certificates import create_self_signed
-from router import client
+from router.certificates import Certificates, certificate_record
+from router.routes import Routes
+from router.settings import read_acme_settings, update_acme_settings
 from router.tables import ACME_STATUSES
 from router.types import AcmeCa, AcmeRegistration, AcmeSettings, AcmeStatus, DnsHook, Rfc2136Server, Route
 
@@ -38,7 +40,7 @@ class AcmeCommand:
         return text
 
     async def settings(self) -> AcmeSettings:
-        return await client.read_acme_settings(self.store)
+        return await read_acme_settings(self.store)
 
     def register(self, command: list[str], *, input: bytes, **_: object) -> subprocess.CompletedProcess[bytes]:
         self.registrations.append(request := msgspec.json.decode(input, type=AcmeRegistration))
@@ -118,7 +120,7 @@ async def test_invalid_command_changes_nothing(run: AcmeCommand) -> None:
 
 
 async def test_dns_provider_is_stored_replaced_and_removed(run: AcmeCommand) -> None:
-    await client.update_acme_settings(run.store, lambda _: ENABLED)
+    await update_acme_settings(run.store, lambda _: ENABLED)
     await run("dns rfc2136 ns.test --key-name my_key --key-file mac --domain Shop.org. --propagation-timeout 9")
     server = Rfc2136Server(host="ns.test", port=53, key_name="my_key", algorithm="hmac-sha256", secret="+/8=")
     assert await run.settings() == replace(
@@ -133,12 +135,12 @@ async def test_dns_provider_is_stored_replaced_and_removed(run: AcmeCommand) -> 
 
 async def test_status_gives_the_state_of_every_routed_name(run: AcmeCommand) -> None:
     for name in ("failing.org", "pending.org", "skipped.test", "valid.org"):
-        await client.Routes(run.store).add(Route(id=name[0], kind="http", domain=name, service="web", owner="app"))
+        await Routes(run.store).add(Route(id=name[0], kind="http", domain=name, service="web", owner="app"))
     assert json.loads(await run("status --json"))["names"] == []
-    await client.update_acme_settings(run.store, lambda _: ENABLED)
+    await update_acme_settings(run.store, lambda _: ENABLED)
     pair = create_self_signed("CA", ["valid.org"])
     pem = pair.certificate_pem.decode(), pair.key_pem.decode()
-    await client.Certificates(run.store).put(client.certificate_record("valid.org", "acme", *pem, now_s=None))
+    await Certificates(run.store).put(certificate_record("valid.org", "acme", *pem, now_s=None))
     for status in (
         AcmeStatus(name="failing.org", error="no DNS record", next_attempt_at=4102444800),
         AcmeStatus(name="valid.org", renew_at=86400),

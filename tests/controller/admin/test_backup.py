@@ -21,15 +21,17 @@ from controller.admin.backup.encryption import decrypting, encrypting
 from controller.admin.backup.restore import ClusterRestore
 from controller.admin.backup.selection import BackupRecord, portable_records, volumes_by_entry
 from controller.admin.rootcommand import RootClients
+from controller.model.apps import App, NewApp
+from controller.model.deployments import Deployment
+from controller.model.releases import Artifact
 from controller.state.store import ControllerStore
-from controller.types import App, Artifact, Deployment, NewApp
 from discovery.client import Services
 from discovery.types import KeyValue
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.client import HostClient
 from hostd.tables import VOLUMES
 from hostd.types import LayerRef, VolumeRecord
-from router.client import ROUTES_PREFIX
+from router.tables import ROUTES_PREFIX
 from router.types import Route
 from tests.controller.client import FullControllerClient
 from tests.controller.fake_host import DIGEST, FakeHost

@@ -18,17 +18,18 @@ from controller.admin.backup.restore_resources import AppResourceRestore, Cluste
 from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.admin.rotate import ROTATION_UNFINISHED_KEY
+from controller.appliances import store_keys
+from controller.model.apps import APPLIANCE_META_KEY, App, DeletedApp, NewApp
 from controller.model.resources import BACKUP_PROVIDER, CopySource, Inventory, Resource, VolumeBackupPolicy
-from controller.resources import records, store_keys
-from controller.resources.inventory import InventoryStore
+from controller.state.resources import records
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.types import APPLIANCE_META_KEY, App, DeletedApp, NewApp
 from discovery.client import Services, Store
 from discovery.wire.errors import Conflict
 from hostd.client import HostClient
 from hostd.tables import ALL_REDUNDANT_VOLUMES, VOLUMES
-from router.client import ROUTES_PREFIX, internal_route_key
-from router.tables import POLICIES, SETTINGS, SLEEP_STATES
+from router.routes import internal_route_key
+from router.tables import POLICIES, ROUTES_PREFIX, SETTINGS, SLEEP_STATES
 from tests.controller.admin.test_backup import APP_ID, DELETED_APP_ID, key_value
 from tests.controller.client import FullControllerClient
 from tests.support.memory_store import MemoryDiscovery

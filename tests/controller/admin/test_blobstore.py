@@ -16,8 +16,9 @@ from controller import tables
 from controller.admin import blobstore
 from controller.admin.bootstrap.actions import Bootstrapper
 from controller.admin.evacuation import evacuate
+from controller.model.apps import App
+from controller.model.cluster import BucketAccess
 from controller.state.bucket import read_bucket
-from controller.types import App, BucketAccess
 from discovery.wire.errors import Conflict, Invalid, NotFound, Unavailable
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords

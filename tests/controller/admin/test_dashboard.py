@@ -6,13 +6,15 @@ import pytest
 
 from controller.admin import domain
 from controller.admin.bootstrap.dashboard import claim_names, release_names
-from controller.edge.dashboard import dashboard_origins
+from controller.model.apps import App, NewApp
+from controller.model.routes import NewRoute
+from controller.state.dashboard import dashboard_origins
 from controller.state.store import ControllerStore
-from controller.types import App, NewApp, NewRoute
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.tables import PROBLEMS
-from router.client import Routes, read_settings
 from router.errors import RouteExists
+from router.routes import Routes
+from router.settings import read_settings
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN
 from tests.support.waiting import async_wait_until

@@ -13,17 +13,21 @@ from msgspec.structs import replace
 from controller.admin import domain, router_settings
 from controller.admin.backup.records import saved_settings
 from controller.admin.backup.selection import BackupRecord, portable_records
+from controller.model.apps import App, NewApp
+from controller.model.routes import NewRoute
 from controller.state import validation
 from controller.state.store import ControllerStore
-from controller.types import App, NewApp, NewRoute
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import NodeRecords
 from hostd.types import Node
-from router.client import Certificates, Routes, host_names, read_settings
+from router.certificates import Certificates
 from router.errors import RouteExists
+from router.names import host_names
+from router.routes import Routes
+from router.settings import read_settings
 from router.types import EdgeSettings, Route
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN

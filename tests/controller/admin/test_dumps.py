@@ -10,10 +10,10 @@ import pytest
 from starlette.responses import Response
 
 from controller.admin.backup.dumps import FAILOVER_TIMEOUT_S, RootResourceClient
-from controller.errors import EngineFailed, ResourceNotReady
+from controller.model.errors import EngineFailed, ResourceNotReady
+from controller.model.jobs import AppJob
 from controller.model.resources import NewResourceJob
-from controller.types import AppJob
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Conflict, ServiceError, Unavailable
 from discovery.wire.http import server

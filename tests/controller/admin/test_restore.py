@@ -17,10 +17,10 @@ from controller.admin.backup.records import as_request_body
 from controller.admin.backup.restore import ClusterRestore, restore
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import BLOBSTORE_SERVICE
+from controller.model.apps import App
 from controller.model.resources import Inventory
-from controller.resources.inventory import InventoryStore
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.types import App
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Conflict, Invalid, Unavailable

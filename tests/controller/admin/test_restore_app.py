@@ -16,31 +16,24 @@ from controller.admin.backup.restore_app import AppRestore, SavedApp
 from controller.admin.backup.selection import BackupRecord, portable_records
 from controller.admin.rootcommand import RootClients
 from controller.blobstore.client import BlobClient
-from controller.model.apps import PortReservation, RestoreJournal
+from controller.model.apps import App, NewApp, PortReservation, RestoreJournal
+from controller.model.deployments import Deployment, NewDeployment
+from controller.model.formations import AutoscaleRule, Formation
+from controller.model.releases import Artifact, ProcessType
+from controller.model.routes import NewRoute, RouteChange
+from controller.model.schedules import Schedule, ScheduleRun
 from controller.state.store import ControllerStore
-from controller.types import (
-    App,
-    Artifact,
-    AutoscaleRule,
-    Deployment,
-    Formation,
-    NewApp,
-    NewDeployment,
-    NewRoute,
-    ProcessType,
-    RouteChange,
-    Schedule,
-    ScheduleRun,
-)
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.types import Delete, Put
-from discovery.wire import clock
 from discovery.wire.errors import Conflict, Invalid
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.client import HostClient, NodeRecords
 from hostd.tables import APP_LOG_DRAINS, NODES, VOLUMES
 from hostd.types import JobSpec, LayerRef, Node, Port, VolumeMount, VolumeMove, VolumeRecord
-from router import client as router
+from router.certificates import Certificates, certificate_record
+from router.routes import Routes, route_key
+from router.settings import read_policy, update_policy
 from router.tables import CERTIFICATES, POLICIES, SLEEP_STATES
 from router.types import AppPolicy, CertificateRecord, EdgeSettings, Route
 from tests.controller.admin.stand_ins import StandInCluster, digest_of
@@ -214,25 +207,25 @@ async def test_backup_during_a_deployment_restores_the_counts_from_before_it(bac
 async def test_route_options_policy_and_certificates_are_restored(
     backup: AppBackup, client: FullControllerClient, raw_store: Store
 ) -> None:
-    app_id, certificates = (await client.app("shop")).id, router.Certificates(raw_store)
+    app_id, certificates = (await client.app("shop")).id, Certificates(raw_store)
     route = await client.add_route("shop", NewRoute(domain="shop.example", basic_auth={"ann": "x" * 16}))
-    await router.update_policy(raw_store, app_id, lambda _: AppPolicy(is_in_maintenance=True))
+    await update_policy(raw_store, app_id, lambda _: AppPolicy(is_in_maintenance=True))
     for name, owner in (("shop.example", app_id), ("other.example", "other")):
         pair = create_self_signed(name, [name])
         pem = pair.certificate_pem.decode(), pair.key_pem.decode()
-        await certificates.put(router.certificate_record(name, "custom", *pem, now_s=None, owner=owner))
-    saved_routes, saved_certificate = await router.Routes(raw_store).list(), await certificates.get("shop.example")
+        await certificates.put(certificate_record(name, "custom", *pem, now_s=None, owner=owner))
+    saved_routes, saved_certificate = await Routes(raw_store).list(), await certificates.get("shop.example")
     backup.records = portable_records((await raw_store.range("")).items)
 
     await client.change_route("shop", route.id, RouteChange(basic_auth={}))
-    await router.update_policy(raw_store, app_id, lambda _: AppPolicy())
+    await update_policy(raw_store, app_id, lambda _: AppPolicy())
     await raw_store.txn([], [Delete(CERTIFICATES.prefix, is_prefix=True)])
     await backup.restore()
-    assert await router.Routes(raw_store).list() == saved_routes
-    assert (await router.read_policy(raw_store, app_id)).is_in_maintenance
+    assert await Routes(raw_store).list() == saved_routes
+    assert (await read_policy(raw_store, app_id)).is_in_maintenance
     assert [record for record in (await certificates.list()).values() if record.owner] == [saved_certificate]
     revisions = {item.key: item.mod_revision for item in (await raw_store.range("/router/")).items}
-    assert revisions[CERTIFICATES.key("shop.example")] < revisions[router.route_key(route)]
+    assert revisions[CERTIFICATES.key("shop.example")] < revisions[route_key(route)]
 
 
 DATA = VolumeRecord(app_id=SHOP.id, app_name="shop", name="data", id="0" * 16, host_id="two", state="ready")
@@ -267,7 +260,7 @@ async def test_overwrite_replaces_history_and_schedules_but_keeps_revocations_an
         tables.SCHEDULES.key(f"{id}/b"): {},
         SLEEP_STATES.key(id): {},
         POLICIES.key(id): {},
-        router.route_key(ROUTE): ROUTE,
+        route_key(ROUTE): ROUTE,
     }
     kept = {
         tables.RELEASE_NUMBERS.key(id): 9,
@@ -357,12 +350,12 @@ async def test_restore_refuses_a_taken_route_a_lost_slug_and_a_moving_volume(sta
         {
             tables.APPS.key(SHOP.id): replace(SHOP, release_id="newer"),
             tables.APPS.key(blog.id): blog,
-            router.route_key(ROUTE): replace(ROUTE, id="b", owner=blog.id),
+            route_key(ROUTE): replace(ROUTE, id="b", owner=blog.id),
         },
     )
     for backup, message in (
-        (backup_of(stand_ins, {router.route_key(ROUTE): ROUTE}), "now routed to app blog"),
-        (backup_of(stand_ins, {router.route_key(nested): nested}), "default domain of app blog"),
+        (backup_of(stand_ins, {route_key(ROUTE): ROUTE}), "now routed to app blog"),
+        (backup_of(stand_ins, {route_key(nested): nested}), "default domain of app blog"),
         (backup_of(stand_ins, slug), "lacks the slug"),
     ):
         with pytest.raises(Conflict, match=message):
@@ -411,7 +404,7 @@ async def test_certificate_is_restored_unless_it_expired_or_a_better_one_exists(
         (replace(acme, name="other.example"), internal, False),
     ):
         await put_values(stand_ins, {key: current})
-        await backup_of(stand_ins, {router.route_key(ROUTE): ROUTE, key: saved}).restore()
+        await backup_of(stand_ins, {route_key(ROUTE): ROUTE, key: saved}).restore()
         assert await stored_values(stand_ins, CERTIFICATES.prefix, CertificateRecord) == [
             saved if is_restored else current
         ]
@@ -421,8 +414,8 @@ async def test_records_of_other_apps_and_releases_are_not_restored(stand_ins: St
     default = replace(ROUTE, domain="shop.old.test", certificate="certificate", private_key="key")
     values = {
         "/bootstrap/cluster": {"domain": "old.test"},
-        router.route_key(default): default,
-        router.route_key(ROUTE): replace(ROUTE, owner="other"),
+        route_key(default): default,
+        route_key(ROUTE): replace(ROUTE, owner="other"),
         VOLUMES.key("other.data"): replace(DATA, app_id="other"),
         tables.FORMATIONS.key(f"{SHOP.id}/old"): Formation(app_id=SHOP.id, release_id="old", processes={"web": 1}),
         tables.DEPLOYMENTS.key("d"): Deployment(

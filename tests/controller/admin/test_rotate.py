@@ -21,23 +21,24 @@ from controller.admin.backup import restore
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
+from controller.appliances import store_keys
 from controller.cli import config
 from controller.client import ControllerClient
+from controller.model.deployments import Deployment
 from controller.model.resources import MemberReport, MemberRole
-from controller.resources import store_keys
-from controller.resources.inventory import InventoryStore
-from controller.types import Deployment
+from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Unauthorized, Unavailable
 from discovery.wire.http import server
 from hostd.types import Job, JobSpec, NewCa, NodeStatus
-from router.client import Routes, read_settings
+from router.routes import Routes
+from router.settings import read_settings
 from tests.controller.admin import test_bootstrap
 from tests.controller.admin.stand_ins import as_endpoints
 from tests.controller.admin.test_backup_resources import add_resource
 from tests.controller.admin.test_bootstrap import InProcessControllerHost, run_bootstrap
+from tests.controller.appliances.test_primary import in_background
 from tests.controller.fake_host import LAYERS
-from tests.controller.resources.test_primary import in_background
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
@@ -50,7 +51,7 @@ class RotatingHost(InProcessControllerHost):
     """A host that records the steps of a rotation, and its router, which accepts the `accepted_keys`."""
 
     def __init__(self, discovery: MemoryDiscovery, store: Store) -> None:
-        super().__init__("one", discovery.directory, discovery.address, programs=["controller.daemon"])
+        super().__init__("one", discovery.directory, discovery.address, programs=["controller.server.daemon"])
         self.store = store
         self.nodes = [NODE]
         self.steps: list[tuple[str, NewCa | None]] = []

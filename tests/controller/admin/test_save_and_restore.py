@@ -17,13 +17,15 @@ from controller.admin.backup.records import read_records
 from controller.admin.backup.restore_app import restore_app
 from controller.admin.backup.restore_resources import AppResourceRestore, ClusterResourceRestore, saved_inventory
 from controller.admin.backup.selection import portable_records
-from controller.errors import EngineFailed, LimitExceeded
+from controller.model.apps import App
 from controller.model.auth import Team
+from controller.model.errors import EngineFailed, LimitExceeded
+from controller.model.formations import Formation
 from controller.model.quotas import Quota, QuotaStatus
+from controller.model.releases import Release
 from controller.model.resources import CopySource, Inventory
-from controller.resources.inventory import InventoryStore
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.types import App, Formation, Release
 from discovery.types import Delete
 from discovery.wire.attach.frames import FRAME_MAX_BYTES
 from discovery.wire.errors import Conflict, Invalid, Unavailable

@@ -13,9 +13,9 @@ from msgspec.json import encode
 from controller import tables
 from controller.admin import signin
 from controller.admin.bootstrap.dashboard import set_route
+from controller.model.apps import App
 from controller.model.signin import OIDC_CALLBACK_PATH, OidcProvider
 from controller.state.store import ControllerStore
-from controller.types import App
 
 
 async def test_provider_is_shown_without_its_secret_and_survives_invalid_changes(

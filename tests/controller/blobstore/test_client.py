@@ -12,7 +12,7 @@ from starlette.responses import Response, StreamingResponse
 
 from controller.blobstore.client import STALL_TIMEOUT_S, BlobClient
 from controller.blobstore.errors import BlobNotFound, InsufficientStorage
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster, store_blob

@@ -11,23 +11,22 @@ import msgspec
 import pytest
 
 from controller.admin.blobstore import move_to_disks
+from controller.appliances.providers.restic import ResticRepository
 from controller.blobstore import replication
 from controller.blobstore.client import BlobClient
 from controller.blobstore.disk import BlobDisk
 from controller.blobstore.errors import BlobCorrupt, BlobNotFound
 from controller.blobstore.s3 import Bucket
-from controller.errors import EngineFailed
+from controller.model.cluster import BucketAccess
+from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess
-from controller.resources.providers.restic import ResticRepository
-from controller.types import BucketAccess
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
+from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster, store_blob
 from tests.controller.blobstore.test_daemon import truncating_proxy
-from tests.controller.resources.programs import ProgramExit, ScriptedPrograms
-from tests.controller.resources.programs import programs as programs
 from tests.support.s3 import S3Server, s3_server
 from tests.support.waiting import async_wait_until
 from tests.support.web import HttpSession

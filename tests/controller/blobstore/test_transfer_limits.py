@@ -19,7 +19,7 @@ import pytest
 from controller.blobstore import daemon, tickets
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobNotFound, QuotaExceeded, TicketRefused
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import ServicePeer, TlsFiles

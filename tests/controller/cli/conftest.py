@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from controller.cli.main import main
-from discovery.wire import clock
+from discovery import clock
 from tests.controller.cli.fake_controller import KEY, FakeControllerApi, serving
 
 

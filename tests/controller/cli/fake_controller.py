@@ -13,9 +13,10 @@ from typing import Any
 import msgspec
 from starlette.requests import HTTPConnection
 
-from controller import types
-from controller.admission import specs
-from controller.errors import (
+from controller.model.apps import App, AppChange, AppDeleted, AppStatus, NewApp
+from controller.model.cluster import ClusterInfo
+from controller.model.deployments import Deployment, DeploymentEvent, DeploymentStatus, NewDeployment
+from controller.model.errors import (
     AppExists,
     AppNotFound,
     NoRelease,
@@ -24,8 +25,15 @@ from controller.errors import (
     SshKeyNotFound,
     UnknownProcessType,
 )
+from controller.model.formations import Formation, Scale
+from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
 from controller.model.resources import NewResourceJob, ResourceInfo
-from discovery.wire import clock
+from controller.model.routes import Maintenance, NewRoute, RouteChange, RouteUrl
+from controller.model.ssh_keys import NewSshKey, SshKey
+from controller.model.volumes import AppVolume
+from controller.state.admission import specs
+from discovery import clock
 from discovery.wire.attach import frames
 from discovery.wire.errors import Unauthorized, Unavailable
 from discovery.wire.http import server
@@ -43,22 +51,22 @@ class FakeControllerApi:
 
     def __init__(self) -> None:
         self.host_count = 1
-        self.apps: dict[str, types.App] = {}
-        self.releases: dict[str, list[types.Release]] = {}
+        self.apps: dict[str, App] = {}
+        self.releases: dict[str, list[Release]] = {}
         self.process_counts: dict[str, dict[str, int]] = {}
         self.deploys_jobs = True
-        self.jobs: dict[str, types.AppJob] = {}
-        self.deployments: list[types.Deployment] = []
+        self.jobs: dict[str, AppJob] = {}
+        self.deployments: list[Deployment] = []
         self.routes: list[Route] = []
-        self.volumes: dict[str, list[types.AppVolume]] = {}
+        self.volumes: dict[str, list[AppVolume]] = {}
         self.resources: dict[str, ResourceInfo] = {}
         self.resource_env: dict[str, str] = {}
         self.resource_job_script = "true"
         self.route_problems: dict[str, str] = {}
         self.waiting_reasons: dict[str, str] = {}
-        self.keys: list[types.SshKey] = []
+        self.keys: list[SshKey] = []
         self.log_lines: list[LogLine] = []
-        self.new_jobs: list[types.NewJob] = []
+        self.new_jobs: list[NewJob] = []
         self.requests: list[str] = []
         self.frames: list[frames.Frame] = []
         self.faults: set[str] = set()
@@ -71,23 +79,23 @@ class FakeControllerApi:
 
     # Test setup
 
-    def add_app(self, name: str) -> types.App:
-        app = types.App(id=self.new_id("app"), name=name, created_at=clock.now_s())
+    def add_app(self, name: str) -> App:
+        app = App(id=self.new_id("app"), name=name, created_at=clock.now_s())
         self.apps[app.id] = app
         self.releases[app.id] = []
         self.process_counts[app.id] = {}
         return app
 
-    def add_release(self, name: str, **fields: Any) -> types.Release:
+    def add_release(self, name: str, **fields: Any) -> Release:
         app = self.find_app(name)
         defaults: dict[str, Any] = {
             "artifact_ids": ("slug1",),
             "processes": {
-                "web": types.ProcessType(args=("start", "web")),
-                "worker": types.ProcessType(args=("start", "worker")),
+                "web": ProcessType(args=("start", "web")),
+                "worker": ProcessType(args=("start", "worker")),
             },
         }
-        release = types.Release(
+        release = Release(
             id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
@@ -98,9 +106,9 @@ class FakeControllerApi:
         self.apps[app.id] = msgspec.structs.replace(app, release_id=release.id)
         return release
 
-    def add_job(self, name: str, type: str = "web", state: types.JobState = "up", **fields: Any) -> types.AppJob:
+    def add_job(self, name: str, type: str = "web", state: JobState = "up", **fields: Any) -> AppJob:
         app = self.find_app(name)
-        job = types.AppJob(
+        job = AppJob(
             id=self.new_id("job"),
             app_id=app.id,
             release_id=app.release_id,
@@ -125,7 +133,7 @@ class FakeControllerApi:
             volume_bytes=10 << 30,
         )
 
-    def find_app(self, name: str) -> types.App:
+    def find_app(self, name: str) -> App:
         for app in self.apps.values():
             if name in (app.id, app.name):
                 return app
@@ -133,18 +141,16 @@ class FakeControllerApi:
 
     # Request handlers
 
-    async def cluster(self, request: server.RequestContext) -> types.ClusterInfo:
-        return types.ClusterInfo(
-            version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count
-        )
+    async def cluster(self, request: server.RequestContext) -> ClusterInfo:
+        return ClusterInfo(version="1", domain=DOMAIN, git_address="git.example.test:2222", host_count=self.host_count)
 
-    async def list_apps(self, request: server.RequestContext) -> list[types.App]:
+    async def list_apps(self, request: server.RequestContext) -> list[App]:
         return list(self.apps.values())
 
-    async def list_app_statuses(self, request: server.RequestContext) -> list[types.AppStatus]:
-        return [types.AppStatus(**msgspec.structs.asdict(app), state="new") for app in await self.list_apps(request)]
+    async def list_app_statuses(self, request: server.RequestContext) -> list[AppStatus]:
+        return [AppStatus(**msgspec.structs.asdict(app), state="new") for app in await self.list_apps(request)]
 
-    async def create_app(self, request: server.RequestContext) -> types.App:
+    async def create_app(self, request: server.RequestContext) -> App:
         name = request.body.name or self.new_id("generated-")
         if any(app.name == name for app in self.apps.values()):
             raise AppExists(f"an app named {name!r} already exists")
@@ -154,17 +160,17 @@ class FakeControllerApi:
         )
         return app
 
-    async def get_app(self, request: server.RequestContext) -> types.App:
+    async def get_app(self, request: server.RequestContext) -> App:
         return self.find_app(request.path["app"])
 
-    async def change_app(self, request: server.RequestContext) -> types.App:
+    async def change_app(self, request: server.RequestContext) -> App:
         app = msgspec.structs.replace(
             self.find_app(request.path["app"]), deploy_timeout_s=request.body.deploy_timeout_s
         )
         self.apps[app.id] = app
         return app
 
-    async def list_volumes(self, request: server.RequestContext) -> list[types.AppVolume]:
+    async def list_volumes(self, request: server.RequestContext) -> list[AppVolume]:
         return self.volumes.get(self.find_app(request.path["app"]).id, [])
 
     async def list_resources(self, request: server.RequestContext) -> list[ResourceInfo]:
@@ -177,16 +183,16 @@ class FakeControllerApi:
     async def get_resource_env(self, _: object) -> dict[str, str]:
         return self.resource_env
 
-    async def create_resource_job(self, request: server.RequestContext) -> types.AppJob:
+    async def create_resource_job(self, request: server.RequestContext) -> AppJob:
         return self.add_job(request.path["app"], "", "starting", args=("sh", "-c", self.resource_job_script))
 
-    async def delete_app(self, request: server.RequestContext) -> types.AppDeleted:
+    async def delete_app(self, request: server.RequestContext) -> AppDeleted:
         app = self.find_app(request.path["app"])
         del self.apps[app.id]
         removed_routes = [route for route in self.routes if route.owner == app.id]
         self.routes = [route for route in self.routes if route.owner != app.id]
         volume_count = len(self.volumes.pop(app.id, [])) if request.query_flag("volumes") else 0
-        return types.AppDeleted(
+        return AppDeleted(
             app_id=app.id,
             route_count=len(removed_routes),
             release_count=len(self.releases[app.id]),
@@ -196,13 +202,13 @@ class FakeControllerApi:
     async def get_image(self, request: server.RequestContext) -> ImageDefaults:
         return ImageDefaults()
 
-    async def list_releases(self, request: server.RequestContext) -> list[types.Release]:
+    async def list_releases(self, request: server.RequestContext) -> list[Release]:
         return self.releases[self.find_app(request.path["app"]).id][::-1]
 
-    async def create_release(self, request: server.RequestContext) -> types.Release:
+    async def create_release(self, request: server.RequestContext) -> Release:
         app = self.find_app(request.path["app"])
         specs.validate_settings(request.body, app, clock.now_s())
-        release = types.Release(
+        release = Release(
             id=self.new_id("release"),
             app_id=app.id,
             number=len(self.releases[app.id]) + 1,
@@ -212,29 +218,29 @@ class FakeControllerApi:
         self.releases[app.id].append(release)
         return release
 
-    async def get_release(self, request: server.RequestContext) -> types.Release:
+    async def get_release(self, request: server.RequestContext) -> Release:
         reference = request.path["release"]
         for release in self.releases[self.find_app(request.path["app"]).id]:
             if reference in (release.id, f"v{release.number}"):
                 return release
         raise ReleaseNotFound(f"no release {reference!r}")
 
-    async def current_release(self, request: server.RequestContext) -> types.Release:
+    async def current_release(self, request: server.RequestContext) -> Release:
         app = self.find_app(request.path["app"])
         if not app.release_id:
             raise NoRelease(f"{app.name} has no release yet", hint="git push flynn main")
         return next(release for release in self.releases[app.id] if release.id == app.release_id)
 
-    async def set_current_release(self, request: server.RequestContext) -> types.Release:
+    async def set_current_release(self, request: server.RequestContext) -> Release:
         app = self.find_app(request.path["app"])
         self.apps[app.id] = msgspec.structs.replace(app, release_id=request.body.release_id)
         return await self.current_release(request)
 
-    async def formations(self, request: server.RequestContext) -> list[types.Formation]:
+    async def formations(self, request: server.RequestContext) -> list[Formation]:
         app = self.find_app(request.path["app"])
-        return [types.Formation(app_id=app.id, release_id=app.release_id, processes=self.process_counts[app.id])]
+        return [Formation(app_id=app.id, release_id=app.release_id, processes=self.process_counts[app.id])]
 
-    async def scale(self, request: server.RequestContext) -> types.Formation:
+    async def scale(self, request: server.RequestContext) -> Formation:
         release = await self.current_release(request)
         for process_type in request.body.processes:
             if process_type not in release.processes:
@@ -245,9 +251,9 @@ class FakeControllerApi:
         self.process_counts[release.app_id] = counts
         if "restart_after_scale" in self.faults:
             self.faults |= {"job_list_unavailable", "waiting_reasons_unavailable"}
-        return types.Formation(app_id=release.app_id, release_id=release.id, processes=counts)
+        return Formation(app_id=release.app_id, release_id=release.id, processes=counts)
 
-    async def list_jobs(self, request: server.RequestContext) -> list[types.AppJob]:
+    async def list_jobs(self, request: server.RequestContext) -> list[AppJob]:
         if "job_list_unavailable" in self.faults:
             self.faults.discard("job_list_unavailable")
             raise Unavailable("the controller is starting")
@@ -269,11 +275,11 @@ class FakeControllerApi:
     async def list_empty(self, _: object) -> list[object]:
         return []
 
-    def _advance_jobs(self, app: types.App) -> None:
+    def _advance_jobs(self, app: App) -> None:
         """Advance every job by one state, and start or stop jobs to match the formation."""
         if "jobs_never_start" in self.faults:
             return
-        next_states: dict[str, types.JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
+        next_states: dict[str, JobState] = {"pending": "starting", "starting": "up", "stopping": "down"}
         if "jobs_crash" in self.faults:
             next_states["starting"] = "crashed"
         for process_type, count in self.process_counts[app.id].items():
@@ -290,7 +296,7 @@ class FakeControllerApi:
             for job in active_jobs[count:]:
                 self.jobs[job.id] = msgspec.structs.replace(job, state="stopping")
 
-    async def create_job(self, request: server.RequestContext) -> types.AppJob:
+    async def create_job(self, request: server.RequestContext) -> AppJob:
         self.new_jobs.append(request.body)
         return self.add_job(request.path["app"], "", "starting", args=request.body.args)
 
@@ -327,12 +333,12 @@ class FakeControllerApi:
             await websocket.send_bytes(frames.encode(frames.ExitFrame(process.returncode or 0)))
         return server.RESPONSE_SENT
 
-    async def create_deployment(self, request: server.RequestContext) -> types.Deployment:
+    async def create_deployment(self, request: server.RequestContext) -> Deployment:
         app = self.find_app(request.path["app"])
-        status: types.DeploymentStatus = "failed" if "deployment_fails" in self.faults else "complete"
+        status: DeploymentStatus = "failed" if "deployment_fails" in self.faults else "complete"
         error = "web job0099 crashed with exit status 1" if status == "failed" else ""
         now_s = clock.now_s()
-        deployment = types.Deployment(
+        deployment = Deployment(
             processes={"web": 1} if self.deploys_jobs else {},
             id=self.new_id("deployment"),
             app_id=app.id,
@@ -349,16 +355,16 @@ class FakeControllerApi:
             self.apps[app.id] = msgspec.structs.replace(app, release_id=request.body.release_id)
         return deployment
 
-    async def list_deployments(self, request: server.RequestContext) -> list[types.Deployment]:
+    async def list_deployments(self, request: server.RequestContext) -> list[Deployment]:
         return self.deployments[::-1]
 
-    async def get_deployment(self, request: server.RequestContext) -> types.Deployment:
+    async def get_deployment(self, request: server.RequestContext) -> Deployment:
         return next(deployment for deployment in self.deployments if deployment.id == request.path["id"])
 
     async def deployment_events(self, request: server.RequestContext) -> Any:
         deployment = await self.get_deployment(request)
 
-        async def events() -> AsyncIterator[types.DeploymentEvent]:
+        async def events() -> AsyncIterator[DeploymentEvent]:
             for index, state in enumerate(("starting", "up")):
                 if index == 1 and "stream_disconnects" in self.faults:
                     self.faults.discard("stream_disconnects")
@@ -366,7 +372,7 @@ class FakeControllerApi:
                 if index == 1 and "stream_hangs" in self.faults:
                     self.faults.discard("stream_hangs")
                     await asyncio.Event().wait()
-                yield types.DeploymentEvent(
+                yield DeploymentEvent(
                     deployment_id=deployment.id,
                     status="running",
                     timestamp=1700000000.0 + index,
@@ -375,10 +381,10 @@ class FakeControllerApi:
                     job_state=state,
                 )
             if deployment.error:
-                yield types.DeploymentEvent(
+                yield DeploymentEvent(
                     deployment_id=deployment.id, status="running", timestamp=1700000001.5, error=deployment.error
                 )
-            yield types.DeploymentEvent(
+            yield DeploymentEvent(
                 deployment_id=deployment.id, status=deployment.status, timestamp=1700000002.0, error=deployment.error
             )
 
@@ -411,7 +417,7 @@ class FakeControllerApi:
 
     async def add_route(self, request: server.RequestContext) -> Route:
         app = self.find_app(request.path["app"])
-        new_route: types.NewRoute = request.body
+        new_route: NewRoute = request.body
         if new_route.kind == "http" and (new_route.domain, new_route.path) in {
             (route.domain, route.path) for route in self.routes
         }:
@@ -438,21 +444,21 @@ class FakeControllerApi:
             raise RouteNotFound("no such route")
         self.routes.remove(matches[0])
 
-    async def list_urls(self, request: server.RequestContext) -> list[types.RouteUrl]:
+    async def list_urls(self, request: server.RequestContext) -> list[RouteUrl]:
         routes = [route for route in await self.list_routes(request) if route.kind == "http"]
-        return [types.RouteUrl(route_id=route.id, url=f"http://{route.domain}") for route in routes]
+        return [RouteUrl(route_id=route.id, url=f"http://{route.domain}") for route in routes]
 
-    async def get_maintenance(self, request: server.RequestContext) -> types.Maintenance:
-        return types.Maintenance(is_enabled=False)
+    async def get_maintenance(self, request: server.RequestContext) -> Maintenance:
+        return Maintenance(is_enabled=False)
 
-    async def list_keys(self, request: server.RequestContext) -> list[types.SshKey]:
+    async def list_keys(self, request: server.RequestContext) -> list[SshKey]:
         return self.keys
 
-    async def add_key(self, request: server.RequestContext) -> types.SshKey:
+    async def add_key(self, request: server.RequestContext) -> SshKey:
         kind, blob, *comment = request.body.public_key.split(" ", 2)
         raw = base64.b64decode(blob)
         digest = hashlib.md5(raw).hexdigest()
-        key = types.SshKey(
+        key = SshKey(
             fingerprint=":".join(digest[i : i + 2] for i in range(0, 32, 2)),
             sha256="SHA256:" + base64.b64encode(hashlib.sha256(raw).digest()).decode().rstrip("="),
             public_key=f"{kind} {blob}",
@@ -489,9 +495,9 @@ class FakeControllerApi:
             ("GET", "/cluster", self.cluster, None),
             ("GET", "/apps", self.list_apps, None),
             ("GET", "/app-statuses", self.list_app_statuses, None),
-            ("POST", "/apps", self.create_app, types.NewApp),
+            ("POST", "/apps", self.create_app, NewApp),
             ("GET", "/apps/{app}", self.get_app, None),
-            ("POST", "/apps/{app}", self.change_app, types.AppChange),
+            ("POST", "/apps/{app}", self.change_app, AppChange),
             ("DELETE", "/apps/{app}", self.delete_app, None),
             ("GET", "/apps/{app}/volumes", self.list_volumes, None),
             ("GET", "/apps/{app}/resources", self.list_resources, None),
@@ -502,32 +508,32 @@ class FakeControllerApi:
             ("DELETE", "/resources/{resource}/logins", self.get_resource, None),
             ("GET", "/apps/{app}/image", self.get_image, None),
             ("GET", "/apps/{app}/releases", self.list_releases, None),
-            ("POST", "/apps/{app}/releases", self.create_release, types.NewRelease),
+            ("POST", "/apps/{app}/releases", self.create_release, NewRelease),
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
             ("GET", "/apps/{app}/release", self.current_release, None),
-            ("PUT", "/apps/{app}/release", self.set_current_release, types.ReleaseRef),
+            ("PUT", "/apps/{app}/release", self.set_current_release, ReleaseRef),
             ("GET", "/apps/{app}/formations", self.formations, None),
-            ("PUT", "/apps/{app}/scale", self.scale, types.Scale),
+            ("PUT", "/apps/{app}/scale", self.scale, Scale),
             ("GET", "/apps/{app}/deployments", self.list_deployments, None),
-            ("POST", "/apps/{app}/deployments", self.create_deployment, types.NewDeployment),
+            ("POST", "/apps/{app}/deployments", self.create_deployment, NewDeployment),
             ("GET", "/deployments/{id}", self.get_deployment, None),
             ("GET", "/deployments/{id}/events", self.deployment_events, None),
             ("GET", "/apps/{app}/jobs", self.list_jobs, None),
             ("GET", "/apps/{app}/waiting-reasons", self.list_waiting_reasons, None),
-            ("POST", "/apps/{app}/jobs", self.create_job, types.NewJob),
+            ("POST", "/apps/{app}/jobs", self.create_job, NewJob),
             ("DELETE", "/apps/{app}/jobs/{job}", self.stop_job, None),
             ("GET", "/apps/{app}/jobs/{job}/attach", self.attach_job, None),
             ("GET", "/apps/{app}/log", self.log, None),
             ("GET", "/apps/{app}/routes", self.list_routes, None),
             ("GET", "/apps/{app}/urls", self.list_urls, None),
             ("GET", "/apps/{app}/maintenance", self.get_maintenance, None),
-            ("POST", "/apps/{app}/routes", self.add_route, types.NewRoute),
-            ("POST", "/apps/{app}/routes/{route}", self.change_route, types.RouteChange),
+            ("POST", "/apps/{app}/routes", self.add_route, NewRoute),
+            ("POST", "/apps/{app}/routes/{route}", self.change_route, RouteChange),
             ("DELETE", "/apps/{app}/routes/{route}", self.remove_route, None),
             ("GET", "/apps/{app}/review-apps", self.list_empty, None),
             ("GET", "/apps/{app}/schedules", self.list_empty, None),
             ("GET", "/keys", self.list_keys, None),
-            ("POST", "/keys", self.add_key, types.NewSshKey),
+            ("POST", "/keys", self.add_key, NewSshKey),
             ("DELETE", "/keys/{fingerprint}", self.remove_key, None),
         ]
         endpoints = [

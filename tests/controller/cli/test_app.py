@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from controller.cli import git
-from controller.types import AppVolume
+from controller.model.volumes import AppVolume
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import KEY, FakeControllerApi
 

@@ -20,20 +20,14 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from buildpack.receive.pipeline import images
-from controller.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.ci.builds import BUILD_SERVICE
 from controller.cli import unattended
-from controller.daemon import ControllerDaemon
-from controller.types import (
-    BuildEvent,
-    BuildOutcome,
-    NewApp,
-    NewArtifact,
-    NewBuild,
-    NewDeployment,
-    NewRelease,
-    ProcessType,
-)
+from controller.loops.webhooks.builds import BUILD_SERVICE
+from controller.model.apps import NewApp
+from controller.model.builds import BuildEvent, BuildOutcome, NewBuild
+from controller.model.deployments import NewDeployment
+from controller.model.releases import NewArtifact, NewRelease, ProcessType
+from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
+from controller.server.daemon import ControllerDaemon
 from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire.attach import frames

@@ -13,7 +13,7 @@ import pytest
 
 from controller.cli.copy import UNPACK_SCRIPT, pack
 from controller.cli.extract import extract, merge
-from discovery.wire.cli import CommandFailed
+from discovery.kit.cli import CommandFailed
 
 
 def archive_of(*entries: tuple[str, bytes, str]) -> io.BytesIO:

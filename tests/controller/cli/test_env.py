@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.appconfig.envfile import parse_env_file, quote_value
 from controller.cli import deployment
+from controller.model.envfile import parse_env_file, quote_value
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

@@ -10,9 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from controller.daemon import ControllerDaemon
-from controller.errors import ReleaseOutdated
-from controller.types import NewApp, NewArtifact, NewDeployment, NewJob, ProcessType, Release, ReleaseRef, Scale
+from controller.model.apps import NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.errors import ReleaseOutdated
+from controller.model.formations import Scale
+from controller.model.jobs import NewJob
+from controller.model.releases import NewArtifact, ProcessType, Release, ReleaseRef
+from controller.server.daemon import ControllerDaemon
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import LayerRef, Resources, VolumeMount
 from tests.controller.cli.conftest import CommandResult, FlynnRunner

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from controller.cli.limit import format_size, parse_size_bytes
-from controller.types import ProcessType, Release
+from controller.model.releases import ProcessType, Release
 from hostd.types import MIB, HealthCheck, Port, Resources, VolumeMount
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi

@@ -12,7 +12,7 @@ import pytest
 from controller.cli import main as cli
 from controller.cli.equivalents import FOREIGN_COMMANDS
 from controller.cli.session import APP_OPTION
-from discovery.wire.cli import CliCommand, walk_commands
+from discovery.kit.cli import CliCommand, walk_commands
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

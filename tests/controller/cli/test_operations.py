@@ -16,27 +16,18 @@ from msgspec.structs import replace
 
 from controller.cli import config, cron
 from controller.model.alerts import AlertChannelInfo, JoinCommand, NodeJob, NodeList, NodeSummary, Problem
+from controller.model.apps import REVIEW_BRANCH_META_KEY, App, AppRestored, DeletedApp
 from controller.model.audit import AuditEntry, AuditPage
 from controller.model.auth import TOKEN_PREFIX, PrincipalKind
+from controller.model.builds import ImageRegistry
 from controller.model.ci import Delivery, DeliveryLog, WebhookInfo
+from controller.model.logs import AccessLogSetting, LogDrainInfo
 from controller.model.resources import StoredBackup
+from controller.model.routes import CaCertificate, CertificateInfo, RouteUrl
+from controller.model.schedules import Schedule, ScheduleRun
 from controller.model.volume_backups import VolumeBackupReport
-from controller.types import (
-    REVIEW_BRANCH_META_KEY,
-    AccessLogSetting,
-    App,
-    AppRestored,
-    AppVolume,
-    CaCertificate,
-    CertificateInfo,
-    DeletedApp,
-    ImageRegistry,
-    LogDrainInfo,
-    RouteUrl,
-    Schedule,
-    ScheduleRun,
-)
-from discovery.wire import clock
+from controller.model.volumes import AppVolume
+from discovery import clock
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from hostd.types import ExecSpec
 from tests.controller.cli.conftest import FlynnRunner
@@ -276,7 +267,7 @@ def test_cron_history_shows_the_duration_of_ended_runs(flynn: FlynnRunner, contr
 def test_cron_run_returns_the_exit_status_once_the_run_is_recorded_or_after_a_timeout(
     flynn: FlynnRunner, controller: ScriptedController, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("discovery.wire.terminal.attach", lambda *_, **__: 5)
+    monkeypatch.setattr("discovery.kit.terminal.attach", lambda *_, **__: 5)
     controller.script("POST /apps/shop/schedules/clean/runs", CRON_RUN)
     assert flynn.ok("cron", "run", "clean", "-d") == "j1\n"
     running, ended = ([replace(SCHEDULE, runs=(run,))] for run in (CRON_RUN, replace(CRON_RUN, state="failed")))
@@ -458,8 +449,8 @@ def test_terminal_is_allocated_only_if_both_streams_are_one(
     controller.add_release("shop")
     controller.add_job("shop")
     controller.script("POST /apps/shop/jobs", Invalid("recorded"))
-    monkeypatch.setattr("discovery.wire.terminal.attach", attach)
-    monkeypatch.setattr("discovery.wire.terminal.window_size", lambda: (50, 120))
+    monkeypatch.setattr("discovery.kit.terminal.attach", attach)
+    monkeypatch.setattr("discovery.kit.terminal.window_size", lambda: (50, 120))
     monkeypatch.setenv("TERM", "vt100")
     both = ("stdin", "stdout")
     for command in ("run", "exec web", "run -T", "run -d", "exec -T web"):
@@ -491,7 +482,7 @@ def test_job_is_stopped_if_attaching_is_refused_but_not_after_an_outage(
     controller.add_release("shop")
     job = controller.add_job("shop", "")
     controller.script("POST /apps/shop/jobs", job)
-    monkeypatch.setattr("discovery.wire.terminal.attach", attach)
+    monkeypatch.setattr("discovery.kit.terminal.attach", attach)
     monkeypatch.setattr("sys.stdin.fileno", lambda: 0)
     for text, state in ((f"flynn kill {job.id}", "up"), ("refused", "down")):
         assert text in flynn("run", "x").err
@@ -515,7 +506,7 @@ def test_database_options_reach_the_request(
 ) -> None:
     controller.resources["shop-db"] = DATABASE
     monkeypatch.setattr("sys.stdin", io.StringIO("postgres://a/b\n"))
-    monkeypatch.setattr("discovery.wire.terminal.window_size", lambda: (50, 120))
+    monkeypatch.setattr("discovery.kit.terminal.window_size", lambda: (50, 120))
     jobs, sizes = "POST /apps/shop/resources/shop-db/jobs", {"memory_bytes": 2**30, "volume_bytes": 2**31}
     cases: list[tuple[str, str, Mapping[str, object]]] = [
         (

@@ -22,37 +22,24 @@ from controller.cli.deploy_checks import WARM_UP_S, probe_app
 from controller.cli.resources.backups import format_gap, format_restorable
 from controller.cli.resources.operations import format_destination
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.compose.types import ComposePort, ComposeProject, ComposeService
-from controller.errors import ReleaseOutdated
-from controller.metrics.types import DeployMark, MetricSeries
+from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, DeletedApp
 from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
+from controller.model.builds import ImageRegistry
+from controller.model.deployments import Deployment, RenamePlan
+from controller.model.errors import ReleaseOutdated
+from controller.model.formations import AutoscaleChange, AutoscaleRule, AutoscaleStatus, SleepStatus
+from controller.model.jobs import AppJob
+from controller.model.logs import AccessLogSetting
+from controller.model.metrics import DeployMark, MetricSeries
+from controller.model.releases import HIDDEN_VALUE, IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, ProcessType
 from controller.model.resources import BackupKey, BackupReport, ResourceInfo, StoredBackup
+from controller.model.routes import AppProbe, RouteUrl
+from controller.model.ssh_keys import SshKey
 from controller.model.volume_backups import VolumeBackupReport
-from controller.types import (
-    HIDDEN_VALUE,
-    IMAGE_DIGEST_META_KEY,
-    IMAGE_REFERENCE_META_KEY,
-    REVIEW_COPY_META_KEY,
-    REVIEW_TEMPLATE_META_KEY,
-    AccessLogSetting,
-    App,
-    AppJob,
-    AppProbe,
-    AppVolume,
-    AutoscaleChange,
-    AutoscaleRule,
-    AutoscaleStatus,
-    DeletedApp,
-    Deployment,
-    ImageRegistry,
-    ProcessType,
-    RenamePlan,
-    RouteUrl,
-    SleepStatus,
-    SshKey,
-)
-from discovery.wire import clock
-from discovery.wire.cli import CommandFailed
+from controller.model.volumes import AppVolume
+from controller.server.changes.compose.types import ComposePort, ComposeProject, ComposeService
+from discovery import clock
+from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Forbidden, Invalid, Unavailable
 from hostd.types import HealthCheck, Port, VolumeMount
 from router.types import Route

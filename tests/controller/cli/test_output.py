@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from controller.cli import output
-from discovery.wire import clock
+from discovery import clock
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.types import ProcessType
+from controller.model.releases import ProcessType
 from hostd.types import HealthCheck, Port
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi

@@ -11,6 +11,8 @@ import msgspec
 import pytest
 from msgspec.json import encode
 
+from controller.appliances import store_keys
+from controller.model.apps import NewApp
 from controller.model.resources import (
     ApplianceConfig,
     BackupHistory,
@@ -20,15 +22,12 @@ from controller.model.resources import (
     TaskRequest,
     database_digest,
 )
-from controller.resources import store_keys
-from controller.types import NewApp
-from discovery.wire import clock
+from discovery import clock
 from hostd.types import MIB, JobSpec
+from tests.controller.appliances.test_primary import in_background
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.conftest import KEY, running_app
-from tests.controller.resources.test_manager import ManagedServers
-from tests.controller.resources.test_manager import servers as servers
-from tests.controller.resources.test_primary import in_background
+from tests.controller.loops.databases.test_manager import ManagedServers
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
 

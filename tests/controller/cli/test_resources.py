@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from controller.appliances.providers.registry import PROVIDER_NAMES, find_provider
 from controller.cli.resources.engines import SOURCE_URL_VARIABLE, parse_restore_time, read_source_url
 from controller.cli.resources.selection import ENGINES, parse_url_variable
 from controller.cli.resources.transfer import format_progress
-from controller.resources.providers.registry import PROVIDER_NAMES, find_provider
 from discovery.wire.errors import Invalid
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi

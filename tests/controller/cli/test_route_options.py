@@ -12,9 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.daemon import ControllerDaemon
+from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
-from router.client import Routes, basic_auth_digest, read_policy
+from router.routes import Routes
+from router.settings import basic_auth_digest, read_policy
 from router.tables import POLICIES
 from router.types import Route
 from tests.controller.cli.conftest import CommandResult, FlynnRunner

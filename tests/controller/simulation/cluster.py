@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
-import controller.daemon
-from controller.daemon import ControllerDaemon, ControllerSettings
-from controller.edge.certificates import cluster_ca
+import controller.server.daemon
+from controller.loops.certificates import cluster_ca
+from controller.server.daemon import ControllerDaemon, ControllerSettings
 from controller.state.leader import FencedStore
 from discovery.client import Services
 from discovery.daemon import Daemon
@@ -46,7 +46,7 @@ class SimulatedCluster:
         self._random = random.Random(f"faults {seed}")
         self._controller_numbers = itertools.count(1)
         self.network.install(patch)
-        patch.setattr(controller.daemon, "listen_tcp", self._listen)
+        patch.setattr(controller.server.daemon, "listen_tcp", self._listen)
         patch.setattr(cluster_ca, "_run_signer", run_signer_in_process)
         for name in ("collect", "freeze"):  # Each new controller would scan and then pin the whole heap.
             patch.setattr(f"gc.{name}", lambda: None)

@@ -10,10 +10,10 @@ from typing import cast
 
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.client import Services, Store
 from discovery.errors import LeaseNotFound
 from discovery.types import Instance
-from discovery.wire import clock
 from discovery.wire.errors import NotFound, Unavailable
 from discovery.wire.http.server import RequestContext, application
 from hostd.errors import VolumeInUse

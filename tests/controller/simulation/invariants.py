@@ -28,10 +28,10 @@ from collections import Counter
 from collections.abc import Iterator
 
 from controller import tables
-from controller.types import App
+from controller.model.apps import App
+from discovery import clock
 from discovery.kit.table import Owner
 from discovery.store.operations import KeyEvent
-from discovery.wire import clock
 from hostd.tables import VOLUMES
 from hostd.types import Job, VolumeMount, parse_volume_name
 from router.tables import ROUTES

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from tests.support.virtual_time import TICK_S, ReadyFiles
 
 T = TypeVar("T")

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from starlette.types import ASGIApp, Message
 
+from discovery import clock
 from discovery.etcd.gateway import Gateway
-from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, Unavailable
 from discovery.wire.http.client import HttpClient
 

@@ -22,9 +22,9 @@ import pytest
 
 from controller import tables
 from controller.model.resources import ImageStatus
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.health import first_leaf
-from discovery.wire import clock
 from hostd import cluster_version
 from router.tables import ROUTES
 from tests.controller.simulation.cluster import SimulatedCluster

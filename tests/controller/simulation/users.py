@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from controller.types import NewArtifact, NewRelease, ProcessType
+from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from discovery.wire.errors import AlreadyExists, ServiceError
 from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount

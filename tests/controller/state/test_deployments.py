@@ -7,7 +7,7 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.errors import DeploymentInProgress
+from controller.model.errors import DeploymentInProgress
 from controller.state.deployments import DeploymentStore
 from controller.state.store import ControllerStore
 from discovery.types import Put

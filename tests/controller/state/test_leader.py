@@ -19,11 +19,11 @@ from controller.state.leader import (
     fencing_token,
     publish_tenant_problems,
 )
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.types import Compare, TransactionResult, WriteOperation
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd import cluster_version
 from hostd.client import HostClient

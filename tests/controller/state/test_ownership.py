@@ -9,36 +9,25 @@ from typing import Any
 import msgspec
 import pytest
 
-from controller.api.app import ENDPOINTS
-from controller.daemon import ControllerDaemon
-from controller.errors import AppProtected, TlsRequired
+from controller.model.apps import App, AppChange, Link, NewApp, NewReviewApp
+from controller.model.deployments import NewDeployment, RenamePlan
+from controller.model.errors import AppProtected, TlsRequired
+from controller.model.formations import Scale
+from controller.model.jobs import NewJob
+from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
+from controller.model.routes import NewRoute, RouteChange
+from controller.model.schedules import NewSchedule
+from controller.model.volumes import MoveVolume
+from controller.server.api.app import ENDPOINTS
+from controller.server.daemon import ControllerDaemon
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
-from controller.types import (
-    App,
-    AppChange,
-    Link,
-    MoveVolume,
-    NewApp,
-    NewDeployment,
-    NewJob,
-    NewRelease,
-    NewReviewApp,
-    NewRoute,
-    NewSchedule,
-    ProcessType,
-    Release,
-    ReleaseRef,
-    RenamePlan,
-    RouteChange,
-    Scale,
-)
 from discovery.client import Store
 from discovery.wire.errors import Invalid
 from discovery.wire.http.client import HttpClient
 from hostd.types import Port, VolumeMount
-from router.client import Routes
 from router.errors import InvalidRoute, RouteExists
+from router.routes import Routes
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import DOMAIN, KEY, new_release
 from tests.controller.fake_host import FakeHost

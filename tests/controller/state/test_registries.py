@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from controller.model.builds import ImageRegistry, RegistryChange
 from controller.model.cluster import StoredRegistry
 from controller.state.registries import SETTINGS_MAX_BYTES, change_registry, parse_host, read_registries, with_change
 from controller.state.store import ControllerStore
-from controller.types import ImageRegistry, RegistryChange
 from discovery.wire.errors import Invalid
 
 

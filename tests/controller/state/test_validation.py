@@ -14,24 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
-from controller import types
-from controller.admission import specs
-from controller.errors import AppProtected, ReleaseOutdated
+from controller.model.apps import App, Link, NewApp
+from controller.model.builds import BUILD_COMMAND
+from controller.model.errors import AppProtected, ReleaseOutdated
+from controller.model.formations import Scale
+from controller.model.jobs import NewJob
+from controller.model.names import parse_app_name
+from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release, ReleaseRef
 from controller.state import validation
-from controller.types import (
-    App,
-    Artifact,
-    Link,
-    NewApp,
-    NewArtifact,
-    NewJob,
-    NewRelease,
-    ProcessType,
-    Release,
-    ReleaseRef,
-    Scale,
-    parse_app_name,
-)
+from controller.state.admission import specs
 from discovery.wire.errors import Invalid
 from discovery.wire.http.server import password_of
 from hostd import admission
@@ -151,7 +142,7 @@ def test_release_cannot_store_data_in_the_build_cache(name: str) -> None:
         specs.validate_settings(new, App(id="1", name="example"), 0)
     with pytest.raises(Invalid, match="reserved for builds"):
         job_with(volumes=mounts)
-    job_with(args=types.BUILD_COMMAND, volumes=mounts)
+    job_with(args=BUILD_COMMAND, volumes=mounts)
 
 
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
@@ -227,7 +218,7 @@ def scale_web(count: int) -> None:
     ("check", "valid", "invalid"),
     [
         (validation.checked_id, ["a" * 64], ["a" * 65, "a/b"]),
-        (types.parse_app_name, ["a" * 40], ["a" * 41, "1a", "a-"]),
+        (parse_app_name, ["a" * 40], ["a" * 41, "1a", "a-"]),
         (lambda id: release_with(id=id), ["v1a"], ["v1", "a/b"]),
         (lambda id: artifact_with(id=id), ["a"], ["a/b"]),
         (lambda id: validation.validate_app(NewApp(id=id), 0), ["a"], ["a/b"]),

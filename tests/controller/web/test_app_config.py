@@ -11,28 +11,25 @@ import pytest
 from msgspec.json import encode
 from playwright.async_api import Page, expect
 
-from controller.daemon import ControllerDaemon
+from controller.appliances import store_keys
+from controller.appliances.store_keys import INVENTORY_PREFIX
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import RoleGrant
+from controller.model.formations import Scale
+from controller.model.releases import ProcessType
 from controller.model.resources import ImageStatus, MemberReport, NewResource, ResourceInfo
-from controller.resources import store_keys
-from controller.resources.inventory import InventoryStore
-from controller.resources.store_keys import INVENTORY_PREFIX
+from controller.model.routes import CertificateInfo
+from controller.model.schedules import Schedule
+from controller.server.daemon import ControllerDaemon
+from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.types import (
-    REVIEW_TEMPLATE_META_KEY,
-    CertificateInfo,
-    NewApp,
-    ProcessType,
-    Scale,
-    Schedule,
-)
 from hostd.types import MIB, VolumeMount
 from router.tables import SETTINGS
-from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
-from tests.controller.resources.inventories import applied_status
+from tests.controller.server.api.access import connect
+from tests.controller.state.resources.inventories import applied_status
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient
 from tests.support.task_faults import task_faults

@@ -13,21 +13,25 @@ import pytest
 from msgspec.json import encode
 from playwright.async_api import Page, expect
 
-from controller.apps import log_drains
-from controller.daemon import ControllerDaemon
+from controller.loops import log_drains
+from controller.model.apps import NewApp
 from controller.model.audit import AuditPage
 from controller.model.auth import RoleGrant
+from controller.model.deployments import NewDeployment
+from controller.model.jobs import NewJob
+from controller.model.logs import LogDrainInfo
+from controller.model.releases import ProcessType, Release
+from controller.server.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
-from controller.types import LogDrainInfo, NewApp, NewDeployment, NewJob, ProcessType, Release
 from controller.web.history import AppHistory
 from discovery.wire.tls.certificates import create_ca
 from hostd.types import LogDrain, LogDrainProgress
 from router.tables import SLEEP_STATES
 from router.types import SleepState
-from tests.controller.api.access import connect
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.server.api.access import connect
 from tests.support.browser import assert_accessible
 from tests.support.dashboard_client import PageClient, PageReply
 from tests.support.records import list_of

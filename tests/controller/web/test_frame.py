@@ -6,8 +6,8 @@ import pytest
 from playwright.async_api import Page, expect
 from starlette.responses import HTMLResponse, Response
 
-from controller.auth.permissions import Permission
-from controller.types import App, NewApp
+from controller.model.apps import App, NewApp
+from controller.model.permissions import Permission
 from controller.web.pages import PageRequest, WebPage
 from controller.web.views import overview
 from tests.controller.client import FullControllerClient

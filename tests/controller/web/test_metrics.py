@@ -9,7 +9,7 @@ import re
 import pytest
 from playwright.async_api import Page, expect
 
-from controller.api import changes
+from controller.server.api import changes
 from hostd.types import UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app

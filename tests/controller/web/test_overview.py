@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
-from controller.daemon import ControllerDaemon
-from controller.types import NewRoute
+from controller.model.routes import NewRoute
+from controller.server.daemon import ControllerDaemon
 from hostd.tables import PROBLEMS
 from hostd.types import Condition, UsageSums
 from tests.controller.client import FullControllerClient
@@ -30,7 +30,7 @@ async def test_overview_follows_the_cluster(
     host: FakeHost,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("controller.metrics.service.CACHE_TTL_S", 0)
+    monkeypatch.setattr("controller.server.metrics.service.CACHE_TTL_S", 0)
     await page.goto("/")
     await expect(page.get_by_text("Deploy your first app")).to_be_visible()
     app = await running_app(client, host, 1, "shop")

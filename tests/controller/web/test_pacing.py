@@ -10,7 +10,7 @@ import pytest
 from starlette.responses import Response
 
 from controller.web.pacing import SESSION_STREAMS_MAX, UPDATE_INTERVAL_S, UpdatePacer
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from controller.web.rendering import format_bytes, format_duration, format_number, format_relative
-from discovery.wire import clock
+from discovery import clock
 
 
 def test_value_has_the_largest_unit_and_few_digits() -> None:

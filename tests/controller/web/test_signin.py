@@ -19,17 +19,17 @@ from msgspec.json import encode
 from playwright.async_api import Page, Route, expect
 
 from controller import tables
-from controller.auth.signin import links
-from controller.auth.signin.worker import SigninWorkers
 from controller.cli import config
 from controller.cli.auth.login import print_setup_link
 from controller.cli.main import main as flynn
 from controller.cli.session import Session
-from controller.daemon import ControllerDaemon
-from controller.errors import SigninExpired, SigninFailed
 from controller.model.audit import AuditPage
 from controller.model.auth import User
+from controller.model.errors import SigninExpired, SigninFailed
 from controller.model.signin import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
+from controller.server.auth.signin import links
+from controller.server.auth.signin.worker import SigninWorkers
+from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY
@@ -196,7 +196,7 @@ async def test_provider_account_signs_in_its_one_user_who_can_approve_the_cli(
     web: PageClient, controller: ControllerDaemon, api_url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def call_in_thread(_: object, function: str, into: type, **arguments: object) -> object:
-        return await asyncio.to_thread(pkgutil.resolve_name(f"controller.auth.signin.{function}"), **arguments)
+        return await asyncio.to_thread(pkgutil.resolve_name(f"controller.server.auth.signin.{function}"), **arguments)
 
     async def link_for(user: User | None) -> str:
         return (await links.create(controller.backend.signin.accounts, user, web.origin)).url.partition("#")[2]

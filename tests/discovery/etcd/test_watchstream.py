@@ -10,13 +10,13 @@ from typing import Any
 import msgspec
 import pytest
 
+from discovery import clock
 from discovery.etcd.access import CONTROLLER_ROLE, Role
 from discovery.etcd.jsonstream import JsonSplitter
 from discovery.etcd.watchstream import FRAGMENT_BYTES, PROGRESS_INTERVAL_S, EventLineCache, WatchStream
 from discovery.store.operations import Compact, PutRequest, RequestRefused
 from discovery.store.state import KeyValueState
 from discovery.store.watches import WatchRegistry
-from discovery.wire import clock
 from tests.support.virtual_time import VirtualTimeLoop
 
 

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
+from discovery import clock as clock_module
 from discovery.raft import core as raft_core
 from discovery.raft.core import LogConflict
 from discovery.raft.membership import config as membership
 from discovery.raft.membership.config import Membership, Peer
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, TimeoutNow, VoteReply, VoteRequest
-from discovery.wire import clock as clock_module
 from tests.discovery.raft.harness import CoreNode, FakeClock, UpstreamNode, library
 from tests.support.ports import free_ports
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from discovery import clock
 from discovery.raft.fsm import StateMachine
 from discovery.raft.proposals import COMMAND_MAX_BYTES, DISK_RESERVE_BYTES, Proposals
 from discovery.raft.storage.disk import DISK, DiskIO
@@ -18,7 +19,6 @@ from discovery.raft.transport.messages import ErrorReply, Propose, RpcResponse
 from discovery.raft.transport.rpc import RpcClient
 from discovery.store import codec
 from discovery.store.operations import PutRequest, RequestRefused, StoreCommand
-from discovery.wire import clock
 from discovery.wire.errors import DeadlineExceeded, NotLeader, ServiceError, Unavailable
 from tests.discovery.raft.harness import CoreNode, FakeClock
 from tests.support.virtual_time import VirtualTimeLoop

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 import pytest
 
+from discovery import clock
 from discovery.raft import read_index
 from discovery.raft.core import RaftCore
 from discovery.raft.transport.messages import ErrorReply, Message, OkReply, RpcRequest, RpcResponse
 from discovery.raft.transport.rpc import RpcClient
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from tests.support.virtual_time import VirtualTimeLoop
 

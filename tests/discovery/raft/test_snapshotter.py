@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from discovery import clock
 from discovery.raft.fsm import StateMachine
 from discovery.raft.membership import config as membership
 from discovery.raft.snapshotter import RETRY_DELAY_S, SnapshotLimits, Snapshotter
@@ -18,7 +19,6 @@ from discovery.raft.storage.disk import DiskIO
 from discovery.raft.transport.messages import AppendEntries, AppendEntriesReply, SnapshotChunk, SnapshotChunkReply
 from discovery.store import codec
 from discovery.store.operations import StateSnapshot
-from discovery.wire import clock
 from tests.discovery.raft.harness import CoreNode, FakeClock
 
 MEMBERSHIP = membership.Membership(7, (membership.Peer("b", "b:1", 1, True),))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from discovery import clock
 from discovery.raft.read_index import ReadIndexQueue
 from discovery.raft.timer import DeadlineTimer
 from discovery.raft.transport.rpc import RpcClient
-from discovery.wire import clock
 from tests.discovery.raft.harness import CoreNode, FakeClock
 
 

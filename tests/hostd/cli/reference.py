@@ -19,7 +19,7 @@ from controller.admin.records import records_command
 from controller.admin.rotate import rotate_command
 from controller.admin.router_settings import router_command
 from controller.admin.signin import signin_command
-from discovery.wire.cli import markdown_reference
+from discovery.kit.cli import markdown_reference
 from hostd.cli.discovery import discovery_group
 from hostd.cli.main import cli
 from hostd.cli.node import run_daemon

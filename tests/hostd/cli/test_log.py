@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 from starlette.responses import Response
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from hostd.logs.lines import LogFragment

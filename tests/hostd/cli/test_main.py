@@ -12,7 +12,7 @@ from typing import Any
 import click
 import pytest
 
-from discovery.wire.cli import HELP_OPTIONS, walk_commands
+from discovery.kit.cli import HELP_OPTIONS, walk_commands
 from hostd.cli.job import parse_signal
 from hostd.cli.main import COMMANDS, cli, main
 from hostd.config import load

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.version import VERSION
 from hostd.cli.output import format_age

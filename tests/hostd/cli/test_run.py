@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire import terminal
+from discovery.kit import terminal
 from hostd.types import (
     MIB,
     BindMount,

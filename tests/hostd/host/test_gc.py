@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Conflict, Unavailable
 from hostd.config import HostdConfig
 from hostd.config import load as load_config

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
 from hostd.host import route_stats
 from hostd.host.history import database, recorder

@@ -8,7 +8,7 @@ import os
 
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.host import metrics
 from hostd.host.usage import collect_stats
 from hostd.runtime.cgroup.tree import LimitEvents

@@ -15,10 +15,10 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from discovery import clock
 from discovery.client import Services
 from discovery.kit.backoff import Backoff
 from discovery.kit.supervisor import Supervisor, supervise
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.conditions import Conditions
 from hostd.errors import InvalidSpec, JobNotRunning, SpawnerUnavailable

@@ -15,7 +15,7 @@ import pytest
 from cryptography import x509
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Internal, Invalid, NotFound
 from discovery.wire.tls.contexts import client_context, server_context
 from discovery.wire.tls.identity import NODE_DOMAIN, prefix_uri

@@ -21,15 +21,18 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.wire.tls.certificates import create_self_signed
 from router import tables
+from router.certificates import Certificates
 from router.certs import loader
-from router.client import CERTIFICATE_PEM_MAX_BYTES, Certificates, Routes, read_problems, update_settings
 from router.daemon import RouterDaemon
 from router.haproxy import runtime_api
 from router.haproxy.config import HaproxySettings
 from router.haproxy.process import Haproxy
+from router.routes import Routes
+from router.settings import read_problems, update_settings
 from router.table import RoutingTable
 from router.tables import CERTIFICATES
 from router.types import CertificateRecord, EdgeSettings
+from router.validation import CERTIFICATE_PEM_MAX_BYTES
 from tests.router.helpers import RSA_KEY_OPTIONS, create_certificate_and_key, route, running_discovery
 from tests.support.memory_store import memory_discovery
 from tests.support.ports import free_port

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from discovery.types import Instance
-from router.client import access_log_prefix, basic_auth_digest
 from router.haproxy.process import Haproxy
+from router.settings import access_log_prefix, basic_auth_digest
 from router.table import build_table
 from router.types import AppPolicy, BasicAuthUser
 from tests.router.helpers import backend, get, route

@@ -21,12 +21,13 @@ from msgspec.structs import replace as replace_fields
 from buildpack.receive import proxyheader
 from discovery.types import Instance
 from discovery.wire.tls.certificates import create_self_signed
-from router.client import basic_auth_digest, validate_route
 from router.haproxy import process, spares
 from router.haproxy.config import HEADERS_MAX_BYTES, HaproxySettings
 from router.haproxy.process import Haproxy
+from router.settings import basic_auth_digest
 from router.table import build_table
 from router.types import AppPolicy, BasicAuthUser, CertificateRecord, CertificateSource, EdgeSettings, Route
+from router.validation import validate_route
 from tests.router.helpers import backend, port_route, route
 from tests.support import machine
 from tests.support.ports import free_port

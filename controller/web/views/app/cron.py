@@ -6,8 +6,8 @@ import shlex
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.types import NewSchedule, Schedule
+from controller.model.permissions import Permission
+from controller.model.schedules import NewSchedule, Schedule
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import Invalid

@@ -7,10 +7,13 @@ from contextlib import suppress
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.errors import DeploymentInProgress, ReleaseOutdated
+from controller.model.apps import App
+from controller.model.deployments import Deployment, NewDeployment
+from controller.model.errors import DeploymentInProgress, ReleaseOutdated
+from controller.model.jobs import AppJob
+from controller.model.permissions import Permission
+from controller.model.releases import NewRelease, Release
 from controller.model.resources import BackupReport, NewResource, ResourceInfo
-from controller.types import App, AppJob, Deployment, NewDeployment, NewRelease, Release
 from controller.web.api import SessionApi, fill_path
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import Conflict, Unavailable

@@ -10,10 +10,10 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.types import AppJob
+from controller.model.jobs import AppJob
+from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid
 from hostd.types import LogKey, LogLine, LogSearch
 

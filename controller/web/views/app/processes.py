@@ -7,21 +7,14 @@ from collections import Counter
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.alerts import Problem
-from controller.types import (
-    PROCESS_COUNT_MAX,
-    RELEASE_PROCESS,
-    AppJob,
-    AutoscaleStatus,
-    Formation,
-    Maintenance,
-    NewRestart,
-    RouteUrl,
-    Scale,
-    SleepStatus,
-    is_web,
-)
+from controller.model.deployments import NewRestart
+from controller.model.formations import PROCESS_COUNT_MAX, AutoscaleStatus, Formation, Scale, SleepStatus
+from controller.model.jobs import AppJob
+from controller.model.names import is_web
+from controller.model.permissions import Permission
+from controller.model.releases import RELEASE_PROCESS
+from controller.model.routes import Maintenance, RouteUrl
 from controller.web.api import fill_path
 from controller.web.history import AppHistory
 from controller.web.pages import PageGroup, PageRequest

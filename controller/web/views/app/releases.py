@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.auth.redaction import has_hidden_values
-from controller.state.release_history import changed_variables
-from controller.types import RELEASE_PROCESS, AppJob, NewDeployment, Release
+from controller.model.deployments import NewDeployment
+from controller.model.jobs import AppJob
+from controller.model.permissions import Permission
+from controller.model.redaction import has_hidden_values
+from controller.model.release_history import changed_variables
+from controller.model.releases import RELEASE_PROCESS, Release
 from controller.web.api import fill_path
 from controller.web.history import AppHistory
 from controller.web.pages import PageGroup, PageRequest

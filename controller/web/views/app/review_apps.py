@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.types import (
+from controller.model.apps import (
     REVIEW_BRANCH_META_KEY,
     REVIEW_COPY_META_KEY,
     REVIEW_PARENT_META_KEY,
@@ -13,6 +12,7 @@ from controller.types import (
     AppChange,
     AppStatus,
 )
+from controller.model.permissions import Permission
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 

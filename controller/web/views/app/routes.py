@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
-from controller.types import CertificateInfo, NewRoute, RouteUrl
+from controller.model.permissions import Permission
+from controller.model.routes import CertificateInfo, NewRoute, RouteUrl
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
-from discovery.wire import clock
+from discovery import clock
 from router.types import RouteStatus
 
 pages = PageGroup()

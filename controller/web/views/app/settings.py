@@ -6,22 +6,16 @@ import asyncio
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
+from controller.model.apps import REVIEW_PARENT_META_KEY, App, NetworkAccess, NetworkPeer
 from controller.model.auth import AppMove, Team
+from controller.model.logs import LogDrainInfo, NewLogDrain
+from controller.model.permissions import Permission
 from controller.model.resources import ResourceInfo
-from controller.types import (
-    REVIEW_PARENT_META_KEY,
-    App,
-    AppVolume,
-    LogDrainInfo,
-    Maintenance,
-    NetworkAccess,
-    NetworkPeer,
-    NewLogDrain,
-)
+from controller.model.routes import Maintenance
+from controller.model.volumes import AppVolume
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid, Unavailable
 
 DRAIN_CONNECT_TIMEOUT_S = 15.0

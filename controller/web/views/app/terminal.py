@@ -9,9 +9,9 @@ import msgspec
 from starlette.responses import Response
 from starlette.websockets import WebSocket
 
-from controller.apps.jobs import relay
-from controller.auth.permissions import Permission
-from controller.types import DEFAULT_SHELL, AppJob
+from controller.model.jobs import DEFAULT_SHELL, AppJob
+from controller.model.permissions import Permission
+from controller.state.jobs.service import relay
 from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.http.server import RESPONSE_SENT, open_websocket, transport_of
 from hostd.types import ExecSpec

@@ -9,10 +9,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 from starlette.responses import JSONResponse, Response
 
-from controller.appconfig.envfile import check_value, parse_env_file
-from controller.auth.permissions import Permission
-from controller.errors import DeploymentInProgress
-from controller.types import APP_ENV_MAX_BYTES, NewDeployment, NewRelease, Release, ReleaseRef
+from controller.model.deployments import NewDeployment
+from controller.model.envfile import check_value, parse_env_file
+from controller.model.errors import DeploymentInProgress
+from controller.model.permissions import Permission
+from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease, Release, ReleaseRef
 from controller.web.api import fill_path
 from controller.web.history import REDACTED, AppHistory
 from controller.web.pages import PageGroup, PageRequest

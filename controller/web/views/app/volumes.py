@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
+from controller.model.permissions import Permission
+from controller.model.releases import Release
 from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
-from controller.types import AppVolume, Release
+from controller.model.volumes import AppVolume
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 from hostd.types import VolumeMount

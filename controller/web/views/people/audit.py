@@ -6,10 +6,10 @@ from typing import get_args
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.audit import AuditOutcome, AuditPage
+from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Invalid
 
 PAGE_ENTRIES = 50

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from controller.model.apps import App
 from controller.model.auth import ROLES, GrantInfo, RoleChoice, Team
-from controller.types import App
 from controller.web.pages import PageRequest
 from discovery.wire.errors import Invalid
 

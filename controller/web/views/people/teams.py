@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
+from controller.model.apps import App
 from controller.model.auth import NewTeam, Team, UserInfo
-from controller.types import App
+from controller.model.permissions import Permission
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.people.scopes import chosen_role

@@ -5,9 +5,9 @@ from __future__ import annotations
 from msgspec.structs import asdict
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.auth import TOKEN_TTL_MAX_S, NewToken, TokenInfo, UserInfo
-from controller.types import NewSshKey, SshKey
+from controller.model.permissions import Permission
+from controller.model.ssh_keys import NewSshKey, SshKey
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.views.people.scopes import chosen_grant, scope_options
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.auth.permissions import Permission
 from controller.model.auth import NewUser, UserInfo
+from controller.model.permissions import Permission
 from controller.model.signin import SetupLink
 from controller.web.api import fill_path
 from controller.web.pages import PageGroup, PageRequest

@@ -9,8 +9,10 @@ import pytest
 
 from buildpack.receive.pipeline.types import BuildSettings, BuildSource
 from controller.client import ControllerClient
-from controller.daemon import ControllerDaemon
-from controller.types import App, AppProbe, NewApp, NewArtifact
+from controller.model.apps import App, NewApp
+from controller.model.releases import NewArtifact
+from controller.model.routes import AppProbe
+from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import ServiceError
 from hostd.types import JobSpec
 from tests.controller.client import FullControllerClient

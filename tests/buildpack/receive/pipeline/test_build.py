@@ -21,32 +21,28 @@ from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import Repositories
 from controller import tables
-from controller.api.endpoints import jobs as job_endpoints
-from controller.apps.jobs import CALLER_GRACE_S
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client import ControllerClient
-from controller.daemon import ControllerDaemon
-from controller.model.apps import BundleChain
-from controller.types import (
+from controller.model.apps import App, AppSetup, BundleChain
+from controller.model.builds import (
     BUILD_COMMAND,
     PULL_COMMAND,
     SOURCE_DIGEST_META_KEY,
     SOURCE_META_KEY,
-    STAGED_ON_META_KEY,
-    App,
-    AppSetup,
     BuildOutcome,
     NewBuild,
-    NewDeployment,
-    NewJob,
-    NewRelease,
-    ProcessType,
     UploadInfo,
 )
+from controller.model.deployments import NewDeployment
+from controller.model.jobs import NewJob
+from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessType
+from controller.server.api.endpoints import jobs as job_endpoints
+from controller.server.daemon import ControllerDaemon
+from controller.state.jobs.service import CALLER_GRACE_S
+from discovery import clock
 from discovery.client import Store
 from discovery.kit.supervisor import supervise
-from discovery.wire import clock
 from discovery.wire.errors import Unavailable
 from hostd.types import JobSpec
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job

@@ -21,12 +21,13 @@ from buildpack.receive.repositories import Repositories
 from controller import tables
 from controller.blobstore import daemon as blobstore
 from controller.blobstore.client import BlobClient
-from controller.ci.builds import BUILD_SERVICE
 from controller.client import ControllerClient
-from controller.daemon import ControllerDaemon
-from controller.model.apps import Bundle, BundleChain
+from controller.loops.webhooks.builds import BUILD_SERVICE
+from controller.model.apps import App, Bundle, BundleChain
 from controller.model.auth import RoleGrant
-from controller.types import App, Artifact, BuildEvent, NewBuild, NewRelease
+from controller.model.builds import BuildEvent, NewBuild
+from controller.model.releases import Artifact, NewRelease
+from controller.server.daemon import ControllerDaemon
 from discovery.client import Services
 from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import supervise
@@ -37,11 +38,11 @@ from hostd.types import LayerRef
 from tests.buildpack.conftest import GitTestCluster
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.receive.pipeline.conftest import next_job
-from tests.controller.api.access import connect
 from tests.controller.blobstore.cluster import store_blob
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import PUSH_KEY
 from tests.controller.fake_host import FakeHost
+from tests.controller.server.api.access import connect
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.task_faults import forbid_task_bugs, task_faults
 from tests.support.users import sign_in

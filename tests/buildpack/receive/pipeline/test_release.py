@@ -18,24 +18,21 @@ from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.first_deploy import set_up_app
 from buildpack.types import BuildResult
 from controller.client import ControllerClient
-from controller.types import (
-    COMPOSE_PROJECT_META_KEY,
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, ReviewResource
+from controller.model.deployments import NewDeployment
+from controller.model.jobs import NewJob
+from controller.model.releases import (
     DETECTED_PORT_META_KEY,
     IMAGE_DIGEST_META_KEY,
     IMAGE_REFERENCE_META_KEY,
     STAGED_ON_META_KEY,
-    App,
-    AppProbe,
     NewArtifact,
-    NewDeployment,
-    NewJob,
     NewRelease,
     ProcessType,
     Release,
-    ReviewResource,
-    RouteUrl,
 )
-from discovery.wire import clock
+from controller.model.routes import AppProbe, RouteUrl
+from discovery import clock
 from discovery.wire.errors import ServiceError, Unavailable
 from hostd.types import HealthCheck, ImageDefaults, Port, Resources, VolumeMount
 from tests.buildpack.receive.pipeline.conftest import ProgressLines, ScriptedProbeClient, new_source, next_job

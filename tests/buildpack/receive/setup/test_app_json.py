@@ -12,7 +12,7 @@ import pytest
 from buildpack.errors import PushRefused
 from buildpack.receive.setup.app_json import parse_app_json
 from buildpack.receive.setup.first_deploy import APP_JSON_MAX_BYTES, app_json_path, upload_and_read
-from controller.types import REVIEW_PARENT_META_KEY, App, AppSetup
+from controller.model.apps import REVIEW_PARENT_META_KEY, App, AppSetup
 
 APP = App(id="1", name="shop")
 

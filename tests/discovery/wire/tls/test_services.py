@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.errors import Unavailable
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp

@@ -11,7 +11,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from hostd.conditions import Conditions, clock_condition, version_condition
 from hostd.node.cluster import mesh, pathmtu, probes
 from hostd.node.cluster.probes import PeerProber

@@ -1,6 +1,6 @@
 """A small ACME server (RFC 8555 and RFC 9773) that follows virtual time. It does not verify signatures.
 
-`tests/controller/edge/acme/test_issuance.py` runs the same client against pebble, which is too slow for `make test`.
+`tests/controller/loops/certificates/acme/test_issuance.py` runs the same client against pebble, which is slower.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from discovery.wire import clock
+from discovery import clock
 from discovery.wire.tls import certificates
 from router.types import AcmeCa
 from tests.support.acme import CannedResponse, problem

@@ -8,7 +8,7 @@ from email.utils import formatdate
 import pytest
 from msgspec.structs import replace
 
-from discovery.wire import clock
+from discovery import clock
 from router.certs.acme.attempt import POLL_TIMEOUT_S, RESUME_ATTEMPTS
 from router.certs.acme.ca import NONCE_ATTEMPTS
 from tests.router.certs.acme.conftest import NAME, AcmeJobHarness

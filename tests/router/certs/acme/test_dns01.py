@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from router.certs.acme.dns01 import ChallengeRecords, writable_record
-from router.client import lookup_name
 from router.errors import DnsUpdateFailed, NameNotReady
+from router.routes import lookup_name
 from router.types import AcmeJobRequest, AcmeSettings, DnsHook, Rfc2136Server
 from tests.router.certs.acme.conftest import ACCOUNT_KEY, AcmeJobHarness
 from tests.router.certs.acme.stand_in_ca import TOKEN, StandInCa

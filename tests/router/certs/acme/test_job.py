@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from discovery.wire import clock
+from discovery import clock
 from router.certs.acme.job import LINGER_S, process_tasks
 from router.certs.acme.work import WorkLost
 from router.tables import ACME_JOB, ACME_RESULTS, ACME_TASKS

@@ -1,0 +1,228 @@
+"""The main process of a member's job: run the server, apply its configuration, report its state and take backups.
+
+Environment variables: FLYNN_APP_ID (the appliance), MEMBER, MEMORY_BYTES, PORT_i, and STORE_URL with its files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import errno
+import logging
+import os
+import shutil
+import signal
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+import msgspec
+
+from controller import tables
+from controller.appliances import store_keys
+from controller.appliances.primary import PrimaryTasks
+from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember
+from controller.appliances.providers.registry import server_provider
+from controller.model.resources import JOB_UID, ApplianceConfig, MemberReport
+from discovery import clock
+from discovery.client import Store
+from discovery.errors import LeaseNotFound
+from discovery.kit.health import first_leaf
+from discovery.kit.informer import Informers
+from discovery.kit.logging import configure
+from discovery.kit.supervisor import Supervisor, supervise
+from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.tls.contexts import client_context
+
+log = logging.getLogger(__name__)
+DATA_DIR = Path("/data")
+RUN_DIR = Path("/tmp/member")
+"""The same in every job, because settings on the volume refer to it. Patroni archives with them before a rewind."""
+REPLICATED_HEARTBEAT_TTL_S, SINGLE_HEARTBEAT_TTL_S = 3, 20
+"""The heartbeat is renewed four times per TTL. Its expiry starts a failover, if there are other members."""
+DISK_CHECK_INTERVAL_S = 10.0
+_DISK_FULL_THRESHOLD_BYTES = 1024 * 1024
+_STORE_TIMEOUT_S = 2.0
+_REPORT_REPAIR_INTERVAL_S = 60.0
+
+
+class MemberAgent:
+    """The tasks of one member."""
+
+    def __init__(self, member: LocalMember, job_id: str) -> None:
+        self._member = member
+        self._job_id = job_id
+        self._provider = server_provider(member.config.provider)
+        self._volume_used_percent = 0
+        self._lease = 0
+        self._published: MemberReport | None = None
+        self._published_s = 0.0
+
+    async def run(self) -> None:
+        """Run until cancelled, or until the server, its disks or its address fail. Only a new job can fix those.
+
+        The heartbeat continues during a clean shutdown, but ends at once if a disk fails.
+        """
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._supervise_tasks(), name="tasks")
+            group.create_task(self._check_disks(), name="disks")
+            await self._provider.serve(self._member)
+
+    async def _supervise_tasks(self) -> None:
+        member = self._member
+
+        def has_moved() -> bool:
+            return member.config.members.get(member.number, "") not in (member.host_ip, "")
+
+        async with supervise(member.health) as supervisor:
+            member.loop(supervisor, "heartbeat", self._send_heartbeat, URGENT_BACKOFF)
+            _follow_config(supervisor, member.store, member.config.id, self._set_config)
+            supervisor.start("primary", self._act_as_primary)
+            await member.notifier.wait_until(has_moved, None)
+        raise Conflict("the address of this node has changed, so the server must restart")
+
+    def _set_config(self, config: ApplianceConfig, has_database_records: bool) -> None:
+        self._member.config, self._member.has_database_records = config, has_database_records
+        self._member.notifier.notify()
+
+    async def _send_heartbeat(self) -> float:
+        member, store = self._member, self._member.store
+        ttl_s = REPLICATED_HEARTBEAT_TTL_S if self._provider.members_max > 1 else SINGLE_HEARTBEAT_TTL_S
+        try:
+            if self._lease:
+                await store.lease_keep_alive(self._lease)
+        except LeaseNotFound:
+            self._lease, self._published = 0, None
+        self._lease = self._lease or await store.lease_grant(ttl_s)
+        report = MemberReport(
+            job_id=self._job_id,
+            role=member.role,
+            volume_used_percent=self._volume_used_percent,
+            is_promotable=member.is_promotable,
+            requires_standby=member.requires_standby,
+            failing_tasks=tuple(failure.task for failure in member.health.problems()) or msgspec.UNSET,
+        )
+        if report != self._published or clock.monotonic_s() - self._published_s >= _REPORT_REPAIR_INTERVAL_S:
+            self._published = None  # The outcome of a failed write is unknown.
+            name = f"{member.config.id}/members/{member.number}"
+            await tables.MEMBER_REPORTS.put(store, name, report, lease=self._lease)
+            self._published, self._published_s = report, clock.monotonic_s()
+        return ttl_s / 4
+
+    async def _check_disks(self) -> None:
+        """Measure the volume, and end the job if its disks cannot be written, such as when the host's disk is full.
+
+        After a write error, a file system may stay unusable, and its cache may show data that is not on the disk. Only
+        a new mount fixes that. The server itself handles a volume that is merely full.
+        """
+        member = self._member
+        while True:
+            usage = shutil.disk_usage(member.data_dir)
+            self._volume_used_percent = 100 * usage.used // (usage.used + usage.free)
+            for directory in (member.run_dir, member.data_dir):
+                try:
+                    await asyncio.to_thread(_write_probe, directory)
+                except OSError as error:
+                    if error.errno != errno.ENOSPC or shutil.disk_usage(directory).free > _DISK_FULL_THRESHOLD_BYTES:
+                        raise Conflict(
+                            f"cannot write to {directory}: {error.strerror}; check the node's disk"
+                        ) from error
+            await asyncio.sleep(DISK_CHECK_INTERVAL_S)
+
+    async def _act_as_primary(self) -> None:
+        member = self._member
+        while True:
+            await member.notifier.wait_until(lambda: member.role == "primary", None)
+            log.info("this member is the primary")
+            async with supervise(member.health) as supervisor:
+                PrimaryTasks(member, self._provider, self._job_id).start(supervisor)
+                await member.notifier.wait_until(lambda: member.role != "primary", None)
+
+
+def _write_probe(directory: Path) -> None:
+    with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
+        file.write(b"probe")
+        os.fsync(file.fileno())
+
+
+def _follow_config(
+    supervisor: Supervisor, store: Store, appliance_id: str, on_change: Callable[[ApplianceConfig, bool], None]
+) -> None:
+    """Pass each configuration to `on_change`, with all its databases, and whether those have their own records.
+
+    An unreadable record keeps its last value. The tables are narrowed to the keys that the job's grant covers.
+    """
+    prefix = store_keys.appliance_prefix(appliance_id)
+    configs = dataclasses.replace(tables.APPLIANCE_CONFIGS, prefix=prefix + "config", name_pattern="")
+    databases = dataclasses.replace(tables.DATABASE_CONFIGS, prefix=prefix + "database_configs/", name_pattern="")
+    informers = Informers(store, supervisor)
+    informers.watch_together(configs, databases)
+
+    async def apply() -> None:
+        if (config := informers.of(configs).last_known.get("")) is not None:
+            separate = () if config.databases else tuple(informers.of(databases).last_known.values())
+            on_change(msgspec.structs.replace(config, databases=config.databases or separate), bool(separate))
+
+    loop = supervisor.loop("configuration", apply)
+    informers.of(configs).subscribe(loop.wake)
+    informers.of(databases).subscribe(loop.wake)
+
+
+async def _wait_for_membership(store: Store, appliance_id: str, number: int) -> tuple[ApplianceConfig, bool]:
+    """Return the first configuration that lists this member. A retired member must not start its server."""
+    listings: asyncio.Queue[tuple[ApplianceConfig, bool]] = asyncio.Queue()
+
+    def on_change(config: ApplianceConfig, has_database_records: bool) -> None:
+        if config.members.get(number):
+            listings.put_nowait((config, has_database_records))
+
+    async with supervise() as supervisor:
+        _follow_config(supervisor, store, appliance_id, on_change)
+        return await listings.get()
+
+
+async def serve(env: Mapping[str, str]) -> None:
+    """Run the member until SIGTERM."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    tls = client_context(env["STORE_CERT"], env["STORE_KEY"], Path(env["STORE_CA"]).read_text(encoding="ascii"))
+    async with Store(env["STORE_URL"], tls=tls, timeout_s=_STORE_TIMEOUT_S) as store:
+        number = int(env["MEMBER"])
+        config, has_database_records = await _wait_for_membership(store, env["FLYNN_APP_ID"], number)
+        member = LocalMember(
+            number=number,
+            config=config,
+            has_database_records=has_database_records,
+            store=store,
+            data_dir=DATA_DIR,
+            run_dir=RUN_DIR,
+            host_ip=config.members[number],
+            ports=tuple(int(env[f"PORT_{index}"]) for index in range(server_provider(config.provider).port_count)),
+            memory_bytes=int(env["MEMORY_BYTES"]),
+        )
+        await MemberAgent(member, env["HOSTNAME"]).run()
+
+
+def main() -> int:
+    """Take ownership of the volume, drop root privileges, and run the member."""
+    configure()
+    if DATA_DIR.stat().st_uid != JOB_UID:
+        os.chown(DATA_DIR, JOB_UID, JOB_UID)
+    os.setgroups([])
+    os.setuid(JOB_UID)
+    os.umask(0o077)
+    RUN_DIR.mkdir()
+    status = 0
+    try:
+        asyncio.run(serve(os.environ))
+    except* asyncio.CancelledError:
+        log.info("stopped")
+    except* ServiceError as errors:
+        log.error("%s", first_leaf(errors))
+        status = 1
+    return status
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

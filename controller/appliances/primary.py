@@ -1,0 +1,149 @@
+"""The primary's tasks: announce itself to the routers, manage the databases and take backups."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from controller import tables
+from controller.appliances.providers.base import URGENT_BACKOFF, LocalMember, Provider, ServerProvider
+from controller.model.resources import ApplianceConfig, BackupHistory, DatabaseStatus, RepositoryAccess, database_digest
+from discovery import clock
+from discovery.errors import RecordUnreadable
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
+from discovery.wire.errors import ServiceError
+from router.tables import PRIMARIES
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+NIGHTLY_BACKUP_OFFSET_S = 3 * 3600
+"""Backups are due at 03:00 UTC."""
+HISTORY_INTERVAL_S = 300.0
+RETRY_DELAY_S, BACKUP_RETRY_DELAY_MAX_S = 2.0, 300.0
+_BACKUP_BACKOFF = Backoff(RETRY_DELAY_S, BACKUP_RETRY_DELAY_MAX_S)
+
+
+def is_backup_due(history: BackupHistory, now_s: float) -> bool:
+    """Return whether there is no backup since the last 03:00 UTC. A backup dated in the future does not count."""
+    nights = {(backup.finished_at - NIGHTLY_BACKUP_OFFSET_S) // 86400 for backup in history.backups}
+    return (now_s - NIGHTLY_BACKUP_OFFSET_S) // 86400 not in nights
+
+
+class PrimaryTasks:
+    """The tasks that run for as long as a member is the primary."""
+
+    def __init__(self, member: LocalMember, provider: ServerProvider, job_id: str) -> None:
+        self._member = member
+        self._provider = provider
+        self._job_id = job_id
+        self._statuses: dict[str, DatabaseStatus] = {}
+        self._history: BackupHistory | None = None
+        self._served_request: tuple[RepositoryAccess | None, str] | None = None
+        self._backup_retry_delay_s = RETRY_DELAY_S
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the tasks. The routers watch the key in which the announcement keeps this job's ID."""
+        member = self._member
+        own_key = dataclasses.replace(PRIMARIES, prefix=PRIMARIES.key(f"{member.config.name}/job"))
+        announce = partial(self._publish, own_key, "", self._job_id)
+        announcement = supervisor.loop("announcement", announce, backoff=URGENT_BACKOFF)
+        Informers(member.store, supervisor).of(own_key).subscribe(announcement.wake)
+        member.loop(supervisor, "databases", self._apply_databases)
+        if isinstance(self._provider, Provider):
+            self._backups = supervisor.loop("backups", partial(self._back_up, self._provider), backoff=_BACKUP_BACKOFF)
+            member.notifier.subscribers.add(supervisor, self._wake_backups_on_request)
+
+    async def _apply_databases(self) -> float:
+        databases = self._member.config.databases
+        self._statuses = statuses = {item.name: self._statuses.get(item.name, DatabaseStatus()) for item in databases}
+        for database in databases:
+            if statuses[database.name].digest == (digest := database_digest(database)):
+                continue
+            try:
+                await self._provider.ensure_database(self._member, database)
+                statuses[database.name] = DatabaseStatus(digest=digest)
+            except ServiceError as error:
+                log.warning("failed to set up database %s: %s", database.name, error.message)
+                statuses[database.name] = replace(statuses[database.name], error=error.message)
+        await self._publish_statuses()
+        return RETRY_DELAY_S if any(status.error for status in statuses.values()) else HISTORY_INTERVAL_S
+
+    async def _publish_statuses(self) -> None:
+        member, has_records = self._member, self._member.has_database_records
+        prefix = f"{member.config.id}/database_reports/"
+        reports = {prefix + name: status for name, status in self._statuses.items() if has_records}
+        stored = await tables.DATABASE_REPORTS.list(member.store, prefix)
+        for name in sorted({*reports, *stored.readable, *stored.unreadable}):
+            if name in stored.unreadable or reports.get(name) != stored.readable.get(name):
+                await self._publish(tables.DATABASE_REPORTS, name, reports.get(name))
+        combined = None if has_records else self._statuses
+        await self._publish(tables.DATABASE_STATUSES, f"{member.config.id}/databases", combined)
+
+    def _wake_backups_on_request(self) -> None:
+        if (self._member.config.repository, self._member.config.backup_request) != self._served_request:
+            self._backups.wake()
+
+    async def _back_up(self, provider: Provider) -> float | None:
+        config, name = self._member.config, f"{self._member.config.id}/backups"
+        self._served_request = (config.repository, config.backup_request)
+        if config.repository is None:
+            return None
+        if self._history is None:
+            with suppress(RecordUnreadable):  # The repository has the backups. At worst, a request is served twice.
+                self._history = await tables.BACKUP_HISTORIES.get(self._member.store, name)
+        self._history = await self._back_up_if_due(
+            provider, config, config.repository, self._history or BackupHistory()
+        )
+        await self._publish(tables.BACKUP_HISTORIES, name, self._history)
+        if not self._history.error:
+            self._backup_retry_delay_s = RETRY_DELAY_S
+            return HISTORY_INTERVAL_S
+        delay_s = self._backup_retry_delay_s
+        self._backup_retry_delay_s = min(2 * delay_s, BACKUP_RETRY_DELAY_MAX_S)
+        return delay_s
+
+    async def _back_up_if_due(
+        self, provider: Provider, config: ApplianceConfig, repository: RepositoryAccess, last: BackupHistory
+    ) -> BackupHistory:
+        history = last if last.repository == repository.name else BackupHistory()
+        is_requested = last.is_request_failed or last.request != config.backup_request
+        try:
+            history = await provider.backup_history(self._member, repository)
+            if is_requested or is_backup_due(history, clock.now_s()):
+                log.info("taking a backup")
+                is_full = is_requested or config.needs_full_backup or not history.backups
+                await provider.back_up(self._member, repository, is_full=is_full)
+                is_requested = False
+                history = await provider.backup_history(self._member, repository)
+        except ServiceError as error:
+            log.warning("failed to back up: %s", error.message)
+            destination = f" (the destination is the S3 bucket {repository.bucket.url})" if repository.bucket else ""
+            history = replace(history, error=error.message + destination)
+        except (OSError, ValueError, msgspec.MsgspecError) as error:  # The user who waits for it must see this.
+            log.exception("failed to back up")
+            history = replace(history, error=str(error))
+        return replace(
+            history, repository=repository.name, request=config.backup_request, is_request_failed=is_requested
+        )
+
+    async def _publish(self, table: Table[T], name: str, record: T | None) -> None:
+        """Write or delete a record if it differs. That raises `TransactionFailed` unless this member is the primary."""
+
+        async def write(transaction: Transaction) -> None:
+            if record is not None:
+                is_changed = await transaction.put(table, name, record)
+            elif is_changed := await transaction.exists(table, name):
+                transaction.delete(table, name)
+            if is_changed:  # An idle primary only reads.
+                transaction.require(*self._member.primary_guards)
+
+        await transact(self._member.store, write)

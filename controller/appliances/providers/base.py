@@ -1,0 +1,199 @@
+"""The interface between the platform and a database engine.
+
+A provider is an image recipe in `rootfs/recipes` and a module with a subclass of `Provider`, listed in `registry`. The
+platform schedules the jobs, routes connections, stores credentials and decides when to back up and verify.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import ClassVar, NoReturn
+
+from controller.model.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, BackupHistory, Database, MemberRole, RepositoryAccess
+from discovery.client import Store
+from discovery.kit.backoff import Backoff
+from discovery.kit.health import TaskHealth
+from discovery.kit.notifier import ChangeNotifier
+from discovery.kit.supervisor import Supervisor
+from discovery.types import Compare
+from discovery.wire.errors import Invalid
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
+
+COPY_STARTED, COPY_FINISHED = "flynn: copy started", "flynn: copy finished"
+RETRY_BACKOFF = Backoff(min_s=2.0)
+URGENT_BACKOFF = Backoff(min_s=0.25, max_s=0.25)
+"""For the writes on which a failover depends."""
+
+
+@dataclass(kw_only=True)
+class LocalMember:
+    """The member that runs in this job. `notifier` is notified when `config` or `role` changes.
+
+    `data_dir` is its volume, and `run_dir` is a private directory that ends with the job. Other jobs reach `ports` at
+    `host_ip`. The first port is for clients.
+    """
+
+    number: int
+    config: ApplianceConfig
+    store: Store
+    data_dir: Path
+    run_dir: Path
+    host_ip: str
+    ports: tuple[int, ...]
+    memory_bytes: int
+    role: MemberRole = "starting"
+    is_promotable: bool = False
+    requires_standby: bool = False
+    """This and `is_promotable` are sent with the next heartbeat. See `MemberReport`."""
+    primary_guards: Sequence[Compare] = ()
+    """Conditions that the store must meet for this member to receive the appliance's connections."""
+    notifier: ChangeNotifier = field(default_factory=ChangeNotifier)
+    health: TaskHealth = field(default_factory=TaskHealth)
+    has_database_records: bool = False
+    """Whether each database has its own record in the store, and therefore needs its own report."""
+
+    def loop(
+        self,
+        supervisor: Supervisor,
+        name: str,
+        reconcile: Callable[[], Awaitable[float | None]],
+        backoff: Backoff = RETRY_BACKOFF,
+    ) -> None:
+        """Start a loop that also runs after each change of `config` or `role`."""
+        loop = supervisor.loop(name, reconcile, backoff=backoff)
+        self.notifier.subscribers.add(supervisor, loop.wake)
+
+    def set_role(self, role: MemberRole) -> None:
+        """Report the server's role. A primary receives all connections, and manages databases and backups."""
+        if role != self.role:
+            self.role = role
+            self.notifier.notify()
+
+
+class ServerProvider(ABC):
+    """The methods that run in a member's job. They raise `EngineFailed`, and must clean up when they are cancelled."""
+
+    name: ClassVar[str]
+    image: ClassVar[str]
+    """The name of its on-demand image, or empty for the system image."""
+    members_max: ClassVar[int] = 1
+    port_count: ClassVar[int] = 1
+    default_memory_bytes: ClassVar[int] = 1024 * MIB
+    default_volume_bytes: ClassVar[int] = 10240 * MIB
+
+    @abstractmethod
+    async def serve(self, member: LocalMember) -> None:
+        """Run the server and report its role. Stop it cleanly when cancelled. Returning or raising ends the job."""
+
+    @abstractmethod
+    async def ensure_database(self, member: LocalMember, database: Database) -> None:
+        """Make a database and its logins match `database`, and end the sessions of other logins. Idempotent."""
+
+
+class Provider(ServerProvider):
+    """A database engine that apps can use."""
+
+    url_scheme: ClassVar[str]
+    variable: ClassVar[str]
+    """The variable that holds the URL by default."""
+    is_shareable: ClassVar[bool] = False
+    task_memory_bytes: ClassVar[int] = 0
+    """The memory limit of its one-off jobs, or 0 if they need as much as the server."""
+
+    # In the controller
+
+    def url(self, database: Database, port: int) -> str:
+        """Return the URL that apps connect to."""
+        login = database.logins[0]
+        return f"{self.url_scheme}://{login.username}:{login.password}@{INTERNAL_ROUTER_HOST}:{port}/{database.name}"
+
+    def client_env(self, url: str) -> dict[str, str]:
+        """Return further variables for an app that has the URL in the default variable."""
+        return {}
+
+    def connections_max(self, *, is_shared: bool) -> int:
+        """Return the connection limit of a new database, or 0 for the server's."""
+        return 0
+
+    # In the primary's job
+
+    @abstractmethod
+    async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
+        """Take a backup, initializing the repository if necessary, and delete expired backups."""
+
+    @abstractmethod
+    async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
+        """Return the usable backups. An uninitialized repository has none."""
+
+    # In a one-off job, with a writable /tmp as large as the volume
+
+    @abstractmethod
+    async def verify(self, config: ApplianceConfig) -> None:
+        """Restore the newest backup into a scratch server, and check that it contains a recent marker."""
+
+    @abstractmethod
+    async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
+        """Copy a database from the backups into the one at `url`. `target_at` is 0 for the newest state."""
+
+    @abstractmethod
+    def console(self, url: str, args: Sequence[str]) -> NoReturn:
+        """Replace this process with the engine's interactive client."""
+
+    @abstractmethod
+    async def dump(self, url: str, output_fd: int) -> None:
+        """Write a consistent snapshot of a database."""
+
+    @abstractmethod
+    async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        """Load a dump. A damaged dump must change nothing. Raises `Conflict` if data exists and may not be replaced."""
+
+    @abstractmethod
+    async def is_empty(self, url: str) -> bool:
+        """Return whether a database has none of an app's data."""
+
+    @abstractmethod
+    async def copy_marker(self, url: str) -> str:
+        """Return the text that `set_copy_marker` stored. Any other value means that there is no marker."""
+
+    @abstractmethod
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        """Store `COPY_STARTED` or `COPY_FINISHED` in a database. A load must keep it, and ignore that of its source."""
+
+    async def copy(self, source_url: str, url: str, *, replaces_data: bool) -> None:
+        """Load the contents of another database, which may be on any server."""
+        await pipe_between(
+            lambda fd: self.dump(source_url, fd), lambda fd: self.load(url, fd, replaces_data=replaces_data)
+        )
+
+    async def diagnose(self, url: str) -> None:
+        """Print likely causes of performance problems."""
+        raise Invalid(f"provider {self.name} has no diagnostics")
+
+
+async def pipe_between(write: Callable[[int], Awaitable[None]], read: Callable[[int], Awaitable[None]]) -> None:
+    """Run two operations on the ends of a pipe. Raises the error of the one that fails first."""
+
+    async def run_and_close(operation: Callable[[int], Awaitable[None]], fd: int) -> None:
+        try:
+            await operation(fd)
+        finally:
+            os.close(fd)
+
+    read_fd, write_fd = os.pipe()
+    try:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(run_and_close(write, write_fd))
+            group.create_task(run_and_close(read, read_fd))
+    except ExceptionGroup as errors:  # not `except*`, which before Python 3.11.4 wraps the exception raised in it
+        raise errors.exceptions[0] from None
+
+
+async def wait_for_exit(process: asyncio.subprocess.Process, name: str) -> NoReturn:
+    """Wait for a server that is not expected to exit. Raises `EngineFailed`."""
+    raise EngineFailed(f"{name} exited with status {await process.wait()}")

@@ -1,0 +1,88 @@
+"""Run the programs of database engines. Secrets are passed in the environment or on stdin, never as arguments."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import AsyncIterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from controller.model.errors import EngineFailed
+
+COMMAND_TIMEOUT_S = 120.0
+TRANSFER_TIMEOUT_S = 24 * 3600.0
+"""The timeout of commands whose duration depends on the amount of data."""
+_ERROR_LENGTH_MAX = 600
+
+
+def engine_env(extra: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return a minimal environment for an engine's program, without the platform's Python libraries."""
+    inherited = {name: os.environ[name] for name in ("PATH", "TERM") if name in os.environ}
+    return {"LANG": "C.UTF-8", "HOME": "/tmp", **inherited, **(extra or {})}
+
+
+@contextlib.asynccontextmanager
+async def running_process(
+    args: Sequence[str | Path],
+    *,
+    env: Mapping[str, str] | None = None,
+    stop_signal: int = signal.SIGKILL,
+    **options: Any,
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Start a program. On exit, send it `stop_signal` if it still runs, and wait until it has ended.
+
+    `options` are those of `asyncio.create_subprocess_exec`. Standard input defaults to /dev/null.
+    """
+    options.setdefault("stdin", asyncio.subprocess.DEVNULL)
+    process = await asyncio.create_subprocess_exec(*args, env=engine_env(env), **options)
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                process.send_signal(stop_signal)
+            await process.wait()
+
+
+async def run_program(
+    args: Sequence[str | Path],
+    *,
+    env: Mapping[str, str] | None = None,
+    input_text: str = "",
+    stdin: int | None = None,
+    stdout: int | None = None,
+    timeout_s: float = COMMAND_TIMEOUT_S,
+) -> str:
+    """Run a program to completion and return its output. `stdin` and `stdout` redirect to file descriptors instead.
+
+    Raises:
+        EngineFailed: It timed out or exited with an error. The message ends with its error output.
+    """
+    pipe, name = asyncio.subprocess.PIPE, Path(args[0]).name
+    streams = {"stdin": pipe if stdin is None else stdin, "stdout": pipe if stdout is None else stdout, "stderr": pipe}
+    async with running_process(args, env=env, **streams) as process:
+        try:
+            async with asyncio.timeout(timeout_s):
+                output, errors = await process.communicate((input_text or "\n").encode() if stdin is None else None)
+        except TimeoutError:
+            raise EngineFailed(f"{name} did not finish within {timeout_s:g} s") from None
+    if process.returncode:
+        raise EngineFailed(f"{name} failed: {summarize(errors) or f'exit status {process.returncode}'}")
+    return (output or b"").decode(errors="replace")
+
+
+def summarize(error_output: bytes) -> str:
+    """Return the end of a program's error output as one line."""
+    return " ".join(error_output.decode(errors="replace").split())[-_ERROR_LENGTH_MAX:]
+
+
+def sync_path(path: Path) -> None:
+    """Flush a file or directory to disk. Blocks, and raises `OSError`."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(fd)
+    finally:
+        os.close(fd)

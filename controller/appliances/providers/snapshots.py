@@ -1,0 +1,168 @@
+"""The common part of engines that run as a single server and are backed up as nightly dumps in restic.
+
+Before each dump, a random marker is written to the server. The snapshot is tagged with it. A test restore must find
+the same marker in the restored data, which verifies that the dump is loadable and was current when it was taken.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import shutil
+import tempfile
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from pathlib import Path
+from urllib.parse import SplitResult, unquote, urlsplit
+
+from controller.appliances.providers.base import LocalMember, Provider
+from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program, summarize, sync_path
+from controller.appliances.providers.restic import ResticRepository, ResticSnapshot
+from controller.model.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, BackupHistory, RepositoryAccess, format_time
+from discovery.wire.errors import Invalid, NotFound
+from hostd.types import MIB
+
+log = logging.getLogger(__name__)
+
+_DUMP_NAME = "dump"
+_AGENT_MEMORY_BYTES = 192 * MIB
+"""The memory that the agent and restic need beside the server."""
+
+
+class SnapshotProvider(Provider):
+    """A provider whose backups are dumps. Its appliance has exactly one database."""
+
+    @abstractmethod
+    async def write_marker(self, member: LocalMember, marker: str) -> None:
+        """Store `marker`, a hexadecimal string, where `backup_command` will include it."""
+
+    @abstractmethod
+    async def backup_command(self, member: LocalMember) -> tuple[Sequence[str | Path], dict[str, str]]:
+        """Return the arguments and environment of a program that writes a consistent dump to standard output."""
+
+    @abstractmethod
+    async def read_marker(self, dump: Path) -> str:
+        """Load a backup into a scratch server and return its marker. The directory of `dump` is scratch space."""
+
+    @abstractmethod
+    async def load_backup(self, dump: Path, database: str, url: str) -> None:
+        """Replace the data at `url` with that of `database` in a backup. The directory of `dump` is scratch space."""
+
+    async def back_up(self, member: LocalMember, repository: RepositoryAccess, *, is_full: bool) -> None:
+        restic, marker = _member_repository(member, repository), secrets.token_hex(16)
+        if member.config.needs_full_backup:
+            try:
+                await restic.repair()
+            except EngineFailed as error:  # Only a new backup ends this state, and its test restore finds any damage.
+                log.warning("failed to repair the repository, backing up anyway: %s", error)
+        await self.write_marker(member, marker)
+        command, env = await self.backup_command(member)
+        await restic.back_up_output(command, _DUMP_NAME, env=env, tags={"marker": marker})
+        try:
+            await restic.expire()
+        except EngineFailed as error:  # restic does not prune until all damaged snapshots have expired
+            log.warning("the backup succeeded, but old backups were not deleted: %s", error)
+
+    async def backup_history(self, member: LocalMember, repository: RepositoryAccess) -> BackupHistory:
+        return BackupHistory(backups=await _member_repository(member, repository).backups())
+
+    async def verify(self, config: ApplianceConfig) -> None:
+        async with _downloaded_dump(config, 0) as (snapshot, dump):
+            marker = await self.read_marker(dump)
+        if not marker or marker != snapshot.tag("marker"):
+            raise EngineFailed(f"backup {snapshot.backup.id} lacks the marker that was written just before it")
+
+    async def restore(self, config: ApplianceConfig, database: str, target_at: float, url: str) -> None:
+        async with _downloaded_dump(config, target_at) as (_, dump):
+            await self.load_backup(dump, database, url)
+
+
+def _member_repository(member: LocalMember, repository: RepositoryAccess) -> ResticRepository:
+    return ResticRepository(repository, member.run_dir / f"restic-{repository.name}")
+
+
+@contextlib.asynccontextmanager
+async def _downloaded_dump(config: ApplianceConfig, target_at: float) -> AsyncIterator[tuple[ResticSnapshot, Path]]:
+    """Download the newest dump that was started at or before `target_at`, or the newest of all for 0."""
+    with scratch_directory() as directory:
+        restic = ResticRepository(config.repository, directory / "restic") if config.repository else None
+        if not restic or not (snapshots := await restic.snapshots()):
+            raise NotFound(f"{config.name} has no backups yet")
+        candidates = [snapshot for snapshot in snapshots if not target_at or snapshot.time.timestamp() <= target_at]
+        if not candidates:
+            oldest = format_time(snapshots[0].backup.finished_at + 1)
+            raise Invalid(f"{config.name} has no backup that old", hint=f"choose {oldest} or later")
+        with (directory / _DUMP_NAME).open("wb") as file:
+            await restic.dump(candidates[-1].id, _DUMP_NAME, file.fileno())
+        yield candidates[-1], directory / _DUMP_NAME
+
+
+@contextlib.contextmanager
+def scratch_directory() -> Iterator[Path]:
+    """Create a private directory in /tmp, and delete it on exit."""
+    with tempfile.TemporaryDirectory() as name:
+        yield Path(name)
+
+
+async def spool(input_fd: int, path: Path, command: Sequence[str] = ("cat",)) -> Path:
+    """Write a stream to the file `path` through the filter `command`, and return `path`."""
+    with path.open("wb") as file:
+        await run_program(
+            command, env={"LC_ALL": "C"}, stdin=input_fd, stdout=file.fileno(), timeout_s=TRANSFER_TIMEOUT_S
+        )
+    return path
+
+
+def split_url(url: str, schemes: Sequence[str], hint: str) -> SplitResult:
+    """Parse a database URL. Raises `Invalid` without quoting it, because a malformed part may be the password."""
+    with contextlib.suppress(ValueError):
+        parts = urlsplit(url)
+        if parts.scheme in schemes and parts.hostname and parts.port != 0 and "\0" not in unquote(url):
+            return parts
+    raise Invalid("the database URL is malformed", hint=f"{hint}, with special characters percent-encoded")
+
+
+def server_memory_bytes(member: LocalMember) -> int:
+    """Return the part of the job's memory limit that is left for the server."""
+    return max(member.memory_bytes - _AGENT_MEMORY_BYTES, member.memory_bytes // 4)
+
+
+async def ensure_initialized(data_dir: Path, initialize: Callable[[Path], Awaitable[None]]) -> None:
+    """Create `data_dir` unless it exists. `initialize` fills another directory, which is then renamed atomically."""
+    if data_dir.exists():
+        return
+    staging = data_dir.with_suffix(".new")
+    shutil.rmtree(staging, ignore_errors=True)
+    staging.mkdir(mode=0o700)
+    await initialize(staging)
+    await asyncio.to_thread(_sync_tree, staging)
+    staging.rename(data_dir)
+    await asyncio.to_thread(sync_path, data_dir.parent)
+
+
+def _sync_tree(directory: Path) -> None:
+    for path in (*directory.rglob("*"), directory):
+        sync_path(path)
+
+
+async def wait_until_ready(
+    server: asyncio.subprocess.Process, probe: Callable[[], Awaitable[object]], log_file: Path | None = None
+) -> None:
+    """Wait until `probe` no longer raises `EngineFailed`. Crash recovery takes as long as the data requires.
+
+    Raises:
+        EngineFailed: The server exited. The message ends with `log_file`.
+    """
+    delay_s = 0.02
+    async with asyncio.timeout(TRANSFER_TIMEOUT_S):
+        while server.returncode is None:
+            with contextlib.suppress(EngineFailed):
+                await probe()
+                return
+            await asyncio.sleep(delay_s := min(delay_s * 1.5, 1.0))
+    lines = log_file.read_bytes().splitlines() if log_file else []
+    reason = summarize(b" ".join(line for line in lines if b"warning" not in line.lower())) or "see its log"
+    raise EngineFailed(f"the server failed to load its data (exit status {server.returncode}): {reason}")

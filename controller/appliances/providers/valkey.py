@@ -1,0 +1,263 @@
+"""Valkey: one server whose append-only file (AOF) is synced before every reply. Dumps are RDB files.
+
+Apps log in as the user `default`, because every client accepts a URL without a user name. During a rotation that user
+has two passwords. Valkey does not record which one a session used, so revoking one closes all sessions of the app.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import signal
+import subprocess
+from collections.abc import AsyncIterator, Collection, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NoReturn
+from urllib.parse import unquote, urlsplit
+
+from controller.appliances.providers.base import LocalMember, wait_for_exit
+from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, engine_env, run_program, running_process
+from controller.appliances.providers.snapshots import (
+    SnapshotProvider,
+    ensure_initialized,
+    scratch_directory,
+    server_memory_bytes,
+    split_url,
+    spool,
+    wait_until_ready,
+)
+from controller.model.errors import EngineFailed
+from controller.model.resources import Database
+from discovery.wire.errors import Conflict, Invalid
+from hostd.types import INTERNAL_ROUTER_HOST, MIB
+
+_APP_RULES = "~* &* +@all -@admin -migrate +client|list +config|get +slowlog|get +sync +replconf"
+"""`valkey-cli --rdb` needs SYNC and REPLCONF. They only read the app's own data. MIGRATE opens connections."""
+_MARKER_KEY, _MARKER_DATABASE = "flynn:backup-marker", 15
+_WRITE_MARKER = f"""#!lua flags=allow-oom
+redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('SET', '{_MARKER_KEY}', ARGV[1])"""
+_READ_MARKER = f"redis.call('SELECT', {_MARKER_DATABASE}) return redis.call('GET', '{_MARKER_KEY}')"
+_COPY_KEY = "flynn:copy-marker"
+_IN_MARKER_DATABASE = ("-n", str(_MARKER_DATABASE))
+_COUNT_KEYS = f"""local count = 0
+for database = 0, 15 do redis.call('SELECT', database) count = count + redis.call('DBSIZE') end
+return count - redis.call('EXISTS', '{_MARKER_KEY}', '{_COPY_KEY}')"""
+_MIGRATE_KEYS = f"""redis.call('SELECT', {_MARKER_DATABASE}) redis.call('DEL', '{_MARKER_KEY}', '{_COPY_KEY}')
+for database = 0, 15 do
+  redis.call('SELECT', database)
+  local cursor = '0'
+  repeat
+    local page = redis.call('SCAN', cursor, 'COUNT', 500)
+    cursor = page[1]
+    if #page[2] > 0 then
+      redis.call('MIGRATE', ARGV[1], ARGV[2], '', database, 120000, 'COPY', 'REPLACE', 'AUTH', ARGV[3],
+        'KEYS', unpack(page[2]))
+    end
+  until cursor == '0'
+end"""
+
+
+@dataclass(frozen=True)
+class ValkeyCli:
+    """The command line and environment with which `valkey-cli` reaches one server."""
+
+    args: tuple[str, ...]
+    env: dict[str, str] = field(default_factory=dict, repr=False)
+
+    @classmethod
+    def for_url(cls, url: str) -> ValkeyCli:
+        """Return a client for a URL. Raises `Invalid` unless it is a Redis URL."""
+        parts = split_url(url, ("redis", "rediss"), "use redis://:PASSWORD@HOST:PORT")
+        assert parts.hostname
+        args = ["valkey-cli", "-h", parts.hostname, "-p", str(parts.port or 6379)]
+        args += ["--user", unquote(parts.username)] if parts.username else []
+        args += ["--tls", "--sni", parts.hostname] if parts.scheme == "rediss" else []
+        return cls(tuple(args), {"REDISCLI_AUTH": unquote(parts.password)} if parts.password else {})
+
+    @classmethod
+    def for_admin(cls, member: LocalMember) -> ValkeyCli:
+        """Return the administrator's client for the server in this job."""
+        args = ("valkey-cli", "-s", str(member.run_dir / "valkey.sock"), "--user", "admin")
+        return cls(args, {"REDISCLI_AUTH": member.config.secrets.admin_password})
+
+    async def call(self, *command: str, secret: str = "", timeout_s: float = 120.0) -> str:
+        """Run a command and return its reply. `secret` is appended as an argument that `ps` does not show."""
+        args = [*self.args, "-e", *(["-x"] if secret else []), *command]
+        return (await run_program(args, env=self.env, input_text=secret, timeout_s=timeout_s)).strip()
+
+    async def memory_bytes(self, name: str) -> int:
+        """Return a field of `INFO memory`."""
+        return int(dict(line.partition(":")[::2] for line in (await self.call("INFO", "memory")).splitlines())[name])
+
+
+class ValkeyProvider(SnapshotProvider):
+    name = "redis"
+    image = "valkey"
+    url_scheme = "redis"
+    variable = "REDIS_URL"
+
+    def __init__(self) -> None:
+        self._session_passwords: set[str] = set()
+        """The passwords that open sessions may have used."""
+
+    def url(self, database: Database, port: int) -> str:
+        return f"redis://:{database.logins[0].password}@{INTERNAL_ROUTER_HOST}:{port}"
+
+    async def serve(self, member: LocalMember) -> None:
+        data_dir = member.data_dir / "valkey"
+        await ensure_initialized(data_dir, _initialize)
+        _prepare_aof(data_dir)
+        self._session_passwords = _active_passwords(member.config.databases)
+        settings = {
+            "dir": data_dir,
+            "port": member.ports[0],
+            "unixsocket": member.run_dir / "valkey.sock",
+            "aclfile": _write_acl(member, self._session_passwords),
+            "appendonly": "yes",
+            "appendfsync": "always",
+            # A rewrite or backup forks the server. Copy-on-write can then double its memory.
+            "maxmemory": server_memory_bytes(member) // 2,
+            "maxmemory-policy": "noeviction",
+            "repl-diskless-sync-delay": 0,
+        }
+        async with running_process(_server_args(settings), stop_signal=signal.SIGTERM) as server:
+            await wait_until_ready(server, lambda: ValkeyCli.for_admin(member).call("DBSIZE"))
+            member.set_role("primary")
+            await wait_for_exit(server, "valkey-server")
+
+    async def ensure_database(self, member: LocalMember, database: Database) -> None:
+        admin, passwords = ValkeyCli.for_admin(member), _active_passwords([database])
+        self._session_passwords |= passwords
+        _write_acl(member, passwords)
+        await admin.call("ACL", "LOAD")
+        if self._session_passwords != passwords:
+            await admin.call("CLIENT", "KILL", "USER", "default")
+            self._session_passwords = passwords
+        if database.state == "deleted":
+            await admin.call("FLUSHALL")
+
+    async def write_marker(self, member: LocalMember, marker: str) -> None:
+        await ValkeyCli.for_admin(member).call("EVAL", _WRITE_MARKER, "0", marker)
+
+    async def backup_command(self, member: LocalMember) -> tuple[Sequence[str], dict[str, str]]:
+        admin = ValkeyCli.for_admin(member)
+        return [*admin.args, "--rdb", "-"], admin.env
+
+    async def read_marker(self, dump: Path) -> str:
+        async with _scratch_server(dump.parent, {"dbfilename": dump.name}) as scratch:
+            return await scratch.call("EVAL", _READ_MARKER, "0")
+
+    async def load_backup(self, dump: Path, database: str, url: str, *, replaces_data: bool = True) -> None:
+        target, parts = ValkeyCli.for_url(url), urlsplit(url)
+        async with _scratch_server(dump.parent, {"dbfilename": dump.name}) as scratch:
+            needed_bytes, limit_bytes = (
+                await scratch.memory_bytes("used_memory"),
+                await target.memory_bytes("maxmemory"),
+            )
+            if needed_bytes > 0.95 * limit_bytes:  # the rest is for the buffers of the transfer
+                raise Invalid(
+                    f"the dump needs {needed_bytes // MIB} MiB, but the server can hold {limit_bytes // MIB} MiB",
+                    hint="raise the memory limit of the resource",
+                )
+            with (dump.parent / "functions").open("w+b") as file:
+                await run_program([*scratch.args, "-e", "-D", "", "FUNCTION", "DUMP"], stdout=file.fileno())
+                file.seek(0)
+                if not replaces_data:  # The app may have written during the upload.
+                    await _require_empty(target)
+                marker = await self.copy_marker(url)
+                await target.call("FLUSHALL", "SYNC")
+                if marker:
+                    await self.set_copy_marker(url, marker)
+                restore = [*target.args, "-e", "-X", "payload", "FUNCTION", "RESTORE", "payload", "FLUSH"]
+                await run_program(restore, env=target.env, stdin=file.fileno())
+            migrate = ("EVAL", _MIGRATE_KEYS, "0", str(parts.hostname), str(parts.port))
+            await scratch.call(*migrate, secret=target.env["REDISCLI_AUTH"], timeout_s=TRANSFER_TIMEOUT_S)
+
+    def console(self, url: str, args: Sequence[str]) -> NoReturn:
+        client = ValkeyCli.for_url(url)
+        os.execvpe(client.args[0], [*client.args, *args], engine_env(client.env))  # noqa: S606
+
+    async def dump(self, url: str, output_fd: int) -> None:
+        client = ValkeyCli.for_url(url)
+        await run_program([*client.args, "--rdb", "-"], env=client.env, stdout=output_fd, timeout_s=TRANSFER_TIMEOUT_S)
+
+    async def load(self, url: str, input_fd: int, *, replaces_data: bool) -> None:
+        if not replaces_data:
+            await _require_empty(ValkeyCli.for_url(url))
+        with scratch_directory() as directory:
+            await self.load_backup(await spool(input_fd, directory / "dump.rdb"), "", url, replaces_data=replaces_data)
+
+    async def is_empty(self, url: str) -> bool:
+        return await ValkeyCli.for_url(url).call("EVAL_RO", _COUNT_KEYS, "0") == "0"
+
+    async def copy_marker(self, url: str) -> str:
+        return await ValkeyCli.for_url(url).call(*_IN_MARKER_DATABASE, "GET", _COPY_KEY)
+
+    async def set_copy_marker(self, url: str, marker: str) -> None:
+        await ValkeyCli.for_url(url).call(*_IN_MARKER_DATABASE, "SET", _COPY_KEY, marker)
+
+
+async def _require_empty(target: ValkeyCli) -> None:
+    if await target.call("EVAL_RO", _COUNT_KEYS, "0") != "0":
+        raise Conflict("the database is not empty", hint="pass --clean to replace its data")
+
+
+def _active_passwords(databases: Sequence[Database]) -> set[str]:
+    return {login.password for database in databases if database.state == "active" for login in database.logins}
+
+
+def _write_acl(member: LocalMember, passwords: Collection[str]) -> Path:
+    """Write the ACL file and return its path. A user without passwords cannot log in."""
+
+    def hashed(password: str) -> str:
+        return "#" + hashlib.sha256(password.encode()).hexdigest()
+
+    path = member.run_dir / "users.acl"
+    path.write_text(
+        f"user admin on {hashed(member.config.secrets.admin_password)} ~* &* +@all\n"
+        f"user default on {' '.join([*map(hashed, passwords), _APP_RULES])}\n"
+    )
+    return path
+
+
+def _server_args(settings: dict[str, object]) -> list[str]:
+    settings = {"save": "", "sanitize-dump-payload": "clients", **settings}
+    return ["valkey-server", *(arg for name, value in settings.items() for arg in (f"--{name}", str(value)))]
+
+
+@contextlib.asynccontextmanager
+async def _scratch_server(directory: Path, settings: dict[str, object]) -> AsyncIterator[ValkeyCli]:
+    """Run a server that listens only on a private socket. Raises `EngineFailed` if its data is damaged."""
+    with scratch_directory() as run_dir:
+        client, log_file = ValkeyCli(("valkey-cli", "-s", str(run_dir / "socket"))), run_dir / "log"
+        settings = {"dir": directory, "port": 0, "unixsocket": run_dir / "socket", "logfile": log_file, **settings}
+        # The default of maxclients exceeds a job's file limit, and the warnings about that would hide a load error.
+        args = _server_args({**settings, "sanitize-dump-payload": "yes", "loglevel": "warning", "maxclients": 16})
+        async with running_process(args, stdout=subprocess.DEVNULL) as server:
+            await wait_until_ready(server, lambda: client.call("DBSIZE"), log_file)
+            yield client
+
+
+async def _initialize(directory: Path) -> None:
+    async with _scratch_server(directory, {"appendonly": "yes"}):
+        pass  # Valkey creates an empty AOF before it accepts commands
+
+
+def _prepare_aof(data_dir: Path) -> None:
+    """Clean up after a crash. Raises `EngineFailed` if the AOF is missing, because Valkey would start empty."""
+    manifest = data_dir / "appendonlydir" / "appendonly.aof.manifest"
+    if not manifest.exists():
+        raise EngineFailed(f"{manifest} is missing", hint="restore the resource from a backup")
+    for path in data_dir.glob("temp-*"):
+        path.unlink()
+    # Valkey drops an incomplete last command, but not the zeros that a power failure can leave after it.
+    # Every complete command ends with CRLF. Damage elsewhere must stop the server, since a repair would lose data.
+    for path in manifest.parent.glob("*.incr.aof"):
+        with path.open("r+b") as file:
+            while size_bytes := file.seek(0, os.SEEK_END):
+                start = file.seek(max(0, size_bytes - MIB))
+                if (end := start + len(file.read().rstrip(b"\0"))) == size_bytes:
+                    break
+                file.truncate(end)

@@ -1,0 +1,68 @@
+"""The main process of a one-off database job. It executes the `TaskRequest` in its secret file."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from pathlib import Path
+
+from controller.appliances.providers.base import COPY_FINISHED, COPY_STARTED, Provider
+from controller.appliances.providers.registry import find_provider
+from controller.model.resources import TASK_REQUEST_PATH, TaskRequest
+from discovery.wire.errors import Conflict, ServiceError
+from discovery.wire.fields import decode_strict
+
+
+async def execute(provider: Provider, request: TaskRequest) -> None:
+    """Execute any operation except `console`."""
+    match request.operation, request.appliance:
+        case "diagnose", _:
+            await provider.diagnose(request.url)
+        case "dump", _:
+            await provider.dump(request.url, sys.stdout.fileno())
+        case "load", _ if request.source_url:
+            await provider.copy(request.source_url, request.url, replaces_data=request.replaces_data)
+        case "load", _:
+            await provider.load(request.url, sys.stdin.fileno(), replaces_data=request.replaces_data)
+        case "verify", config if config:
+            await provider.verify(config)
+        case "restore", config if config:
+            await provider.restore(config, request.database, request.target_at, request.url)
+        case _:
+            raise AssertionError(f"incomplete request for {request.operation}")
+
+
+async def copy_once(provider: Provider, request: TaskRequest) -> None:
+    """Fill a new resource, unless that was already done. Raises `Conflict` if it has data from elsewhere.
+
+    A restored store snapshot can request a finished copy again, so the database itself records the progress. The
+    controller learns of success only after `COPY_FINISHED` is stored, so data under `COPY_STARTED` is safe to replace.
+    """
+    marker = await provider.copy_marker(request.url)
+    if marker == COPY_FINISHED:
+        return
+    if marker != COPY_STARTED and not await provider.is_empty(request.url):
+        raise Conflict("the database already has other data, which was kept", hint="an app may be using it")
+    await provider.set_copy_marker(request.url, COPY_STARTED)
+    await execute(provider, request)
+    await provider.set_copy_marker(request.url, COPY_FINISHED)
+
+
+def main() -> int:
+    """Run the task. A failure is reported as the last line on stderr, which the controller stores."""
+    request = decode_strict(Path(TASK_REQUEST_PATH).read_bytes(), TaskRequest)
+    provider = find_provider(request.provider)
+    try:
+        if request.operation == "console":
+            provider.console(request.url, request.args)
+        asyncio.run(copy_once(provider, request) if request.is_initial_copy else execute(provider, request))
+    except ServiceError as error:
+        print(error.message + (f" ({error.hint})" if error.hint else ""), file=sys.stderr)
+        return error.exit_code
+    except KeyboardInterrupt:
+        return 130
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,117 @@
+"""The job that backs up, tests and restores volumes. It reads a `VolumeJobRequest` and prints a `VolumeJobResult`.
+
+A snapshot holds the mount point itself, as the directory `NAME`, so that the owner and mode of the volume's root are
+restored too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import msgspec
+
+from controller.appliances.providers.commands import TRANSFER_TIMEOUT_S, run_program
+from controller.appliances.providers.restic import ResticRepository, ResticSnapshot, expired_snapshots
+from controller.model.errors import EngineFailed
+from controller.model.volume_backups import MOUNTS_DIR, REQUEST_PATH, VolumeJobItem, VolumeJobRequest, VolumeJobResult
+from discovery.wire.fields import decode_strict
+
+RECENT_SNAPSHOT_COUNT = 24
+_ST_NOSYMFOLLOW = 0x2000  # statfs(2)
+
+
+def surplus_snapshots(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+    """Return the expired snapshots, and all but one per hour of those before the newest `RECENT_SNAPSHOT_COUNT`."""
+    older, expired = snapshots[:-RECENT_SNAPSHOT_COUNT], expired_snapshots(snapshots)
+    last_by_hour = {snapshot.time.timestamp() // 3600: snapshot for snapshot in older}
+    thinned = set(older) - set(last_by_hour.values())
+    return [snapshot for snapshot in snapshots if snapshot in thinned or snapshot in expired]
+
+
+async def _forbid_symlinks(path: Path) -> None:
+    """Stop the kernel from following symlinks on a mount (MS_NOSYMFOLLOW in mount(2)). They can still be read.
+
+    The app keeps writing to the volume. It could otherwise replace a directory with a symlink while restic reads it,
+    and so get this job's credentials into the backup. A restore would then expose them to the app.
+    """
+    options = "remount,bind,ro,nosuid,nodev,nosymfollow"
+    await run_program(["mount", "--no-mtab", "-o", options, path], env={"LIBMOUNT_FORCE_MOUNT2": "always"})
+    if not os.statvfs(path).f_flag & _ST_NOSYMFOLLOW:
+        raise EngineFailed("the node's kernel lacks the mount option nosymfollow, which was added in Linux 5.10")
+
+
+async def _back_up(repository: ResticRepository, item: VolumeJobItem) -> VolumeJobResult:
+    await _forbid_symlinks(Path(MOUNTS_DIR, item.name))
+    error = ""
+    try:
+        if item.needs_repair:
+            await repository.repair()
+    except EngineFailed as failure:  # Only a new backup resets `needs_repair`, so raising would stop all backups.
+        error = f"the backup was stored, but the repository was not repaired: {failure.message}"
+    snapshot_id = await repository.back_up_directory(Path(MOUNTS_DIR), options=["--force"] if item.needs_repair else [])
+    try:
+        await repository.expire(surplus_snapshots)
+    except EngineFailed as failure:
+        error = f"the backup was stored, but old ones were not deleted: {failure.message}"
+    backups = await repository.backups()
+    new_backup = next(backup for backup in backups if snapshot_id.startswith(backup.id))
+    return VolumeJobResult(error=error, new_backup=new_backup, remaining_ids=tuple(backup.id for backup in backups))
+
+
+async def _restore(repository: ResticRepository, item: VolumeJobItem) -> None:
+    """Restore a backup, compare the files with it, and make them durable."""
+    try:
+        await repository.restore(item.backup_id, Path(MOUNTS_DIR), options=["--sparse", "--verify"])
+    except EngineFailed as error:
+        if os.strerror(errno.ENOSPC).lower() not in error.message:  # restic has no exit status for this
+            raise
+        raise EngineFailed(
+            f"backup {item.backup_id} does not fit into volume {item.name}. "
+            "Enlarge the volume with `flynn volume remove` and `flynn volume add --size`, which keep its data"
+        ) from error
+    await run_program(["sync", "--file-system", Path(MOUNTS_DIR, item.name)], timeout_s=TRANSFER_TIMEOUT_S)
+
+
+async def perform(request: VolumeJobRequest) -> VolumeJobResult:
+    """Execute a request. Failures are reported in the result."""
+    try:
+        for item in request.items:
+            with TemporaryDirectory() as directory:
+                repository = ResticRepository(item.repository, Path(directory))
+                if request.kind == "backup":
+                    return await _back_up(repository, item)
+                await _restore(repository, item)
+                if request.kind == "verify":
+                    await repository.check(reads_data=True)
+    except EngineFailed as error:
+        return VolumeJobResult(error=f"{error.message} ({error.hint})" if error.hint else error.message)
+    return VolumeJobResult()
+
+
+async def _perform_until_stopped(request: VolumeJobRequest) -> VolumeJobResult:
+    task = asyncio.ensure_future(perform(request))
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)  # lets restic remove its lock
+    try:
+        return await task
+    except asyncio.CancelledError:
+        return VolumeJobResult(error="its job was stopped")
+
+
+def main() -> None:
+    """Run the request in `REQUEST_PATH`."""
+    request = decode_strict(Path(REQUEST_PATH).read_bytes(), VolumeJobRequest)
+    result = asyncio.run(_perform_until_stopped(request))
+    # Indentation gives short lines, which the log does not split.
+    sys.stdout.buffer.write(msgspec.json.format(msgspec.json.encode(result)) + b"\n")
+    sys.exit(1 if result.error else 0)
+
+
+if __name__ == "__main__":
+    main()

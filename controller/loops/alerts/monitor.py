@@ -1,0 +1,198 @@
+"""Keep the list of current problems in the store. The leader writes it, and every controller reads it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.loops.alerts import problems
+from controller.loops.alerts.debounce import ProblemDebouncer
+from controller.loops.alerts.nodes import NodeChecker
+from controller.model.alerts import Problem
+from controller.model.apps import REVIEW_PARENT_META_KEY
+from controller.model.ci import DeliveryQueue
+from controller.state.fleet.hosts import HostTracker
+from controller.state.store import ControllerStore, event_put
+from discovery import clock
+from discovery.errors import RecordUnreadable
+from discovery.kit.health import TaskHealth
+from discovery.kit.index import RecordIndex
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
+from hostd.problems import job_task_conditions
+from hostd.tables import CONTROLLER_LEADER, PROBLEMS, SUSPENSIONS
+from hostd.types import Condition, Suspension
+
+SOURCE_WAIT_S = 10.0
+_CLUSTER = ""
+_SOURCES: tuple[Table[Any], ...] = (
+    PROBLEMS,
+    SUSPENSIONS,
+    tables.APPS,
+    tables.DEPLOYMENTS,
+    tables.SCHEDULES,
+    tables.WEBHOOK_QUEUES,
+)
+_NO_LEADER = Condition(
+    "leader",
+    "No controller is the leader, so no jobs are scheduled and this list is not updated.",
+    "An election takes up to 15 s. If this persists, run `hostd doctor` on a node.",
+)
+
+
+async def current_problems(store: ControllerStore, own_conditions: Iterable[Condition] = ()) -> list[Problem]:
+    """Return all problems: the critical ones first, and then the newest. Raises `Unavailable` without a quorum.
+
+    `own_conditions` are those of this controller. The stored list lacks them if the monitor is what fails.
+    """
+    found = (await tables.CURRENT_PROBLEMS.list(store.raw)).readable
+    if await store.raw.get(CONTROLLER_LEADER.key()) is None:
+        own_conditions = [_NO_LEADER, *own_conditions]
+    for problem in map(problems.from_condition, own_conditions):
+        found.setdefault(problem.id, replace(problem, started_at=clock.now_s()))
+    return sorted(found.values(), key=lambda problem: (problem.severity != "critical", -problem.started_at))
+
+
+class ProblemMonitor:
+    """Collects the problems during one leader term, separately for each app and for the cluster.
+
+    It never waits for a source, because it must report that source's failure. It uses the last known records instead,
+    so a source that becomes unknown keeps its problems. A problem that only an earlier leader has found is kept until
+    every source that could have caused it is known.
+    """
+
+    def __init__(self, store: ControllerStore, informers: Informers, hosts: HostTracker, controller_id: str) -> None:
+        self._store = store
+        self._informers = informers
+        self._hosts = hosts
+        self._controller_id = controller_id
+        self._nodes = NodeChecker(store, hosts, controller_id)
+        self._apps = informers.of(tables.APPS)
+        self._apps_by_name = RecordIndex(self._apps, lambda app: [app.name])
+        self._conditions = RecordIndex(informers.of(PROBLEMS), lambda items: [item.app for item in items])
+        self._deployments = RecordIndex(informers.of(tables.DEPLOYMENTS), lambda item: [item.app_id])
+        self._schedules = RecordIndex(informers.of(tables.SCHEDULES), lambda item: [item.app_id])
+        self._suspensions = informers.of(SUSPENSIONS)
+        self._stored = informers.of(tables.CURRENT_PROBLEMS)
+        self._stored_by_app = RecordIndex(self._stored, lambda item: [item.app_id])
+        self._service_names = {""}
+        """The app names that findings of the node checks have had."""
+        self._found_ids: set[str] = set()
+        self.debouncer = ProblemDebouncer()
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Publish every change until the supervisor ends."""
+        queue = supervisor.queue("problem monitor", partial(self._reconcile, supervisor.health))
+
+        def conditions_changed(app_name: str) -> None:
+            for app_id in self._apps_by_name.get(app_name) or [_CLUSTER]:
+                queue.add(app_id)
+
+        def nodes_checked() -> None:
+            self._service_names.update(finding.app for finding in self._nodes.findings)
+            for name in sorted(self._service_names):
+                conditions_changed(name)
+
+        self._conditions.subscribe(conditions_changed)
+        self._apps_by_name.subscribe(lambda name: queue.wake() if name in self._conditions.groups else None)
+        self._stored.subscribe(lambda id: queue.wake() if id in self._stored.unreadable else None)
+        deliveries = self._informers.of(tables.WEBHOOK_QUEUES)
+        for source in (self._apps, deliveries, self._deployments, self._schedules, self._stored_by_app):
+            source.subscribe(queue.add)
+        self._suspensions.subscribe(queue.add)
+        self._hosts.subscribe_apps(supervisor, lambda id: queue.add(id) if id in self._stored_by_app.groups else None)
+        self._nodes.start(supervisor, nodes_checked)
+        queue.wake()
+
+    def tenant_of(self, problem: Problem) -> str:
+        """Return the ID of the team or app whose share of a channel a problem uses. It is empty for the cluster."""
+        if app := self._apps.last_known.get(problem.app_id):
+            return app.team_id or app.meta.get(REVIEW_PARENT_META_KEY, app.id)
+        return "deleted apps" if problem.app_id else _CLUSTER
+
+    async def _reconcile(self, health: TaskHealth, app_id: str) -> float | None:
+        found = problems.merge_by_id(self._app_problems(app_id) if app_id else self._cluster_problems(health))
+        self._found_ids.update(found)
+        for id, problem in found.items():
+            stored = self._stored.readable.get(id)
+            if stored is None or replace(stored, started_at=0) != problem:
+                stored = await transact(self._store.raw, partial(_put, problem))
+            found[id] = stored
+        delay_s = self.debouncer.observe(found, clock.monotonic_s(), app_id)
+        for id in [*self._stored_by_app.get(app_id), *(() if app_id else self._stored.unreadable)]:
+            if id in found:
+                continue
+            if id in self._found_ids or self._are_sources_known(app_id, self._stored.last_known.get(id)):
+                await transact(self._store.raw, partial(_delete, id))
+                self._found_ids.discard(id)
+            else:
+                delay_s = min(delay_s or SOURCE_WAIT_S, SOURCE_WAIT_S)
+        return delay_s
+
+    def _are_sources_known(self, app_id: str, problem: Problem | None) -> bool:
+        of = self._informers.of
+        if app_id in self._apps.unreadable or not all(of(table).synced.is_set() for table in _SOURCES):
+            return False
+        match problem:
+            case Problem(kind="deploy-failed"):
+                return not of(tables.DEPLOYMENTS).unreadable and app_id not in of(tables.WEBHOOK_QUEUES).unreadable
+            case Problem(kind="cron-failed"):
+                return app_id not in map(tables.SCHEDULES.owner_id, of(tables.SCHEDULES).unreadable)
+        return not of(PROBLEMS).unreadable and self._nodes.has_report
+
+    def _conditions_of(self, app_name: str) -> list[Condition]:
+        sources = (self._nodes.findings, *self._conditions.get(app_name).values())
+        return [item for items in sources for item in items if item.app == app_name]
+
+    def _cluster_problems(self, health: TaskHealth) -> Iterable[Problem]:
+        """Return the problems that concern no known app."""
+        has_app_names = self._apps.synced.is_set() or self._apps.revisions
+        names = {*self._conditions.groups, *self._service_names} if has_app_names else {""}
+        unknown_names = sorted(name for name in names if name not in self._apps_by_name.groups)
+        conditions = [condition for name in unknown_names for condition in self._conditions_of(name)]
+        own = job_task_conditions(health, "controller", self._controller_id)  # Their report may be what fails.
+        return map(problems.from_condition, [*conditions, *own])
+
+    def _app_problems(self, app_id: str) -> Iterable[Problem]:
+        if (app := self._apps.last_known.get(app_id)) is None:
+            return []
+        apps = {app_id: app}
+        failed_jobs = [job for job in self._hosts.jobs_of(app_id) if job.status in ("crashed", "failed")]
+        deliveries = {}
+        for delivery in self._informers.of(tables.WEBHOOK_QUEUES).last_known.get(app_id, DeliveryQueue()).deliveries:
+            if delivery.action == "deploy" and delivery.state in ("deployed", "released", "failed"):
+                deliveries[app_id] = delivery
+        conditions = self._conditions_of(app.name)
+        if app_id in self._suspensions.revisions:
+            suspension = self._suspensions.readable.get(app_id, Suspension(app_name=app.name))
+            conditions.append(suspension.condition())
+        return [
+            *problems.from_conditions(conditions, apps, failed_jobs),
+            *problems.failed_deploys(apps, self._deployments.get(app_id).values(), deliveries, failed_jobs),
+            *problems.failed_runs(apps, self._schedules.get(app_id).values()),
+        ]
+
+
+async def _put(problem: Problem, transaction: Transaction) -> Problem:
+    """Store a problem with its event, and return it with its start time."""
+    before = None
+    with suppress(RecordUnreadable):
+        before = await transaction.get(tables.CURRENT_PROBLEMS, problem.id)
+    problem = replace(problem, started_at=before.started_at if before else clock.now_s())
+    if await transaction.put(tables.CURRENT_PROBLEMS, problem.id, problem):
+        transaction.add(event_put("problem", problem.app_id, problem.id, {"kind": problem.kind}))
+    return problem
+
+
+async def _delete(id: str, transaction: Transaction) -> None:
+    with suppress(RecordUnreadable):
+        if (before := await transaction.get(tables.CURRENT_PROBLEMS, id)) is None:
+            return
+        transaction.add(event_put("problem_deleted", before.app_id, id, {"kind": before.kind}))
+    transaction.delete(tables.CURRENT_PROBLEMS, id)

@@ -1,0 +1,262 @@
+"""The long-running work of the resource manager: image builds, test restores, copies and deletions in S3."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.appliances.providers.registry import server_provider
+from controller.model.resources import (
+    Appliance,
+    ApplianceStatus,
+    BackupHistory,
+    ImageStatus,
+    Inventory,
+    Resource,
+    TaskRequest,
+    Verification,
+)
+from controller.state.fleet.hosts import HostTracker
+from controller.state.jobs.service import AppJobs
+from controller.state.resources import planning
+from controller.state.resources.configs import repository_bucket, restore_config
+from controller.state.resources.images import ApplianceImages
+from controller.state.resources.inventory import (
+    INVENTORY_TABLES,
+    InventoryStore,
+    cached_inventory,
+    is_applied,
+    resource_url,
+)
+from controller.state.resources.operations import DatabaseTasks, DatabaseWork
+from controller.state.resources.reports import current_history, is_verification_due, repository_for
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.kit.backoff import Backoff
+from discovery.kit.informer import Informers
+from discovery.kit.stored_task import TaskRunner
+from discovery.kit.supervisor import Supervisor
+from hostd.errors import ImageNotFound
+from hostd.types import MIB, Job
+
+log = logging.getLogger(__name__)
+CONCURRENT_COPIES_MAX = 256
+_BACKOFF = Backoff(min_s=2.0, max_s=15.0)
+START_RETRY_DELAY_S = 10.0
+BUILD_RETRY_DELAY_S = 60.0
+VERIFICATION_TIMEOUT_MIN_S, VERIFICATION_MIN_BYTES_PER_S = 3600.0, MIB
+"""A test restore fails after this time, plus the time that its data takes at this rate. Loading SQL is slowest."""
+
+
+def _is_serving(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
+    return status.has_primary and planning.should_run(inventory, appliance)
+
+
+def _needs_verification(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
+    is_loading = not appliance.is_shared and any(item.source for item in inventory.resources_in(appliance))
+    is_due = is_verification_due(appliance, current_history(appliance, status))
+    return is_due and not is_loading and _is_serving(inventory, appliance, status)
+
+
+def _needs_copy(resource: Resource, status: ApplianceStatus) -> bool:
+    is_pending = resource.source is not None and not resource.copy_error and resource.database.state == "active"
+    return is_pending and status.has_primary and is_applied(resource, status)
+
+
+class BackgroundWork:
+    """Each pass confirms in the store that its work is due, and stores the outcome. A new leader resumes the rest."""
+
+    def __init__(
+        self, store: ControllerStore, informers: Informers, hosts: HostTracker, jobs: AppJobs, tasks: TaskRunner
+    ) -> None:
+        self._store = store
+        self._informers = informers
+        self._hosts = hosts
+        self._inventory = InventoryStore(store.raw)
+        self._images = ApplianceImages(store)
+        self._verify_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="verify", due_work=self._due_verification)
+        self._copy_tasks = DatabaseTasks(store, hosts, jobs, tasks, kind="copy", due_work=self._due_copy)
+        self._failed_build_count = 0
+        self._next_build_s: dict[str, float] = {}
+        self._started_s = clock.monotonic_s()
+        self._jobs_checked_s: dict[str, float] = {}
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Start the queues. There is one test restore at a time in the cluster, because each needs disk space."""
+        self._builds = supervisor.queue("database images", self._build, backoff=_BACKOFF)
+        self._verifications = supervisor.queue("database test restores", self._verify, concurrency=1, backoff=_BACKOFF)
+        self._copies = supervisor.queue(
+            "database copies", self._copy_if_due, concurrency=CONCURRENT_COPIES_MAX, backoff=_BACKOFF
+        )
+        deletions = supervisor.queue("repository deletions", self._delete_from_bucket, backoff=_BACKOFF)
+        self._informers.of(tables.RESOURCES).subscribe(deletions.add)
+        self._informers.of(tables.APPLIANCE_IMAGES).subscribe(self._builds.add)
+        self._informers.of(tables.VOLUME_POLICIES).subscribe(lambda _: self._builds.add("restic"))
+
+    async def queue_due_work(self, inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> None:
+        """Queue the work that an appliance requires."""
+        if _needs_verification(inventory, appliance, status):
+            self._verifications.add(appliance.name)
+        for resource in inventory.resources_in(appliance):
+            if _needs_copy(resource, status):
+                self._copies.add(resource.name)
+        if image := server_provider(appliance.provider).image:
+            self._builds.add(image)
+            await self._forget_missing_image(appliance, image)
+
+    async def _forget_missing_image(self, appliance: Appliance, image: str) -> None:
+        """Have an image built again if it is missing from all nodes."""
+        checked_s = clock.monotonic_s()
+        for job in list(self._hosts.jobs_of(appliance.id)):
+            if job.error and job.error.code == ImageNotFound.code:
+                # An older failure may be fixed. If it is not, the scheduler starts the member again and it recurs.
+                is_new = self._hosts.times(job).changed_s >= self._jobs_checked_s.get(appliance.id, self._started_s)
+                if is_new and await self._uses_current_build(job, image):
+                    await self._inventory.set_image(image, ImageStatus())
+        self._jobs_checked_s[appliance.id] = checked_s
+
+    async def _uses_current_build(self, job: Job, image: str) -> bool:
+        artifact_id = (await self._inventory.image(image)).artifact_id
+        layers = (await self._store.artifact(artifact_id)).layers if artifact_id else ()
+        return bool(layers) and {layer.digest for layer in layers} <= {layer.digest for layer in job.spec.layers}
+
+    async def _build(self, image: str) -> float | None:
+        """Build an image that is in use, if it is not built yet or needs an update."""
+        await self._hosts.wait_reported()
+        await self._informers.wait_synced(*INVENTORY_TABLES)
+        status = await self._inventory.image(image)
+        if status.artifact_id and not status.is_update_requested:
+            return None
+        inventory = cached_inventory(self._informers)
+        used_images = {server_provider(item.provider).image for item in inventory.appliances.values()}
+        if image not in used_images and not (image == "restic" and inventory.volume_policies):
+            return None
+        if (delay_s := self._next_build_s.get(image, 0) - clock.monotonic_s()) > 0:
+            return max(delay_s, 1.0)
+        hosts = [host for _, host in sorted(self._hosts.by_id.items()) if host.is_current]
+        hosts = [host for host in hosts if not host.conditions] or hosts
+        if hosts and await self._images.build(image, hosts[self._failed_build_count % len(hosts)]):
+            return None
+        self._failed_build_count += 1  # Try another node next.
+        self._next_build_s[image] = clock.monotonic_s() + BUILD_RETRY_DELAY_S
+        return BUILD_RETRY_DELAY_S
+
+    async def _due_verification(self, name: str) -> DatabaseWork | None:
+        inventory = await self._inventory.read()
+        if (appliance := inventory.appliances.get(name)) is None:
+            return None
+        status = await self._inventory.status(appliance.id)
+        if not _needs_verification(inventory, appliance, status):
+            return None
+        backup, bucket = status.history.backups[-1], await self._inventory.bucket()
+        config = restore_config(inventory, appliance, bucket)
+        request = TaskRequest(provider=appliance.provider, operation="verify", appliance=config)
+        task_id = f"verify/{backup.id}/{appliance.verification_request}"
+        timeout_s = VERIFICATION_TIMEOUT_MIN_S + backup.size_bytes / VERIFICATION_MIN_BYTES_PER_S
+        return DatabaseWork(task_id, appliance, request, timeout_s, backup.id)
+
+    async def _verify(self, name: str) -> float | None:
+        if (work := await self._due_verification(name)) is None:
+            return None
+        appliance = work.appliance
+        error = await self._verify_tasks.run(name, work, partial(self._report_verification_start, name))
+        if error is None:
+            return START_RETRY_DELAY_S
+        log.info("test restore of backup %s of %s: %s", work.backup_id, name, error or "succeeded")
+        verification = Verification(
+            backup_id=work.backup_id,
+            request=appliance.verification_request,
+            error=error,
+            verified_at=appliance.verification.verified_at if error else clock.now_s(),
+        )
+
+        def record(current: Inventory) -> None:
+            if appliance.name in current.appliances:
+                current.appliances[appliance.name] = replace(
+                    current.appliances[appliance.name], verification=verification
+                )
+
+        await self._inventory.update(record)
+        return None
+
+    async def _report_verification_start(self, name: str, error: str) -> None:
+        def record(current: Inventory) -> None:
+            if item := current.appliances.get(name):
+                current.appliances[name] = replace(item, verification=replace(item.verification, start_error=error))
+
+        await self._inventory.update(record)
+
+    async def _report_copy_start(self, target: Resource, error: str) -> None:
+        def record(current: Inventory) -> None:
+            if (item := current.resources.get(target.name)) and item.database.name == target.database.name:
+                current.resources[target.name] = replace(item, copy_start_error=error)
+
+        await self._inventory.update(record)
+
+    async def _copy_target(self, inventory: Inventory, name: str) -> Resource | None:
+        target = inventory.resource(name)
+        if target and _needs_copy(target, await self._inventory.status(inventory.appliances[target.appliance].id)):
+            return target
+        return None
+
+    async def _due_copy(self, name: str) -> DatabaseWork | None:
+        inventory = await self._inventory.read()
+        target = await self._copy_target(inventory, name)
+        return await self._copy_work(inventory, target) if target else None
+
+    async def _copy_work(self, inventory: Inventory, target: Resource) -> DatabaseWork | None:
+        """Return the work that fills a resource, or `None` if its source no longer exists."""
+        assert target.source is not None
+        if (source := inventory.resource(target.source.resource)) is None:
+            return None
+        url = resource_url(inventory, target)
+        request = TaskRequest(
+            provider=target.provider, operation="load", url=url, replaces_data=True, is_initial_copy=True
+        )
+        if target.source.is_from_backup:
+            appliance = inventory.appliances[source.appliance]
+            reported = await tables.BACKUP_HISTORIES.get(self._store.raw, f"{appliance.id}/backups")
+            history = current_history(appliance, ApplianceStatus(history=reported or BackupHistory()))
+            bucket = await self._inventory.bucket()
+            repository = repository_for(appliance, history, target.source.target_at)
+            config = restore_config(inventory, replace(appliance, repository=repository), bucket)
+            request = replace(request, operation="restore", appliance=config, database=source.database.name)
+            request = replace(request, target_at=target.source.target_at)
+        else:
+            request = replace(request, source_url=resource_url(inventory, source))
+        return DatabaseWork(target.database.name, inventory.appliances[target.appliance], request)
+
+    async def _copy_if_due(self, name: str) -> float | None:
+        inventory = await self._inventory.read()
+        if (target := await self._copy_target(inventory, name)) is None:
+            return None
+        work, report = await self._copy_work(inventory, target), partial(self._report_copy_start, target)
+        error = await self._copy_tasks.run(name, work, report) if work else "its source no longer exists"
+        if error is None:
+            return START_RETRY_DELAY_S
+
+        def record(current: Inventory) -> None:
+            resource = current.resource(target.name)
+            if resource and resource.database.name == target.database.name:
+                current.resources[target.name] = replace(
+                    resource, source=target.source if error else None, copy_error=error, copy_start_error=""
+                )
+                if not error and not (server := current.appliances[resource.appliance]).is_shared:
+                    # Its first backup was taken before the copy.
+                    current.appliances[server.name] = replace(server, backup_request=resource.database.name)
+
+        await self._inventory.update(record)
+        return None
+
+    async def _delete_from_bucket(self, name: str) -> None:
+        repository = self._informers.of(tables.RESOURCES).readable.get(name)
+        if repository is None or repository.appliance or repository.database.state != "deleted":  # That state is final.
+            return
+        if (bucket := await self._inventory.bucket()) is not None:
+            from controller.blobstore.s3 import Bucket  # The S3 library is large, and most clusters never need it.
+
+            await Bucket(repository_bucket(repository, bucket)).delete_all()
+        await self._inventory.update(lambda current: current.resources.pop(repository.name, None))

@@ -1,0 +1,337 @@
+"""Reconcile appliances with the inventory. Runs in the controller leader, and is idle until a resource is added.
+
+Failover does not depend on this loop. The members elect a primary and announce it to the routers by themselves.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.appliances.providers.registry import server_provider
+from controller.loops.databases.background import BackgroundWork
+from controller.loops.databases.members import MemberDeployer
+from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
+from controller.loops.scheduler.gc import AgeTracker
+from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
+from controller.state.desired import DesiredState
+from controller.state.fleet.hosts import HostTracker
+from controller.state.jobs.service import AppJobs
+from controller.state.leader import publish_tenant_problems
+from controller.state.resources import planning, records
+from controller.state.resources.configs import appliance_config
+from controller.state.resources.images import ApplianceImages
+from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
+from controller.state.resources.observed import ObservedMember, member_name
+from controller.state.resources.reports import appliance_problems
+from controller.state.store import ControllerStore
+from discovery.errors import RecordUnreadable
+from discovery.kit.informer import Informers
+from discovery.kit.stored_task import TaskRunner
+from discovery.kit.supervisor import Supervisor
+from discovery.kit.table import Table, Transaction, transact
+from hostd import cluster_version
+from hostd.tables import ALL_REDUNDANT_VOLUMES, CLUSTER_VERSION, REDUNDANT_VOLUMES, UPDATE_LOCK
+from hostd.types import TERMINAL_JOB_STATUSES, Condition
+from router.tables import INTERNAL_ROUTES
+
+log = logging.getLogger(__name__)
+RESYNC_INTERVAL_S = 300.0
+FAILOVER_GRACE_S = 30.0
+"""How long a replicated server may have no primary before its members are restarted with new settings."""
+PROBLEM_GRACE_S = 30.0
+"""How long a problem that a failover or a restart can cause must last before it is reported."""
+_Databases = dict[str, Database | None]
+"""By database name. `None` stands for an unreadable one."""
+_DROPPED_RECORDS_MAX = 100
+_TRANSIENT_KINDS = (
+    "database-down",
+    "database-degraded",
+    "database-change-failed",
+    "backup-failed",
+    "backup-test-blocked",
+)
+_SETTING_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_IMAGES, tables.BUCKET, UPDATE_LOCK, CLUSTER_VERSION)
+_CONFIG_TABLES: tuple[Table[Any], ...] = (tables.APPLIANCE_CONFIGS, tables.DATABASE_CONFIGS)
+_REPORT_TABLES: tuple[Table[Any], ...] = (
+    tables.MEMBER_REPORTS,
+    tables.DATABASE_STATUSES,
+    tables.DATABASE_REPORTS,
+    tables.BACKUP_HISTORIES,
+)
+
+
+class ResourceManager:
+    """A work queue of appliance names. Start it before any other user of the inventory's informers."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        informers: Informers,
+        desired: DesiredState,
+        hosts: HostTracker,
+        jobs: AppJobs,
+        tasks: TaskRunner,
+    ) -> None:
+        self._store = store.raw
+        self._informers = informers
+        self._desired = desired
+        self._hosts = hosts
+        self._inventory = InventoryStore(store.raw)
+        self._images = ApplianceImages(store)
+        self._deployer = MemberDeployer(store, desired, hosts)
+        self._planner = ResourcePlanner(store, informers, desired, hosts)
+        self._background = BackgroundWork(store, informers, hosts, jobs, tasks)
+        self._grace_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
+        self._no_primary_ages: defaultdict[str, AgeTracker] = defaultdict(AgeTracker)
+        self._names_by_id: dict[str, str] = {}
+        self._names_by_resource: dict[str, str] = {}
+
+    def start(self, supervisor: Supervisor) -> None:
+        """Start all loops for resources."""
+        informers = self._informers
+        informers.watch_together(*INVENTORY_TABLES)
+        informers.watch_together(*_CONFIG_TABLES, *_REPORT_TABLES)
+        self._planner.start(supervisor)
+        self._background.start(supervisor)
+        self._queue = supervisor.queue("database servers", self._reconcile)
+        informers.of(tables.APPLIANCES).subscribe(self._queue.add)
+        informers.of(REDUNDANT_VOLUMES).subscribe(self._queue.add)  # finds what a deleted appliance left behind
+        informers.of(tables.RESOURCES).subscribe(self._on_resource_change)
+        for reports in _REPORT_TABLES:
+            informers.of(reports).subscribe_owners(self._add_by_id)
+        for configs in _CONFIG_TABLES:
+            informers.of(configs).subscribe(partial(self._on_config_change, configs))
+        for settings in _SETTING_TABLES:
+            informers.of(settings).subscribe(self._add_all)
+        informers.of(tables.APPS).subscribe(self._on_app_change)
+        self._desired.subscribe(self._add_by_id)
+        self._hosts.subscribe_apps(supervisor, self._add_by_id)
+        self._hosts.subscribe_hosts(supervisor, self._add_all)
+        combined = supervisor.loop("redundant volumes", self._combine_redundant_volumes)
+        informers.of(REDUNDANT_VOLUMES).subscribe(combined.wake)
+        informers.of(CLUSTER_VERSION).subscribe(combined.wake)
+
+    def _add_all(self, _: str) -> None:
+        for name in self._names_by_id.values():
+            self._queue.add(name)
+
+    def _add_by_id(self, app_id: str) -> None:
+        if app_id in self._names_by_id:
+            self._queue.add(self._names_by_id[app_id])
+
+    def _on_app_change(self, app_id: str) -> None:
+        app = self._desired.apps.get(app_id)
+        if app is not None and app.name == "controller":  # The members run the code of its release.
+            self._add_all(app_id)
+
+    def _on_config_change(self, table: Table[Any], name: str) -> None:
+        if name not in self._informers.of(table).readable:  # A member cannot start until it is written again.
+            self._add_by_id(table.owner_id(name))
+
+    def _on_resource_change(self, name: str) -> None:
+        if name in self._names_by_resource:
+            self._queue.add(self._names_by_resource.pop(name))
+        resource = self._informers.of(tables.RESOURCES).last_known.get(name)
+        if resource is not None and resource.appliance:
+            self._names_by_resource[name] = resource.appliance
+            self._queue.add(resource.appliance)
+
+    def _splits_records(self) -> bool:
+        """Return whether all readers know the records for single tenants. If in doubt, the old form always works."""
+        version = self._informers.of(CLUSTER_VERSION).last_known.get("")
+        return cluster_version.number_of(version) >= cluster_version.TOLERANT_RECORDS
+
+    async def _reconcile(self, name: str) -> float | None:
+        await self._hosts.wait_reported()
+        await self._desired.wait_synced()
+        await self._informers.wait_synced(CLUSTER_VERSION, UPDATE_LOCK, *INVENTORY_TABLES)
+        inventory = cached_inventory(self._informers)
+        if (appliance := inventory.appliances.get(name)) is None:
+            await self._withdraw_reports(name)
+            return None
+        self._names_by_id[appliance.id] = name
+        unrecorded = await self._unrecorded_databases(inventory, appliance)
+        if _must_delete(inventory, appliance) and not unrecorded:
+            await self._delete(name)
+            return UNSETTLED_INTERVAL_S
+        status = await self._inventory.status(appliance.id)
+        self._planner.set_status(name, status)
+        await self._delete_stale_heartbeats(appliance, status)
+        if self._planner.is_frozen(inventory, appliance, status):
+            await REDUNDANT_VOLUMES.put(self._store, name, [])  # Any member may become the primary in the meantime.
+            return UNSETTLED_INTERVAL_S
+        members = self._planner.members(appliance, status)
+        await REDUNDANT_VOLUMES.put(self._store, name, self._redundant_volumes(appliance, members))
+        has_problems = await self._report_problems(inventory, appliance, members, status, unrecorded)
+        await self._run_members(inventory, appliance, members, unrecorded)
+        await self._background.queue_due_work(inventory, appliance, status)
+        is_unsettled = has_problems or inventory.unreadable_resources or self._deployer.retired_volumes(appliance)
+        return UNSETTLED_INTERVAL_S if is_unsettled else RESYNC_INTERVAL_S
+
+    async def _unrecorded_databases(self, inventory: Inventory, appliance: Appliance) -> _Databases:
+        """Return the published databases that may have data, but have no readable resource record.
+
+        The controller drops a record only after it has published the state `deleted`, or has deleted the appliance.
+        """
+        if not appliance.has_several_tenants:
+            return {}
+        published: _Databases = {}
+        with suppress(RecordUnreadable):  # It must be written again, or no member can start.
+            if config := await tables.APPLIANCE_CONFIGS.get(self._store, f"{appliance.id}/config"):
+                published = {database.name: database for database in config.databases}
+        if not published:
+            prefix = f"{appliance.id}/database_configs/"
+            listing = await tables.DATABASE_CONFIGS.list(self._store, prefix)
+            published = {name.removeprefix(prefix): listing.readable.get(name) for name in sorted(listing.names())}
+        for resource in inventory.resources_in(appliance):
+            published.pop(resource.database.name, None)
+        return {name: item for name, item in published.items() if item is None or item.state != "deleted"}
+
+    async def _delete(self, name: str) -> None:
+        inventory = await self._inventory.read()  # The cache may lag, and another appliance may have the port by now.
+        appliance = inventory.appliances.get(name)
+        if appliance is None or await self._unrecorded_databases(inventory, appliance):
+            return
+        if _must_delete(inventory, appliance):
+            log.info("deleting appliance %s", name)
+            await self._deployer.delete(appliance)
+            await self._inventory.update(partial(_drop_appliance, appliance))
+
+    async def _withdraw_reports(self, name: str) -> None:
+        """Remove what was published about an appliance that is deleted or unreadable."""
+        self._planner.forget(name)
+        self._grace_ages.pop(name, None)
+        self._no_primary_ages.pop(name, None)
+        self._names_by_id = {id: other for id, other in self._names_by_id.items() if other != name}
+        await publish_tenant_problems(self._store, f"resources/{name}", [])
+        await REDUNDANT_VOLUMES.delete(self._store, name)
+
+    async def _delete_stale_heartbeats(self, appliance: Appliance, status: ApplianceStatus) -> None:
+        """Delete the heartbeat of a job that has exited, so that the other members need not wait for it to expire."""
+
+        async def delete(name: str, job_id: str, transaction: Transaction) -> None:
+            stored = await transaction.get(tables.MEMBER_REPORTS, name)
+            if stored is not None and stored.job_id == job_id:
+                transaction.delete(tables.MEMBER_REPORTS, name)
+
+        for number, report in status.members.items():
+            if (job := self._hosts.job(report.job_id)) and job.status in TERMINAL_JOB_STATUSES:
+                await transact(self._store, partial(delete, f"{appliance.id}/members/{number}", report.job_id))
+
+    async def _run_members(
+        self, inventory: Inventory, appliance: Appliance, members: Sequence[ObservedMember], unrecorded: _Databases
+    ) -> None:
+        lacks_primary = len(members) > 1 and all(member.role != "primary" for member in members)
+        overdue = self._no_primary_ages[appliance.name].older_than(
+            FAILOVER_GRACE_S, [appliance.id] if lacks_primary else []
+        )
+        running_members = members if planning.should_run(inventory, appliance) else []
+        leaving, waiting_reason = set[int](), ""
+        with suppress(RecordUnreadable):  # The members keep running, and still get their configuration.
+            if artifact_ids := await self._images.artifact_ids(server_provider(appliance.provider).image):
+                leaving, waiting_reason = await self._deployer.deploy(
+                    appliance, running_members, artifact_ids, is_failing_over=lacks_primary and not overdue
+                )
+        updating_host_id = self._informers.of(UPDATE_LOCK).last_known.get("")
+        leaving |= {member.number for member in members if member.host_id == updating_host_id}
+        addresses = {member.number: self._hosts.node_address(member.host_id) for member in members}
+        await self._publish_config(inventory, appliance, addresses, leaving, unrecorded)
+        await INTERNAL_ROUTES.put(self._store, str(appliance.port), appliance.name)
+        if waiting_reason != appliance.waiting_reason:
+            await self._inventory.update(partial(_set_waiting_reason, appliance.name, waiting_reason))
+
+    async def _publish_config(
+        self,
+        inventory: Inventory,
+        appliance: Appliance,
+        addresses: dict[int, str],
+        leaving: Collection[int],
+        unrecorded: _Databases,
+    ) -> None:
+        """Write an appliance's configuration. What derives from an unreadable or lost record stays as published."""
+        config_name, prefix = f"{appliance.id}/config", f"{appliance.id}/database_configs/"
+        try:
+            config = appliance_config(inventory, appliance, await self._inventory.bucket(), addresses, leaving)
+        except RecordUnreadable:
+            stored = await tables.APPLIANCE_CONFIGS.get(self._store, config_name)
+            config = appliance_config(inventory, replace(appliance, repository=""), None, addresses, leaving)
+            config = replace(config, repository=stored.repository if stored else None)
+        databases = {
+            prefix + database.name: database for database in (*config.databases, *unrecorded.values()) if database
+        }
+        is_partial = records.may_hold_unreadable(inventory, appliance)
+        if is_partial and (stored := await tables.APPLIANCE_CONFIGS.get(self._store, config_name)):
+            databases = {prefix + database.name: database for database in stored.databases} | databases
+        if appliance.has_several_tenants and self._splits_records():
+            published = await tables.DATABASE_CONFIGS.list(self._store, prefix)
+            for name in (*changed_names(published.readable, databases), *published.unreadable):
+                if name in databases:
+                    await tables.DATABASE_CONFIGS.put(self._store, name, databases[name])
+                elif not is_partial and name.removeprefix(prefix) not in unrecorded:
+                    await tables.DATABASE_CONFIGS.delete(self._store, name)
+            databases = {}
+        await tables.APPLIANCE_CONFIGS.put(self._store, config_name, replace(config, databases=(*databases.values(),)))
+
+    def _redundant_volumes(self, appliance: Appliance, members: Sequence[ObservedMember]) -> list[str]:
+        """Return the IDs of the volumes that can be lost without losing data."""
+        volumes = self._deployer.retired_volumes(appliance)
+        if any(member.role == "primary" for member in members):
+            names = [f"{appliance.id}.{member_name(member.number)}" for member in members if member.role != "primary"]
+            volumes += [self._desired.volumes[name] for name in names if name in self._desired.volumes]
+        return sorted(volume.id for volume in volumes)
+
+    async def _combine_redundant_volumes(self) -> None:
+        await self._informers.wait_synced(CLUSTER_VERSION, REDUNDANT_VOLUMES)
+        lists = self._informers.of(REDUNDANT_VOLUMES).readable.values()
+        if lists and not self._splits_records():
+            await ALL_REDUNDANT_VOLUMES.put(self._store, "", sorted(id for ids in lists for id in ids))
+        else:
+            await ALL_REDUNDANT_VOLUMES.delete(self._store)
+
+    async def _report_problems(
+        self,
+        inventory: Inventory,
+        appliance: Appliance,
+        members: Sequence[ObservedMember],
+        status: ApplianceStatus,
+        unrecorded: _Databases,
+    ) -> bool:
+        """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
+        problems: list[Condition] = []
+        if planning.should_run(inventory, appliance):
+            names = [resource.name for resource in inventory.resources_in(appliance) if records.is_visible(resource)]
+            problems += appliance_problems(appliance, members, status, names)
+        if unrecorded and not records.may_hold_unreadable(inventory, appliance):
+            message = f"The server {appliance.name} keeps the database {min(unrecorded)}, which has no resource record."
+            problems.append(
+                Condition("record", message, LOST_RECORD_HINT, subject=tables.APPLIANCES.key(appliance.name))
+            )
+        persistent = self._grace_ages[appliance.name].older_than(PROBLEM_GRACE_S, [item.kind for item in problems])
+        reported = [item for item in problems if item.kind in persistent or item.kind not in _TRANSIENT_KINDS]
+        await publish_tenant_problems(self._store, f"resources/{appliance.name}", reported)
+        return bool(problems)
+
+
+def _set_waiting_reason(name: str, reason: str, inventory: Inventory) -> None:
+    if name in inventory.appliances:
+        inventory.appliances[name] = replace(inventory.appliances[name], waiting_reason=reason)
+
+
+def _must_delete(inventory: Inventory, appliance: Appliance) -> bool:
+    return records.is_obsolete(inventory, appliance) and not records.is_orphaned(inventory, appliance)
+
+
+def _drop_appliance(appliance: Appliance, inventory: Inventory) -> None:
+    """Drop as many of an appliance's resources as fit in a transaction, and its own record with the last ones."""
+    for resource in inventory.resources_in(appliance)[:_DROPPED_RECORDS_MAX]:
+        del inventory.resources[resource.name]
+    if not inventory.resources_in(appliance):
+        inventory.appliances.pop(appliance.name, None)

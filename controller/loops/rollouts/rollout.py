@@ -1,0 +1,448 @@
+"""Deploy a release with a rolling update: start a new job, then stop an old one, and repeat.
+
+The formations of the two releases record the progress, so another controller can resume a rollout. The first new job of
+each type must stay up for a few seconds before any old job stops. If a new job exits or does not come up in time, the
+deployment fails. The old release is then scaled back up before the new one is removed.
+
+Singletons and types with a fixed port cannot overlap, so the old job stops before the new one starts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+
+from controller.loops.scheduler.loop import Scheduler, startable_artifacts
+from controller.model.apps import App
+from controller.model.deployments import Deployment, NewDeployment
+from controller.model.errors import ArtifactNotFound
+from controller.model.formations import Formation
+from controller.model.names import is_web
+from controller.model.releases import Release
+from controller.state.deployments import DeploymentStore
+from controller.state.fleet import translate
+from controller.state.fleet.diff import JobGroup
+from controller.state.fleet.hosts import HostTracker, group_of
+from controller.state.fleet.observed import fixed_ports
+from controller.state.store import ControllerStore, new_id, require_lock
+from controller.state.validation import check_base_release, process_count_max
+from discovery import clock
+from discovery.kit.table import Transaction, transact
+from discovery.types import Put
+from discovery.wire.errors import Invalid, NotFound, ServiceError
+from hostd.types import TERMINAL_JOB_STATUSES, Job
+
+log = logging.getLogger(__name__)
+MIN_UPTIME_S = 3.0
+"""How long the first new job of a type must stay up before an old job is stopped."""
+DRAIN_TIMEOUT_S = 2.0
+"""How long a deployment waits for the last old job to end. Until then, the router may still send it requests."""
+LAUNCH_TIMEOUT_S = 600.0
+"""How long a node may download and unpack a job's layers before that time counts against the start timeout."""
+ROLLBACK_TIMEOUT_S = 60.0
+POLL_INTERVAL_S = 0.25
+PROGRESS_EVENTS_MAX = 2500
+"""Enough to replace the most jobs that an app may have. A tenant can cause any number of changes in a rollout."""
+LOG_TAIL_LINES = 50
+
+
+class RolloutFailed(Exception):
+    """A step of a deployment failed. The message is shown to the user."""
+
+
+def plan(
+    app: App, release: Release, formations: Iterable[Formation], new: NewDeployment, *, id: str, now_s: float
+) -> Deployment:
+    """Compute a deployment's targets: the old release's counts, for the process types that the new release has."""
+    counts_by_release = {formation.release_id: formation.processes for formation in formations}
+    old_id = app.release_id if app.release_id != release.id else ""
+    old_counts = counts_by_release.get(old_id, {}) if old_id else {}
+    initial_counts = counts_by_release.get(release.id, {}) or {
+        type: count for type, count in new.processes.items() if not old_counts.get(type)
+    }
+    targets = {
+        type: min(max(old_counts.get(type, 0), initial_counts.get(type, 0)), process_count_max(process))
+        for type, process in release.processes.items()
+    }
+    return Deployment(
+        id=id,
+        app_id=app.id,
+        old_release_id=old_id,
+        new_release_id=release.id,
+        status="pending",
+        timeout_s=new.timeout_s or app.deploy_timeout_s,
+        processes={type: count for type, count in targets.items() if count},
+        old_processes=old_counts,
+        created_at=now_s,
+    )
+
+
+def is_noop(deployment: Deployment, new: NewDeployment) -> bool:
+    """Return whether the deployment has no jobs to replace or start."""
+    return not any(deployment.old_processes.values()) and not any(new.processes.values())
+
+
+async def begin(store: ControllerStore, app: App, release: Release, new: NewDeployment) -> Deployment:
+    """Record a new deployment. It completes immediately if there are no jobs to replace or start.
+
+    Raises `DeploymentInProgress` or `ReleaseOutdated`.
+    """
+    deployments, id, app_id = DeploymentStore(store), new_id(), app.id
+
+    async def record(transaction: Transaction) -> Deployment:
+        app, formations, preconditions = await deployments.read_for_planning(app_id, release.id)
+        check_base_release(new, app)
+        deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
+        if is_noop(deployment, new):
+            deployment = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)
+        await require_lock(transaction, app_id, "")
+        await deployments.record(transaction, app, deployment, preconditions)
+        return deployment
+
+    return await transact(store.raw, record)
+
+
+class Rollout:
+    """The execution of one deployment."""
+
+    def __init__(
+        self, store: ControllerStore, hosts: HostTracker, scheduler: Scheduler, deployment: Deployment
+    ) -> None:
+        self._store = store
+        self._deployments = DeploymentStore(store)
+        self._hosts = hosts
+        self._scheduler = scheduler
+        self._deployment = deployment
+        self._reported_job_states: set[tuple[str, str]] = set()
+        self._stable_types: set[str] = set()
+        self._crashing_types: set[str] = set()
+        self._global_types: dict[str, Mapping[str, str]] = {}
+        self._start_timeouts_s: dict[str, float] = {}
+        self._started_s = clock.monotonic_s()
+        self._reported_wait_reason = ""
+        self._progress_event_count = 0
+
+    async def run(self) -> None:
+        """Roll out the new release, or roll back if that fails. Record the outcome before returning."""
+        deployment = await self._deployments.get(self._deployment.id)
+        if deployment.finished_at:
+            return
+        self._deployment = deployment
+        new = await self._release(deployment.new_release_id)
+        if new is None:
+            await self._deployments.finish(deployment, error="the new release no longer exists")
+            return
+        old = await self._release(deployment.old_release_id)
+        if old:  # While an artifact is unreadable, the scheduler does not act, so the rollout must not time out.
+            with suppress(ArtifactNotFound, Invalid):
+                await startable_artifacts(self._store, old)
+        await self._read_settings(new)
+        log.info("deployment %s: release v%d of app %s", deployment.id, new.number, deployment.app_id)
+        self._crashing_types = set(filter(self._was_crashing, deployment.old_processes))
+        try:
+            for type in sorted({*deployment.processes, *deployment.old_processes}):
+                if type in self._crashing_types and old and old.artifact_ids == new.artifact_ids:
+                    await self._replace_crashing_type(type)
+                else:
+                    await self._replace_incrementally(type, is_exclusive=cannot_overlap(type, (new, old)))
+        except RolloutFailed as failure:
+            await self._roll_back(str(failure), new, old)
+            return
+        await self._wait_ended(deployment.old_release_id, deployment.old_processes, DRAIN_TIMEOUT_S)
+        await self._deployments.finish(deployment, release_id=deployment.new_release_id)
+
+    async def _read_settings(self, new: Release) -> None:
+        try:
+            config = translate.config_of(await startable_artifacts(self._store, new))
+        except (ArtifactNotFound, Invalid):  # No job can start, so the deployment will time out.
+            config = translate.config_of([])
+        self._global_types = {type: process.tags for type, process in new.processes.items() if process.is_global}
+        for type, process in new.processes.items():
+            ports = translate.with_image_check(process, config).ports
+            custom_timeouts_s = [port.check.start_timeout_s or 0.0 for port in ports]
+            self._start_timeouts_s[type] = max([self._deployment.timeout_s, *custom_timeouts_s])
+
+    async def _wait_ended(self, release_id: str, types: Collection[str], timeout_s: float) -> None:
+        """Wait until all jobs of these types have ended, but no longer than `timeout_s`."""
+        await self._hosts.notifier.wait_until(
+            lambda: all(job.status in TERMINAL_JOB_STATUSES for type in types for job in self._jobs(release_id, type)),
+            timeout_s,
+        )
+
+    async def _release(self, release_id: str) -> Release | None:
+        if not release_id:
+            return None
+        try:
+            return await self._store.release(self._deployment.app_id, release_id)
+        except NotFound:
+            return None
+
+    def _was_crashing(self, type: str) -> bool:
+        """Return whether the old jobs of a type are in a crash loop."""
+        if self._scheduler.is_asleep(self._deployment.app_id, type):
+            return False  # Its crashes are from an earlier time awake.
+        jobs = self._jobs(self._deployment.old_release_id, type)
+        crashes = [job for job in jobs if job.exit_status and not job.is_stop_requested]
+        return len(crashes) > 1 and not any(
+            _is_up(job) and clock.monotonic_s() - self._hosts.times(job).changed_s > MIN_UPTIME_S for job in jobs
+        )
+
+    # Rolling forward
+
+    async def _replace_crashing_type(self, type: str) -> None:
+        """Replace a crashing type without waiting for it to come up, because a fix may take several config changes."""
+        deployment = self._deployment
+        await self._set_count(deployment.old_release_id, type, 0)
+        await self._wait_down(deployment.old_release_id, type, 0, must_end=True)
+        await self._set_count(deployment.new_release_id, type, deployment.processes.get(type, 0))
+
+    async def _replace_incrementally(self, type: str, *, is_exclusive: bool) -> None:
+        """Replace the jobs of one type, one at a time."""
+        deployment = self._deployment
+        target = deployment.processes.get(type, 0)
+        while True:
+            new_count = await self._count(deployment.new_release_id, type)
+            if not is_exclusive:
+                await self._wait_up(deployment.new_release_id, type, new_count)
+            old_count = await self._count(deployment.old_release_id, type)
+            if new_count >= target and old_count == 0:
+                break
+            if is_exclusive and old_count:
+                await self._set_count(deployment.old_release_id, type, old_count - 1)
+                await self._wait_down(deployment.old_release_id, type, old_count - 1, must_end=True)
+            if new_count < target:
+                await self._set_count(deployment.new_release_id, type, new_count + 1)
+                await self._wait_up(deployment.new_release_id, type, new_count + 1)
+            if not is_exclusive and old_count:
+                await self._set_count(deployment.old_release_id, type, old_count - 1)
+                await self._wait_down(deployment.old_release_id, type, old_count - 1, must_end=False)
+        await self._wait_up(deployment.new_release_id, type, target)
+
+    async def _count(self, release_id: str, type: str) -> int:
+        if not release_id:
+            return 0
+        return (await self._store.formation(self._deployment.app_id, release_id)).processes.get(type, 0)
+
+    async def _set_count(self, release_id: str, type: str, count: int) -> None:
+        await self._update_formation(release_id, lambda processes: {**processes, type: count})
+
+    async def _update_formation(self, release_id: str, change: Callable[[dict[str, int]], dict[str, int]]) -> None:
+        await self._store.set_formation(self._deployment.app_id, release_id, change, deployment_id=self._deployment.id)
+
+    def _jobs(self, release_id: str, type: str) -> list[Job]:
+        group = JobGroup(self._deployment.app_id, release_id, type)
+        return [job for job in self._hosts.jobs_of(group.app_id) if group_of(job) == group]
+
+    async def _wait_up(self, release_id: str, type: str, count: int) -> None:
+        """Wait until `count` jobs are up (for a global type, one per node) and the first is stable.
+
+        Raises `RolloutFailed` if a job ends or the start timeout expires.
+        """
+
+        def is_healthy() -> bool:
+            required_count = count
+            if count and type in self._global_types and release_id == self._deployment.new_release_id:
+                required_count = len(self._hosts.fleet.with_tags(self._global_types[type], only_reachable=True))
+            are_up = sum(map(_is_up, self._jobs(release_id, type))) >= required_count
+            return are_up and self._first_failure(release_id, type) is None
+
+        timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
+        deadline_s, launch_deadline_s = clock.monotonic_s() + timeout_s, clock.monotonic_s() + LAUNCH_TIMEOUT_S
+        while not is_healthy():
+            if self._launching_job(release_id, type):
+                deadline_s = min(clock.monotonic_s(), launch_deadline_s) + timeout_s
+            if (failed_job := self._first_failure(release_id, type)) is not None:
+                raise RolloutFailed(await self._describe_failure(failed_job))
+            if clock.monotonic_s() >= deadline_s:
+                raise RolloutFailed(await self._describe_timeout(release_id, type))
+            await self._report_waiting(release_id, type)
+            await self._hosts.notifier.wait(self._hosts.notifier.version, POLL_INTERVAL_S)
+        await self._report_jobs(release_id, type, "up")
+        # A job without a port is up as soon as it starts, which does not show that it works.
+        is_unchecked = any(not job.spec.ports for job in self._jobs(release_id, type))
+        if count and type not in self._stable_types and (is_unchecked or self._deployment.old_processes.get(type)):
+            if await self._hosts.notifier.wait_until(lambda: not is_healthy(), MIN_UPTIME_S):
+                await self._wait_up(release_id, type, count)
+            self._stable_types.add(type)
+
+    def _launching_job(self, release_id: str, type: str) -> Job | None:
+        """Return a job that its node is still preparing, so that its process does not exist yet.
+
+        hostd publishes no event for `starting`, so such a job usually still appears as `pending`.
+        """
+        return next((job for job in self._jobs(release_id, type) if job.status in ("pending", "starting")), None)
+
+    def _first_failure(self, release_id: str, type: str) -> Job | None:
+        """Return the first job that has ended unexpectedly during the rollout and so fails the deployment.
+
+        A job that failed to start, was lost with its node, or ended on an unhealthy node is retried elsewhere. It fails
+        the deployment only once a second job has ended on the same node.
+        """
+        ended_jobs = [
+            job
+            for job in self._jobs(release_id, type)
+            if job.status in TERMINAL_JOB_STATUSES
+            and self._has_changed_during_rollout(job)
+            and not (job.is_stop_requested or self._hosts.was_stop_requested(job.spec.id))
+        ]
+        failed_hosts: set[str] = set()
+        for job in sorted(ended_jobs, key=lambda job: self._hosts.times(job).changed_s):
+            host = self._hosts.fleet.hosts.get(job.host_id)
+            is_node_fault = job.status == "failed" or job.end_reason == "lost" or (host and host.info.is_unhealthy)
+            if job.host_id in failed_hosts or not is_node_fault or len(self._hosts.by_id) == 1:
+                return job
+            failed_hosts.add(job.host_id)
+        return None
+
+    def _has_changed_during_rollout(self, job: Job) -> bool:
+        """Return whether this controller saw the job change since the rollout began."""
+        times = self._hosts.times(job)
+        return times.is_change_observed and times.changed_s >= self._started_s
+
+    async def _report_waiting(self, release_id: str, type: str) -> None:
+        """Record why the next job cannot be placed, whenever the reason changes."""
+        group = JobGroup(self._deployment.app_id, release_id, type)
+        reason = self._scheduler.waiting_reasons.get(group.app_id, {}).get(group, "")
+        if reason and reason != self._reported_wait_reason:
+            event = self._deployments.event(self._deployment, "running", job_type=type, wait_reason=reason)
+            await self._report_progress([event])
+        self._reported_wait_reason = reason
+
+    async def _wait_down(self, release_id: str, type: str, count: int, *, must_end: bool) -> None:
+        """Wait until at most `count` jobs remain. Stopping jobs count as remaining only if `must_end` is set."""
+
+        def remaining_count() -> int:
+            return sum(
+                job.status not in TERMINAL_JOB_STATUSES and (must_end or job.status != "stopping")
+                for job in self._jobs(release_id, type)
+            )
+
+        if not await self._hosts.notifier.wait_until(lambda: remaining_count() <= count, self._deployment.timeout_s):
+            raise RolloutFailed(f"an old {type} job did not stop within {self._deployment.timeout_s:g} s")
+        await self._report_jobs(release_id, type, "down")
+
+    # Rolling back
+
+    async def _roll_back(self, reason: str, new: Release, old: Release | None) -> None:
+        """Restore the old release, remove the new one, and record the reason."""
+        deployment = self._deployment
+        log.warning("deployment %s failed: %s", deployment.id, reason.splitlines()[0])
+        event = self._deployments.event(deployment, "running", error=reason)
+        await self._deployments.add_events(deployment, [event])
+        exclusive_types = [t for t in new.processes if cannot_overlap(t, (new, old))]
+        for type in exclusive_types:
+            await self._set_count(deployment.new_release_id, type, 0)
+            await self._wait_ended(deployment.new_release_id, [type], ROLLBACK_TIMEOUT_S)
+        if deployment.old_release_id:
+            await self._update_formation(
+                deployment.old_release_id, lambda processes: {**processes, **deployment.old_processes}
+            )
+            await self._hosts.notifier.wait_until(self._is_old_release_up, ROLLBACK_TIMEOUT_S)
+        await self._update_formation(deployment.new_release_id, lambda _: {})
+        await self._deployments.finish(deployment, error=reason)
+
+    def _is_old_release_up(self) -> bool:
+        deployment = self._deployment
+        return all(
+            sum(map(_is_up, self._jobs(deployment.old_release_id, type))) >= count
+            for type, count in deployment.old_processes.items()
+            if type not in self._crashing_types and not self._scheduler.is_asleep(deployment.app_id, type)
+        )
+
+    # Reporting
+
+    async def _report_jobs(self, release_id: str, type: str, state: Literal["up", "down"]) -> None:
+        """Record an event for each job that came up or was asked to stop since the last call."""
+
+        def has_reached_state(job: Job) -> bool:
+            if state == "up":
+                return _is_up(job) and self._has_changed_during_rollout(job)
+            ended_earlier = job.status in TERMINAL_JOB_STATUSES and not self._has_changed_during_rollout(job)
+            return self._hosts.was_stop_requested(job.spec.id) and not ended_earlier
+
+        ids = [job.spec.id for job in self._jobs(release_id, type) if has_reached_state(job)]
+        unreported_ids = [id for id in ids if (id, state) not in self._reported_job_states]
+        self._reported_job_states |= {(id, state) for id in unreported_ids}
+        events = [
+            self._deployments.event(self._deployment, "running", job_type=type, job_id=id, job_state=state)
+            for id in unreported_ids
+        ]
+        await self._report_progress(events)
+
+    async def _report_progress(self, events: list[Put]) -> None:
+        if events := events[: PROGRESS_EVENTS_MAX - self._progress_event_count]:
+            self._progress_event_count += len(events)
+            await self._deployments.add_events(self._deployment, events)
+
+    async def _describe_failure(self, job: Job) -> str:
+        """Describe how a new job ended, including the tail of its log."""
+        type = job.spec.labels.get("type", "")
+        if job.error is not None:
+            outcome = f"could not start: {job.error.message} (node {job.host_id})"
+        elif job.exit_status is None:
+            outcome = "ended with an unknown status"
+        else:
+            outcome = f"ended with status {job.exit_status} after {max(0, job.ended_at - job.started_at):.1f} s"
+        return f"{type} job {job.spec.id} {outcome}; {await self._log_tail(job)}{self._overlap_hint(job)}"
+
+    def _overlap_hint(self, job: Job) -> str:
+        """Return a line of advice if a failed job shared a volume with an old job, which may hold a lock on it."""
+        type, volumes = job.spec.labels.get("type", ""), {mount.name for mount in job.spec.volumes}
+        old_group = JobGroup(self._deployment.app_id, self._deployment.old_release_id, type)
+        old_jobs = [
+            old_job
+            for old_job in self._hosts.jobs_of(old_group.app_id)
+            if group_of(old_job) == old_group and _is_up(old_job)
+        ]
+        if not any(mount.name in volumes for old_job in old_jobs for mount in old_job.spec.volumes):
+            return ""
+        return (
+            "\nThe old job was still using the same volume. "
+            f"If the app locks its files, stop the old job first on each deploy: flynn scale {type}=singleton"
+        )
+
+    async def _log_tail(self, job: Job) -> str:
+        lines = []
+        with suppress(ServiceError, TimeoutError):
+            host = self._hosts.host_of(job.spec.id)
+            async with asyncio.timeout(5.0):
+                lines = [line.text[:300] async for line in host.client.log(job.spec.id, lines=LOG_TAIL_LINES)]
+        return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote no output"
+
+    async def _describe_timeout(self, release_id: str, type: str) -> str:
+        timeout_s = self._start_timeouts_s.get(type, self._deployment.timeout_s)
+        group = JobGroup(self._deployment.app_id, release_id, type)
+        if reason := self._scheduler.waiting_reasons.get(group.app_id, {}).get(group):
+            return f"no {type} job could start within {timeout_s:g} s: {reason}"
+        if job := self._launching_job(release_id, type):
+            return (
+                f"node {job.host_id} did not finish preparing {type} job {job.spec.id}, so the app never ran; "
+                "check the node's disk and network with `hostd doctor`"
+            )
+        starting_jobs = [job for job in self._jobs(release_id, type) if translate.state_of(job) == "starting"]
+        expectation = "answer on $PORT" if is_web(type) else "come up"
+        if starting_jobs and any(port.check.kind == "command" for port in starting_jobs[0].spec.ports):
+            expectation = "pass its health check"
+        problem = f"did not {expectation} within {timeout_s:g} s"
+        if not starting_jobs:
+            return f"a new {type} job {problem}"
+        job = starting_jobs[0]
+        return f"{type} job {job.spec.id} {problem}; {await self._log_tail(job)}{self._overlap_hint(job)}"
+
+
+def cannot_overlap(type: str, releases: Iterable[Release | None]) -> bool:
+    """Return whether an old and a new job of this type cannot run at the same time."""
+    return any(
+        fixed_ports(process.ports) or process.is_singleton
+        for release in releases
+        if release is not None and (process := release.processes.get(type)) is not None
+    )
+
+
+def _is_up(job: Job) -> bool:
+    return translate.state_of(job) == "up"

@@ -1,0 +1,160 @@
+"""Publish the apps that are not running as desired, for `hostd doctor`. Runs in the controller leader.
+
+A rollout or a change of scale is not a problem. A process type is reported if its jobs cannot be placed, keep failing,
+or stay below the desired count for longer than their start timeout. All durations are on the monotonic clock.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+
+from controller import tables
+from controller.model.apps import App
+from controller.state.desired import DesiredState
+from controller.state.fleet.diff import JobGroup, ObservedJob
+from controller.state.fleet.hosts import HostTracker, group_of
+from controller.state.fleet.volumes import problem_of
+from controller.state.leader import fencing_token
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.errors import RecordUnreadable
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import NotFound
+from hostd.problems import publish_problems
+from hostd.types import TERMINAL_JOB_STATUSES, Condition, Job
+
+PROBLEMS_SOURCE = "controller"
+"""An app's conditions are stored as `controller/APP_ID`, under the leader's lease."""
+CHECK_DELAY_S = 1.0
+RECHECK_INTERVAL_S = 5.0
+"""How often an app is checked while it lacks jobs or has a problem."""
+WAITING_GRACE_S = 5.0
+START_GRACE_S = 60.0
+CRASH_LOOP_FAILURES_MIN = 3
+FAILURE_WINDOW_S = 300.0
+FAILURE_HOLD_S = 15.0
+"""How long a crash loop is still reported while all jobs are up, because they are up between the crashes."""
+
+
+class AppProblems:
+    """Publish app problems. `waiting` returns the scheduler's reasons for not starting jobs, by app ID and group."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        desired: DesiredState,
+        hosts: HostTracker,
+        waiting: Callable[[], Mapping[str, Mapping[JobGroup, str]]],
+    ) -> None:
+        self._store = store
+        self._desired = desired
+        self._hosts = hosts
+        self._waiting_reasons = waiting
+        self._degraded_since_s: dict[str, dict[JobGroup, float]] = {}
+        self._published: dict[str, list[Condition] | None] = {}
+        """The conditions of the apps that have any. It is `None` while the outcome of a write is unknown."""
+
+    def start(self, supervisor: Supervisor) -> None:
+        self._queue = supervisor.queue("app problems", self._publish)
+        supervisor.start("app problems", self._remove_shared_records, key="records of version 0.3.0")
+        self._desired.subscribe(self.check)
+        self._hosts.subscribe_apps(supervisor, self.check)
+
+    def check(self, app_id: str) -> None:
+        """Check an app, once a burst of changes has ended."""
+        self._queue.add_after(app_id, CHECK_DELAY_S)
+
+    async def _remove_shared_records(self) -> None:
+        await publish_problems(self._store.raw, PROBLEMS_SOURCE, ())
+        await tables.SHARED_WAITING_REASONS.delete(self._store.raw)
+
+    async def _publish(self, app_id: str) -> float | None:
+        await self._desired.wait_synced()
+        app, problems = self._desired.apps.get(app_id), []
+        if app is None or self._desired.is_suspended(app_id):
+            self._degraded_since_s.pop(app_id, None)
+        else:
+            problems = await self._process_problems(app)
+            if all(problem.kind != "app-waiting" for problem in problems):
+                problems += self._missing_volumes(app_id)
+        if problems != self._published.get(app_id, []):
+            self._published[app_id] = None
+            await publish_problems(self._store.raw, f"{PROBLEMS_SOURCE}/{app_id}", problems, lease=fencing_token())
+            self._published[app_id] = problems
+            if not problems:
+                del self._published[app_id]
+        return RECHECK_INTERVAL_S if problems or app_id in self._degraded_since_s else None
+
+    async def _process_problems(self, app: App) -> list[Condition]:
+        now_s, problems, degraded_since_s = clock.monotonic_s(), [], {}
+        failures_by_group = self._recent_failures(app.id, now_s)
+        jobs_by_group: defaultdict[JobGroup, list[ObservedJob]] = defaultdict(list)
+        for job in self._hosts.fleet.jobs_of(app.id):
+            jobs_by_group[job.group].append(job)
+        for group, count in self._desired.counts(app.id).items():
+            jobs, failures = jobs_by_group[group], failures_by_group[group]
+            up_count = sum(job.state == "up" for job in jobs)
+            waiting = self._waiting_reasons().get(app.id, {}).get(group, "")
+            desired_count = max(count, len(jobs))  # a global process has count 1, and a job on each node
+            is_degraded = up_count < desired_count or bool(waiting)
+            if is_degraded:
+                degraded_since_s[group] = self._degraded_since_s.get(app.id, {}).get(group, now_s)
+            degraded_s = now_s - degraded_since_s.get(group, now_s)
+            if len(failures) >= CRASH_LOOP_FAILURES_MIN and (
+                is_degraded or now_s - self._hosts.times(failures[-1]).changed_s < FAILURE_HOLD_S
+            ):
+                kind, reason = "app-failing", f"keeps failing, most recently {_describe_failure(failures[-1])}"
+            elif waiting and degraded_s >= WAITING_GRACE_S:
+                kind, reason = "app-waiting", f"is waiting: {waiting}"
+            elif (
+                (self._desired.is_frozen(app.id) or not self._desired.active_deployment(app.id))
+                and degraded_s > START_GRACE_S
+                and degraded_s > await self._start_timeout_s(group)
+            ):
+                kind, reason = "app-degraded", f"has only {up_count} of {desired_count} jobs up"
+            else:
+                continue
+            message = f"Process {group.type} of app {app.name} {reason}."
+            hint = f"See `flynn -a {app.name} ps --all` and `flynn -a {app.name} log -t {group.type}`."
+            problems.append(Condition(kind, message, hint, app=app.name, subject=group.type))
+        self._degraded_since_s.pop(app.id, None)
+        if degraded_since_s:
+            self._degraded_since_s[app.id] = degraded_since_s
+        return problems
+
+    def _missing_volumes(self, app_id: str) -> list[Condition]:
+        """Report missing volumes that no job waits for, such as one that was deleted while a job was using it."""
+        problems = []
+        for volume in self._desired.volumes_of(app_id).values():
+            if volume.state != "missing":
+                continue
+            if problem := problem_of(volume, self._hosts.node_state(volume.host_id)):
+                hint = "A job that is still running may hold the only copy. Save its data before that job ends."
+                problems.append(
+                    Condition("volume-missing", f"The {problem}.", hint, app=volume.app_name, subject=volume.name)
+                )
+        return problems
+
+    async def _start_timeout_s(self, group: JobGroup) -> float:
+        """Return how long the group's health checks allow for a start."""
+        try:
+            process = (await self._store.release(group.app_id, group.release_id)).processes.get(group.type)
+        except (NotFound, RecordUnreadable):
+            return 0.0
+        return max((port.check.effective_start_timeout_s for port in process.ports), default=0.0) if process else 0.0
+
+    def _recent_failures(self, app_id: str, now_s: float) -> defaultdict[JobGroup, list[Job]]:
+        """Return the unrequested exits within `FAILURE_WINDOW_S`, oldest first."""
+        failures = defaultdict(list)
+        for job in sorted(self._hosts.jobs_of(app_id), key=lambda job: self._hosts.times(job).changed_s):
+            has_failed = job.status in TERMINAL_JOB_STATUSES and not job.is_stop_requested and job.end_reason != "lost"
+            if has_failed and now_s - self._hosts.times(job).changed_s < FAILURE_WINDOW_S:
+                failures[group_of(job)].append(job)
+        return failures
+
+
+def _describe_failure(job: Job) -> str:
+    if job.error:
+        return f"on node {job.host_id}: {job.error.message}"
+    return f"on node {job.host_id}: {job.end_reason or 'exited'} with status {job.exit_status}"

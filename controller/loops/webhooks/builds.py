@@ -1,0 +1,135 @@
+"""Validate requests to build and deploy, and pass them to an instance of git-receive."""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import random
+import re
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, suppress
+
+import msgspec
+
+from controller.model.apps import App
+from controller.model.builds import UPLOAD_MAX_BYTES, BuildEvent, GitBranch, NewBuild, UploadInfo
+from discovery import clock
+from discovery.client import Services
+from discovery.wire.errors import Invalid, Unavailable
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import ServicePeer, TlsFiles
+
+BUILD_SERVICE = "gitreceive--api"
+CONNECT_TIMEOUT_S = 40.0
+START_TIMEOUT_S = 15.0
+"""How long one instance may take to start and respond."""
+SILENCE_TIMEOUT_S = 60.0
+UPLOAD_TIMEOUT_S = 3600.0
+RETRY_DELAY_S = 0.5
+_URL_PATTERN = re.compile(r"(?P<scheme>https?)://(?P<host>\w[\w.-]{0,252})(:\d{1,5})?/[\w.~%+/-]{1,500}", re.ASCII)
+_FORBIDDEN_IN_BRANCH = re.compile(r"[ ~^:?*\[\\]|\.\.|@\{|//|(^|/)\.|\.lock(/|$)|[/.]$|^[/-]|^refs/")
+"""The rules of git-check-ref-format(1). A full ref name is not a branch name either."""
+
+
+def is_branch(name: str) -> bool:
+    """Return whether `name` is a valid name for a git branch."""
+    return 0 < len(name) <= 240 and name.isprintable() and not _FORBIDDEN_IN_BRANCH.search(name)
+
+
+def check_git_branch(git: GitBranch) -> None:
+    """Raise `Invalid` unless the branch can be fetched safely. Messages omit the URL, which may contain a password."""
+    if not (match := _URL_PATTERN.fullmatch(git.url)):
+        raise Invalid(
+            "the repository URL must have the form https://HOST/OWNER/NAME.git",
+            hint="use the HTTPS clone URL without credentials, and pass a token separately",
+        )
+    if not is_branch(git.branch):
+        raise Invalid(f"invalid branch name {git.branch[:60]!r}", hint="use a short name, such as main")
+    if not re.fullmatch(r"[!-~]{0,2000}", git.token):
+        raise Invalid("the token must be at most 2000 ASCII characters without spaces")
+    if git.token and match["scheme"] == "http" and not _is_private_address(match["host"]):
+        raise Invalid("refusing to send the token unencrypted", hint="use an https:// URL or a private IP address")
+
+
+def _is_private_address(host: str) -> bool:
+    with suppress(ValueError):
+        return not ipaddress.ip_address(host).is_global
+    return False
+
+
+class BuildClient:
+    """A client of `buildpack.receive.remote.api`.
+
+    A stream of events either ends with an outcome or raises `ServiceError`. Closing it cancels the build. `requester`
+    is recorded in the release, and identifies the caller in the build queue.
+    """
+
+    def __init__(self, services: Services, key: str, tls: TlsFiles | None) -> None:
+        self._services = services
+        self._key = key
+        # A service's certificate is valid only for a server, so it must not be offered as a client certificate.
+        self._peer = ServicePeer("gitreceive", TlsFiles(tls.ca_file)) if tls else None
+
+    def build(self, app: App, new: NewBuild, requester: str) -> AsyncGenerator[BuildEvent, None]:
+        """Deploy an image or a branch. Raises `Invalid` at once for a malformed request."""
+        if bool(new.image_reference) == bool(new.git):
+            raise Invalid("a build needs either an image reference or a git branch")
+        if new.git:
+            check_git_branch(new.git)
+        query = {"requester": requester}
+        return self._events(f"/apps/{app.id}/builds", query, msgspec.json.encode(new), SILENCE_TIMEOUT_S)
+
+    def upload(
+        self, app: App, info: UploadInfo, archive: AsyncIterator[bytes], requester: str
+    ) -> AsyncGenerator[BuildEvent, None]:
+        """Deploy a tar archive. The first event follows the end of the upload."""
+        query = {name: str(value) for name, value in msgspec.structs.asdict(info).items()} | {"requester": requester}
+        return self._events(f"/apps/{app.id}/builds/upload", query, _limited(archive), UPLOAD_TIMEOUT_S)
+
+    async def _events(
+        self, path: str, query: dict[str, str], data: bytes | AsyncIterator[bytes], timeout_s: float
+    ) -> AsyncGenerator[BuildEvent, None]:
+        async with (
+            HttpClient(await self._start_instance(), key=self._key, peer=self._peer) as http,
+            aclosing(http.events(path, BuildEvent, query, method="POST", data=data)) as events,
+        ):
+            event = BuildEvent()
+            while event.outcome is None:
+                try:
+                    async with asyncio.timeout(timeout_s):
+                        event = await anext(events)
+                except (TimeoutError, StopAsyncIteration) as error:
+                    raise Unavailable("git-receive stopped responding during the deploy") from error
+                timeout_s = SILENCE_TIMEOUT_S
+                yield event
+
+    async def _start_instance(self) -> str:
+        """Return the URL of an instance that is running now. Raises `Unavailable`."""
+        deadline_s = clock.monotonic_s() + CONNECT_TIMEOUT_S
+        reason = "it has no instance"
+        while clock.monotonic_s() < deadline_s:
+            instances = await self._services.instances(BUILD_SERVICE)
+            for instance in random.sample(instances, len(instances)):
+                url = f"{'https' if self._peer else 'http'}://{instance.host}:{instance.port}"
+                try:
+                    async with HttpClient(url, key=self._key, peer=self._peer, timeout_s=START_TIMEOUT_S) as http:
+                        await http.request("GET", "/ready")
+                    return url
+                except Unavailable as error:
+                    reason = error.message
+            await asyncio.sleep(RETRY_DELAY_S)
+        raise Unavailable(f"git-receive, which runs builds, is unavailable: {reason}", hint="run `hostd doctor`")
+
+
+async def _limited(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    total_bytes = 0
+    async for chunk in archive:
+        total_bytes += len(chunk)
+        if total_bytes > UPLOAD_MAX_BYTES:
+            raise Invalid(
+                f"the archive is larger than {UPLOAD_MAX_BYTES // 1024**2} MiB",
+                hint="omit generated files and dependencies",
+            )
+        yield chunk
+    if not total_bytes:
+        raise Invalid("the request has no body", hint="send a tar archive, optionally compressed with gzip")

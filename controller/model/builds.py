@@ -1,0 +1,114 @@
+"""Builds, their sources and image registries."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from discovery.wire.limits import LineStr, NameStr, TextStr
+
+DEPLOY_JOB_TIMEOUT_S = 1800.0
+"""The time limit of each job of a deploy: fetch, pull, build, release command and postdeploy script."""
+BUILD_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.compile")
+BUILD_MEMORY_META_KEY = "build.memory_bytes"
+"""Metadata key of an app: the memory limit of its builds. Without it, the limit depends on the node."""
+PULL_COMMAND = ("/usr/bin/python3", "-P", "-m", "buildpack.builder.pull.job")
+PULL_VARIABLES = frozenset({"PULL_IMAGE", "PULL_BASES", "BLOBSTORE_CA", "KNOWN_LAYERS", "LAYERS_URL", "RESULT_URL"})
+"""The only variables that a client may set for a job that gets the registry passwords."""
+
+
+UPLOAD_MAX_BYTES = 1024**3
+COMMIT_PATTERN = r"^([0-9a-f]{7,64})?\Z"
+SOURCE_META_KEY, SOURCE_DIGEST_META_KEY = "source", "source.digest"
+"""Metadata keys of a release that was not pushed: `upload`, `image` or `git`, and an upload's `UploadInfo.digest`."""
+
+
+DEFAULT_REGISTRY = "docker.io"
+"""The registry of an image reference that names none."""
+REGISTRY_LOGIN_TIMEOUT_S = 120.0
+
+
+class GitAccess(msgspec.Struct, kw_only=True):
+    """git-receive's report for the audit log, which it completes while a command runs. `error` is an error code."""
+
+    fingerprint: NameStr
+    address: NameStr
+    action: Literal["git_sign_in", "git_command", "git_push", "git_fetch", "git_lfs"] = "git_command"
+    outcome: Literal["ok", "started", "refused", "failed", "interrupted"] = "interrupted"
+    app: LineStr = ""
+    branch: LineStr = ""
+    commit: NameStr = ""
+    error: NameStr = ""
+
+    def shortened(self) -> GitAccess:
+        """Return a copy within the maxima. Otherwise a pusher could have the report refused by using long names."""
+        return msgspec.structs.replace(self, app=self.app[:4096], branch=self.branch[:4096])
+
+
+class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The client's description of an uploaded archive. `digest` lets the client recognize unchanged files later."""
+
+    commit: Annotated[str, msgspec.Meta(pattern=COMMIT_PATTERN)] = ""
+    digest: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,64}\Z")] = ""
+    has_dockerfile: bool = True
+    staged_release_id: str = ""
+    """A release that is not current yet, whose configuration is deployed together with the code."""
+
+
+class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
+    """A branch of a repository with an HTTP or HTTPS URL. A private one needs `token`: `TOKEN` or `USER:TOKEN`."""
+
+    url: LineStr
+    branch: LineStr = "main"
+    token: LineStr = ""
+
+
+class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to deploy either an image or the latest commit of a branch, unless that commit is `skip_commit`."""
+
+    image_reference: LineStr = ""
+    git: GitBranch | None = None
+    skip_commit: NameStr = ""
+    staged_release_id: NameStr = ""
+    """See `UploadInfo`."""
+
+
+class BuildOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a successful deploy. `release_number` is 0 if the commit was skipped."""
+
+    commit: str = ""
+    release_number: int = 0
+    is_running: bool = False
+    """False for a release that is scaled to zero, which could not be checked."""
+
+
+class BuildEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Output of a deploy, or a heartbeat. The deploy succeeded only if the last event has an `outcome`."""
+
+    lines: tuple[str, ...] = ()
+    outcome: BuildOutcome | None = None
+
+
+class ImageRegistry(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's settings for the registry at `host` (`HOST[:PORT]`), without its password.
+
+    `mirror` (`HOST[:PORT][/PREFIX]`) is tried first, with the settings of its own host. `is_insecure` allows plain HTTP
+    and any certificate. `ca_pem` is trusted in addition to the public CAs.
+    """
+
+    host: str
+    username: str = ""
+    mirror: str = ""
+    is_insecure: bool = False
+    ca_pem: str = ""
+
+
+class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
+    """An update to an `ImageRegistry`. `None` leaves a field unchanged, and an empty string clears it."""
+
+    username: LineStr | None = None
+    password: LineStr | None = None
+    mirror: LineStr | None = None
+    is_insecure: bool | None = None
+    ca_pem: TextStr | None = None

@@ -1,0 +1,86 @@
+"""Deployments, including restarts and renames."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from controller.model.releases import PROCESS_TYPES_MAX, ReleaseRef
+from discovery.wire.limits import NameStr, max_entries
+
+DEPLOY_TIMEOUT_MAX_S = 3600.0
+
+
+DeploymentStatus = Literal["pending", "running", "complete", "failed"]
+
+
+class NewRestart(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to restart jobs. `target` is a process type, a job ID, or empty for all process types."""
+
+    target: NameStr = ""
+
+
+class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The jobs that a restart replaces, and the other jobs of the same process type."""
+
+    job_ids: tuple[str, ...]
+    kept_job_ids: tuple[str, ...] = ()
+
+
+class AppRename(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to rename an app."""
+
+    name: NameStr
+
+
+class RenamePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The two names of a rename. At its end, `stale_apps` names the linking apps that could not be restarted."""
+
+    old_name: str
+    new_name: str
+    stale_apps: tuple[str, ...] = ()
+
+
+class Deployment(msgspec.Struct, frozen=True, kw_only=True):
+    """A transition from one release to another. If it fails, the old release is restored and `error` has the reason.
+
+    `processes` are the target counts of the new release. `old_processes` are the counts that a rollback restores.
+    `timeout_s` applies to each step, not to the whole deployment.
+    """
+
+    id: str
+    app_id: str
+    old_release_id: str
+    new_release_id: str
+    status: DeploymentStatus
+    timeout_s: float
+    processes: dict[str, int] = {}
+    old_processes: dict[str, int] = {}
+    restart: RestartPlan | msgspec.UnsetType = msgspec.UNSET
+    """Set for a restart. Both releases are then the same, and `processes` counts the replacements."""
+    rename: RenamePlan | msgspec.UnsetType = msgspec.UNSET
+    error: str = ""
+    created_at: float = 0
+    finished_at: float = 0
+
+
+class NewDeployment(ReleaseRef, frozen=True, kw_only=True):
+    """A request to deploy a release. `processes` are the initial counts of types that are not running yet."""
+
+    timeout_s: float = 0
+    processes: Annotated[dict[str, int], max_entries(PROCESS_TYPES_MAX)] = {}
+
+
+class DeploymentEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """One step of a deployment. The last event has the status `complete` or `failed`."""
+
+    deployment_id: str
+    status: DeploymentStatus
+    timestamp: float
+    job_type: str = ""
+    job_id: str = ""
+    job_state: str = ""
+    wait_reason: str = ""
+    """The reason why the next job of `job_type` cannot start yet."""
+    error: str = ""

@@ -1,0 +1,75 @@
+"""The jobs of an app."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from controller.model.releases import ARTIFACTS_MAX
+from discovery.wire.limits import LineStr, Metadata, NameStr, max_items
+from hostd.types import ArgumentList, Resources, Variables, VolumeMount
+
+DEFAULT_SHELL = ("/bin/sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+ROOT_TRANSFER_PURPOSE = "root-transfer"
+"""The `purpose` label of a database dump or load that root has started. No quota or suspension applies to it."""
+POSTDEPLOY_PURPOSE = "postdeploy"
+"""The label `purpose` of the job that runs the `postdeploy` script of app.json."""
+
+
+JobState = Literal["pending", "starting", "up", "stopping", "down", "crashed", "failed", "lost"]
+
+
+class AppJob(msgspec.Struct, frozen=True, kw_only=True):
+    """The last observed state of a job of an app. `type` is empty for a one-off job.
+
+    `up` means that the job is running and passes its health check, if it has one. `down` means that it was stopped on
+    request or exited with status 0. `lost` means that it was running when its node went down.
+    """
+
+    id: str
+    app_id: str
+    release_id: str
+    type: str
+    host_id: str
+    state: JobState
+    args: tuple[str, ...] = ()
+    host_ip: str = ""
+    ports: tuple[int, ...] = ()
+    created_at: float = 0
+    started_at: float = 0
+    ended_at: float = 0
+    exit_status: int | None = None
+    error: str = ""
+    detected_port: int | msgspec.UnsetType = msgspec.UNSET
+    """See `hostd.types.Job`."""
+
+
+class NewJob(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to run a one-off job.
+
+    An empty `release_id` means the current release. `artifact_ids`, if set, replace the release's artifacts, and
+    `inherits_env=False` omits the release's environment. Unless `is_detached` is set, the job waits for a client to
+    attach. `volumes`, `resources`, `inherits_proxy` and `can_bind_mount` mirror `hostd.types.JobSpec`.
+    """
+
+    args: ArgumentList
+    process_type: NameStr | msgspec.UnsetType = msgspec.UNSET
+    """Run this process type once instead of `args`, with all its settings except its ports."""
+    release_id: NameStr = ""
+    artifact_ids: Annotated[tuple[NameStr, ...], max_items(ARTIFACTS_MAX)] = ()
+    env: Variables = {}
+    inherits_env: bool = True
+    has_tty: bool = False
+    rows: int = 24
+    columns: int = 80
+    is_detached: bool = False
+    has_log: bool = True
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    resources: Resources = Resources()
+    can_bind_mount: bool = False
+    inherits_proxy: bool = False
+    working_dir: LineStr = ""
+    user: LineStr | msgspec.UnsetType = msgspec.UNSET
+    """`USER[:GROUP]`, as names or IDs. The default is the image's user."""
+    labels: Metadata = {}

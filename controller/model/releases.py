@@ -1,0 +1,167 @@
+"""Artifacts, process types and releases."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Annotated, Literal
+
+import msgspec
+
+from discovery.wire.limits import LineStr, Metadata, NameList, NameStr, max_entries, max_items
+from hostd.types import (
+    JOB_PORTS_MAX,
+    ArgumentList,
+    ImageDefaults,
+    LayerRef,
+    Port,
+    Resources,
+    SecretFile,
+    Variables,
+    VolumeMount,
+)
+
+ARTIFACTS_MAX = 8
+PROCESS_TYPES_MAX = 64
+PROCESS_FILES_MAX = 64
+"""The maximum number of `ProcessType.files`, which is hostd's limit for a job."""
+RELEASE_FILES_MAX_BYTES = 384 * 1024
+"""The maximum size of all `ProcessType.files` of a release, as JSON. A release must fit into one value of the store."""
+RESOURCE_REFERENCE = re.compile(r"\$\{\{([A-Z][A-Z0-9_]*_URL)\.(user|password|host|port|database)\}\}")
+"""In a variable's value, `${{DATABASE_URL.password}}` stands for that part of an attached resource's current URL."""
+HIDDEN_VALUE = "(hidden)"
+"""Replaces a secret in a response. In a new release, it stands for the value in the current release."""
+DETECTED_PORT_META_KEY = "web.port"
+"""Metadata key of a release: the fixed port on which `web` was found to listen. A `PORT` variable takes precedence."""
+BUILD_ENV_META_KEY = "build.env"
+"""Metadata key of a release: a digest of its build's variables and images. It is secret, as it confirms a guess."""
+APP_ENV_MAX_BYTES = 100 * 1024
+"""The limit for an app's variables as JSON. A build receives them in one variable, which Linux limits to 128 KiB."""
+IMAGE_REFERENCE_META_KEY, IMAGE_DIGEST_META_KEY = "image.reference", "image.digest"
+"""Metadata keys of a release from a registry: the reference as it was given, and the digest that it resolved to."""
+PLACEHOLDER_PROCESS = "not_started"
+"""The only process type of an app whose code is fetched. No compose service's type has an underscore."""
+RELEASE_PROCESS = "release"
+"""The process type that runs once before a release is deployed."""
+RELEASE_COMMAND = ("/bin/bash", f"/app/.hostd/processes/{RELEASE_PROCESS}")
+"""The command that runs the release process in a slug."""
+STAGED_ON_META_KEY = "staged_on"
+"""Metadata key of a release without code whose settings a build deploys: the ID of the release that it may replace."""
+
+
+class NewArtifact(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to register an image or a slug.
+
+    `layers` are ordered from bottom to top. Setting `id` makes the request idempotent.
+    """
+
+    id: NameStr = ""
+    kind: Literal["image", "slug"]
+    layers: Annotated[tuple[LayerRef, ...], max_items(512)]
+    config: ImageDefaults = ImageDefaults()
+    meta: Metadata = {}
+
+
+class Artifact(NewArtifact, frozen=True, kw_only=True):
+    """A registered image or slug."""
+
+    created_at: float = 0
+
+
+class ProcessType(msgspec.Struct, frozen=True, kw_only=True):
+    """The settings of one process type of a release. Most fields mirror `hostd.types.JobSpec`.
+
+    Only system apps may set `grants` and `store_prefixes`. A grant gives access to a host interface: `discovery`,
+    `hostd`, or `tls` (the certificate of the service named after the app; see `discovery.wire.tls.services`).
+
+    Jobs run only on nodes that have all of the `tags`. A type with `is_global` that is scaled to 1 runs once on each of
+    those nodes, including nodes that join later, and has separate volumes on each.
+    """
+
+    args: ArgumentList = ()
+    env: Variables = {}
+    ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    files: Annotated[tuple[SecretFile, ...], max_items(PROCESS_FILES_MAX)] | msgspec.UnsetType = msgspec.UNSET
+    """Read-only files, such as configuration and secrets, each with an absolute path."""
+    resources: Resources = Resources()
+    has_host_network: bool = False
+    user_namespace: Literal["job", "host"] = "job"
+    capabilities_add: NameList = ()
+    grants: NameList = ()
+    store_prefixes: Annotated[tuple[LineStr, ...], max_items(64)] = ()
+    restart: Literal["never", "always"] = "never"
+    stop_grace_s: float = 30.0
+    user: LineStr = "0"
+    working_dir: LineStr = ""
+    hostname: NameStr | msgspec.UnsetType = msgspec.UNSET
+    tags: Metadata = {}
+    is_global: bool = False
+    is_singleton: bool = False
+    command: ArgumentList | msgspec.UnsetType = msgspec.UNSET
+    """The operator's replacement for the Procfile's command or the image's CMD. If it is empty, those apply."""
+    entrypoint: ArgumentList | msgspec.UnsetType = msgspec.UNSET
+    """The operator's replacement for the image's ENTRYPOINT. As in Docker, it also discards the image's CMD."""
+    initial_count: int | msgspec.UnsetType = msgspec.UNSET
+    """The number of jobs that start when this type is first deployed."""
+
+    @property
+    def has_override(self) -> bool:
+        """Whether the operator chose what this type runs. Deploys keep it, even if the code does not define it."""
+        return self.command is not msgspec.UNSET or self.entrypoint is not msgspec.UNSET
+
+
+def common_volumes(processes: Iterable[ProcessType]) -> tuple[VolumeMount, ...]:
+    """Return the volumes for a new process type: those that all existing non-global types mount."""
+    first, *others = [process.volumes for process in processes if not process.is_global] or [()]
+    return tuple(volume for volume in first if all(volume in volumes for volumes in others))
+
+
+class NewRelease(msgspec.Struct, frozen=True, kw_only=True):
+    """A request to create a release: an immutable set of artifacts, environment variables and process types.
+
+    `artifact_ids` are ordered from bottom to top. Setting `id` makes the request idempotent.
+    """
+
+    id: NameStr = ""
+    artifact_ids: Annotated[tuple[NameStr, ...], max_items(ARTIFACTS_MAX)]
+    env: Variables = {}
+    processes: Annotated[dict[str, ProcessType], max_entries(PROCESS_TYPES_MAX)] = {}
+    meta: Metadata = {}
+
+
+class Release(NewRelease, frozen=True, kw_only=True):
+    """A stored release. The releases of an app are numbered from 1.
+
+    `reason` describes why it was created. `rollback_to` is the number of the release that it restores, or 0. `outcome`
+    and `error` are set only in lists of releases. `outcome` is empty if the release was never deployed.
+    """
+
+    app_id: str
+    number: int
+    reason: str = ""
+    rollback_to: int = 0
+    outcome: Literal["", "served", "failed"] = ""
+    error: str = ""
+    created_at: float = 0
+
+
+def initial_counts(release: NewRelease, base: NewRelease | None) -> dict[str, int]:
+    """Return the processes that a deploy starts: each new type's `initial_count`, which for `web` defaults to 1."""
+    deployed_types = base.processes if base and base.artifact_ids else {}
+    counts = {
+        type: int(type == "web") if process.initial_count is msgspec.UNSET else process.initial_count
+        for type, process in release.processes.items()
+    }
+    return {type: count for type, count in counts.items() if count and type not in deployed_types}
+
+
+class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
+    """A reference to the release that should become current.
+
+    If `base_id` is set, the request succeeds only while that release is current. An empty `base_id` requires that the
+    app has no current release.
+    """
+
+    release_id: NameStr
+    base_id: NameStr | msgspec.UnsetType = msgspec.UNSET

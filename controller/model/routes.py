@@ -1,0 +1,149 @@
+"""Routes, their certificates and maintenance mode."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Annotated, Literal
+
+import msgspec
+
+from discovery.wire.limits import LineStr, NameList, NameStr, TextStr, max_entries
+from router.types import BackendProtocol, Balance, HttpsRedirect, ProxyProtocol, RouteKind, TlsMode
+
+BASIC_AUTH_PASSWORD_LENGTH_MIN = 16
+"""Routers use a fast hash and do not limit attempts, so a password must be too long to guess."""
+
+
+class NewRoute(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to add a route. `router.types.Route` describes the fields.
+
+    For a TCP or UDP route, the `port` 0 selects a free port. An empty `service` means `APP-web`. `basic_auth` maps user
+    names to passwords of at least `BASIC_AUTH_PASSWORD_LENGTH_MIN` characters.
+    """
+
+    kind: RouteKind = "http"
+    domain: NameStr = ""
+    path: LineStr = "/"
+    port: int = 0
+    service: NameStr = ""
+    is_sticky: bool = False
+    certificate: TextStr = ""
+    private_key: TextStr = ""
+    balance: Balance = "round_robin"
+    backend_protocol: BackendProtocol = "http1"
+    https_redirect: HttpsRedirect = "auto"
+    hsts_max_age_s: int = 0
+    redirect_host: NameStr = ""
+    basic_auth: Annotated[dict[str, LineStr], max_entries(256)] = {}
+    allowed_networks: NameList = ()
+    proxy_protocol: ProxyProtocol = "off"
+    tls_mode: TlsMode = "off"
+
+
+class RouteChange(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An update to a route. Omitted fields are left unchanged, so a new `certificate` can reuse the existing key.
+
+    `basic_auth` is merged into the route's logins: a password adds or replaces that user, and `None` removes the user.
+    Only an empty `basic_auth` can remove the last user. It removes all of them.
+    """
+
+    service: NameStr | None = None
+    is_sticky: bool | None = None
+    certificate: TextStr | None = None
+    private_key: TextStr | None = None
+    balance: Balance | None = None
+    backend_protocol: BackendProtocol | None = None
+    https_redirect: HttpsRedirect | None = None
+    hsts_max_age_s: int | None = None
+    redirect_host: NameStr | None = None
+    basic_auth: Annotated[dict[str, LineStr | None], max_entries(256)] | None = None
+    allowed_networks: NameList | None = None
+    proxy_protocol: ProxyProtocol | None = None
+    tls_mode: TlsMode | None = None
+
+
+class RouteUrl(msgspec.Struct, frozen=True, kw_only=True):
+    """The URL of an HTTP route.
+
+    If the cluster's domain is not in DNS, `url` uses an sslip.io name, and `local_url` is the URL for a browser on a
+    node. `host_names` are the route's domain and all its aliases.
+    """
+
+    route_id: str
+    url: str
+    local_url: str = ""
+    host_names: tuple[str, ...] = ()
+
+    @property
+    def is_wildcard(self) -> bool:
+        """Whether the URL is a pattern, which a browser cannot open."""
+        return "://*." in self.url
+
+
+class AppProbe(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether an app's current release serves.
+
+    `status` is the app's answer to a request for `path` at `url`, or 0 if there is none. `error` is set if a process is
+    down or the request failed. If all process types are scaled to zero, `stopped_type` is the one to suggest starting.
+    """
+
+    url: RouteUrl | None = None
+    path: str = ""
+    status: int = 0
+    error: str = ""
+    stopped_type: str = ""
+    is_asleep: bool = False
+
+    @property
+    def answer(self) -> str:
+        """The request and its status, as a sentence without a period."""
+        phrase = next((status.phrase for status in HTTPStatus if status == self.status), "")
+        return f"GET {self.path} answered {self.status} {phrase}".rstrip()
+
+    @property
+    def problem(self) -> str:
+        """The reason why the release does not count as deployed, or an empty string."""
+        reason = self.answer if self.status >= 500 else self.error
+        return f"{reason} at {self.url.url}" if reason and self.url else reason
+
+
+class NewCertificate(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A request to serve a PEM chain for `names`, or by default for every eligible name that it covers.
+
+    Without a `private_key`, the key must be part of `certificate`, or be that of the certificate being replaced.
+    """
+
+    certificate: TextStr
+    private_key: TextStr = ""
+    names: NameList = ()
+
+
+class CertificateInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The certificate that is served for a host name. `source` is empty if there is none yet.
+
+    `app` is the name of the app that routes it. `certificate_name` differs from `name` if a wildcard covers it.
+    `error` comes from a router or from the last ACME attempt. `next_attempt_at` and `renew_at` are 0 without ACME.
+    """
+
+    name: str
+    app: str
+    certificate_name: str
+    source: Literal["", "cluster_ca", "acme", "custom"]
+    issuer: str
+    expires_at: float
+    error: str = ""
+    next_attempt_at: float = 0
+    renew_at: float = 0
+
+
+class CaCertificate(msgspec.Struct, frozen=True, kw_only=True):
+    """The common name and the PEM certificate of the cluster CA."""
+
+    name: str
+    certificate: str
+
+
+class Maintenance(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether the routers answer an app's HTTP requests with a maintenance page instead of forwarding them."""
+
+    is_enabled: bool

@@ -1,0 +1,151 @@
+"""Endpoints for apps."""
+
+from __future__ import annotations
+
+from msgspec import UNSET, json
+from msgspec.structs import replace
+
+from controller.loops.rollouts.rename import begin_rename
+from controller.model.apps import (
+    COMPOSE_PROJECT_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    App,
+    AppChange,
+    AppSetup,
+    AppSetupResult,
+    AppStatus,
+    NewApp,
+)
+from controller.model.auth import RoleChoice, Team
+from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, AppRename, Deployment
+from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
+from controller.server.api.endpoints.edge.routes import URLS_QUERY, urls_of
+from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.changes.appconfig import setup
+from controller.server.status import app_statuses
+from controller.state import validation
+from controller.state.network_access import check_new_links
+from discovery.wire.errors import Conflict, Invalid
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps", Permission.APP_LIST)
+async def list_apps(request: ApiRequest[None]) -> list[App]:
+    """List apps, sorted by name."""
+    return await request.visible_apps()
+
+
+@endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY | {"host_names": "include all host names"})
+async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
+    """List apps with their state and URL, sorted by name."""
+    await request.backend.jobs.wait_for_hosts()
+    options = request.http.query.get("address", ""), request.http.query_flag("host_names")
+    statuses = await request.backend.statuses.get(options, lambda: _all_statuses(request))
+    if request.can(Permission.APP_READ, None):
+        return statuses
+    return [status for status in statuses if request.can(Permission.APP_READ, status)]
+
+
+async def _all_statuses(request: ApiRequest[None]) -> list[AppStatus]:
+    """Return the statuses of all apps. The result is shared, so it must not depend on the caller."""
+    routes = await request.backend.routes.list(kind="http")
+    owners = {route.id: route.owner for route in routes}
+    route_urls = await urls_of(request, routes)
+    urls = {owners[url.route_id]: url.url for url in reversed(route_urls) if not url.is_wildcard}
+    statuses = await app_statuses(request.backend.store, request.backend.hosts, urls)
+    if not request.http.query_flag("host_names"):
+        return statuses
+    host_names: dict[str, set[str]] = {}
+    for url in route_urls:
+        host_names.setdefault(owners[url.route_id], set()).update(url.host_names)
+    return [replace(status, host_names=tuple(sorted(host_names.get(status.id, ())))) for status in statuses]
+
+
+@endpoints.add("POST", "/apps", Permission.APP_CREATE)
+async def create_app(request: ApiRequest[NewApp]) -> App:
+    """Create an app."""
+    team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
+    check_permission(request.principal, Permission.APP_CREATE, team)
+    team_id = team.id if team else ""
+    request.backend.admission.check_team_bytes(team_id, is_listed=True)
+    if (project := request.body.meta.get(COMPOSE_PROJECT_META_KEY)) and not has_role(request.principal, ROOT_GRANT):
+        # A user who sees both teams would deploy the project's code and secrets to this app.
+        members = [
+            app for app in await request.backend.store.apps() if app.meta.get(COMPOSE_PROJECT_META_KEY) == project
+        ]
+        if members and all((app.team_id or "") != team_id for app in members):
+            hint = "choose another project name, or set FLYNN_TEAM to that team"
+            raise Conflict(f"compose project {project[:60]} belongs to another team", hint=hint)
+    return await request.backend.provisioner.create_app(request.body, team_id=team_id)
+
+
+async def _default_team(request: ApiRequest[NewApp]) -> Team | None:
+    if has_role(request.principal, RoleChoice(role="deployer")):
+        return None
+    all_teams = (await request.backend.directory.read()).teams.values()
+    teams = [team for team in all_teams if request.can(Permission.APP_CREATE, team)]
+    if len(teams) != 1:
+        names = ", ".join(sorted(team.name for team in teams))
+        raise Invalid(f"the new app needs one of your teams: {names}", hint="pass --team, or set FLYNN_TEAM")
+    return teams[0]
+
+
+@endpoints.add("GET", "/apps/{app}", Permission.APP_READ)
+async def get_app(request: ApiRequest[None]) -> App:
+    """Get an app by name or ID."""
+    return request.app
+
+
+@endpoints.add("POST", "/apps/{app}", Permission.APP_UPDATE)
+async def update_app(request: ApiRequest[AppChange]) -> App:
+    """Update an app's metadata, deploy timeout or links."""
+    change = request.body
+    validation.check_links(change.links or ())
+    await check_new_links(request.backend.store, request.app, change.links or ())
+    if change.meta is not None:
+        validation.check_app_meta(change.meta)
+        if change.meta.get(REVIEW_PARENT_META_KEY) not in (None, request.app.meta.get(REVIEW_PARENT_META_KEY)):
+            # Deleting a review app is permanent, and needs no admin.
+            raise Invalid(f"meta key {REVIEW_PARENT_META_KEY!r} is reserved for review apps", hint="remove it")
+        if (memory_bytes := validation.build_memory_bytes(change.meta)) > validation.build_memory_bytes(
+            request.app.meta
+        ):
+            request.backend.jobs.check_build_memory(memory_bytes)
+    if change.deploy_timeout_s is not None and not 1 <= change.deploy_timeout_s <= DEPLOY_TIMEOUT_MAX_S:
+        raise Invalid(
+            f"deploy_timeout_s={change.deploy_timeout_s:g} is out of range",
+            hint=f"use 1 to {DEPLOY_TIMEOUT_MAX_S:g} seconds",
+        )
+
+    def apply_change(app: App) -> App:
+        meta = app.meta if change.meta is None else change.meta
+        timeout_s = app.deploy_timeout_s if change.deploy_timeout_s is None else change.deploy_timeout_s
+        links = app.links if change.links is None else change.links or UNSET
+        changed = replace(app, meta=meta, deploy_timeout_s=timeout_s, links=links)
+        validation.check_app_size(changed, app)
+        if len(json.encode(changed)) > len(json.encode(app)):
+            request.backend.admission.check_team_bytes(app.team_id or "", is_listed=True)
+        return changed
+
+    return await request.backend.store.change_app(request.app.id, apply_change)
+
+
+@endpoints.add("PUT", "/apps/{app}/setup", Permission.APP_SET_UP)
+async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
+    """Add the variables, resources and counts of an app.json to an app that has not been deployed."""
+    request.check_stored_bytes()
+    return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
+
+
+@endpoints.add("POST", "/apps/{app}/rename", Permission.APP_RENAME)
+async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
+    """Start the deployment that renames an app."""
+    request.check_stored_bytes()
+    return await begin_rename(request.backend.store, request.app, request.body.name)
+
+
+@endpoints.add("DELETE", "/apps/{app}/repository", Permission.REPOSITORY_RESET)
+async def reset_repository(request: ApiRequest[None]) -> None:
+    """Empty an app's git repository."""
+    await request.backend.store.reset_repository(request.app)

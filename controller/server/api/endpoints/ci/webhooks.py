@@ -1,0 +1,72 @@
+"""Endpoints for webhooks. No response contains the repository's token."""
+
+from __future__ import annotations
+
+from functools import partial
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
+from controller.model.builds import GitBranch
+from controller.model.ci import Delivery, DeliveryLog, Webhook, WebhookInfo
+from controller.model.permissions import Permission
+from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.state import domains
+from discovery.wire.http.server import read_body
+from hostd.client import NodeRecords
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/webhook", Permission.WEBHOOK_READ)
+async def get_webhook(request: ApiRequest[None]) -> WebhookInfo:
+    """Get an app's webhook and its recent deliveries."""
+    return await _describe(request.backend, request.app, await request.backend.webhooks.get(request.app.id))
+
+
+@endpoints.add("PUT", "/apps/{app}/webhook", Permission.WEBHOOK_WRITE)
+async def put_webhook(request: ApiRequest[GitBranch]) -> WebhookInfo:
+    """Add or update an app's webhook, and get its secret."""
+    webhook = await request.backend.webhooks.put(request.app, request.body)
+    request.audit.discloses_secrets = True
+    return replace(await _describe(request.backend, request.app, webhook), secret=webhook.secret)
+
+
+@endpoints.add("DELETE", "/apps/{app}/webhook", Permission.WEBHOOK_WRITE)
+async def remove_webhook(request: ApiRequest[None]) -> None:
+    """Remove an app's webhook."""
+    await request.backend.webhooks.remove(request.app)
+
+
+@endpoints.add("GET", "/apps/{app}/webhook/deliveries/{number}", Permission.WEBHOOK_READ)
+async def get_delivery(request: ApiRequest[None]) -> DeliveryLog:
+    """Get a delivery and its build output."""
+    return await request.backend.webhooks.delivery_log(request.app.id, request.http.path["number"])
+
+
+@endpoints.add("POST", "/webhooks/{app_id}", Permission.PUBLIC)
+async def receive_delivery(request: ApiRequest[None]) -> Delivery:
+    """Queue an event from GitHub, GitLab or Forgejo, which is authenticated by the webhook's secret."""
+    backend, http, audit = request.backend, request.http, request.audit
+    await backend.webhooks.get(http.path["app_id"])  # The error must not reveal whether the app exists.
+    app = audit.app = await backend.store.app(audit.details.pop("app_id"))
+    delivery = await backend.webhooks.receive(app.id, http.raw.headers, partial(read_body, http.raw))
+    audit.actor = f"webhook:{app.name}"
+    return delivery
+
+
+async def _describe(backend: ApiBackend, app: App, webhook: Webhook) -> WebhookInfo:
+    nodes = await NodeRecords(backend.store.raw).list()
+    settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
+    address = domains.choose_address(nodes, backend.hosts.by_id.keys())
+    (url,) = await domains.route_urls(backend.store.raw, [await backend.webhooks.ensure_route()], settings, address)
+    return WebhookInfo(
+        url=f"https://{urlsplit(url.url).netloc}/webhooks/{app.id}",
+        has_public_certificate=url.url.startswith("https:"),
+        repository_url=webhook.git.url,
+        branch=webhook.git.branch,
+        has_token=bool(webhook.git.token),
+        has_review_apps=REVIEW_TEMPLATE_META_KEY in app.meta,
+        deliveries=(await backend.webhooks.queue(app.id)).deliveries,
+    )

@@ -1,0 +1,77 @@
+"""Endpoints for deployments."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from msgspec.structs import replace
+from starlette.responses import Response
+
+from controller.loops.rollouts import rollout
+from controller.loops.rollouts.restart import begin_restart
+from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment, NewRestart
+from controller.model.formations import Formation, Scale
+from controller.model.permissions import Permission
+from controller.server.api.endpoints.releases import prepare_release
+from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.state import validation
+from controller.state.admission.usage import AppFootprint
+from discovery.wire.errors import Invalid
+from discovery.wire.http.server import send_events
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/deployments", Permission.DEPLOYMENT_READ)
+async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
+    """List an app's deployments, newest first."""
+    return await request.backend.deployments.list_deployments(request.app.id)
+
+
+@endpoints.add("POST", "/apps/{app}/deployments", Permission.DEPLOYMENT_CREATE)
+async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
+    """Deploy a release."""
+    backend, app, new = request.backend, request.app, request.body
+    if not 0 <= new.timeout_s <= DEPLOY_TIMEOUT_MAX_S:
+        raise Invalid(
+            f"timeout_s={new.timeout_s:g} is out of range",
+            hint=f"use up to {DEPLOY_TIMEOUT_MAX_S:g} seconds, or 0 for the app's deploy timeout",
+        )
+    release = await prepare_release(request)
+    request.audit.details |= {"release": f"v{release.number}", "reason": release.reason}
+    if release.id != new.release_id:
+        # A rollback copies settings from the current release, so it is valid only while that release is current.
+        new = replace(new, release_id=release.id, base_id=app.release_id)
+    if not release.artifact_ids:
+        raise Invalid(f"release v{release.number} has nothing to run", hint="run `git push flynn main` to deploy code")
+    validation.validate_scale(Scale(processes=new.processes), release, app, {})
+    await backend.volumes.check_deployable(app, release, new.processes)
+
+    def deploy(footprint: AppFootprint) -> AppFootprint:
+        formations = [
+            Formation(app_id=app.id, release_id=id, processes=dict(counts)) for id, counts in footprint.counts.items()
+        ]
+        deployment = rollout.plan(footprint.app, release, formations, new, id="", now_s=0)
+        return dataclasses.replace(footprint.settled(), deployment=deployment)
+
+    async with backend.admission.changing(app, deploy, release):
+        return await rollout.begin(backend.store, app, release, new)
+
+
+@endpoints.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)
+async def restart_jobs(request: ApiRequest[NewRestart]) -> Deployment:
+    """Replace an app's jobs one at a time, without a new release."""
+    await request.backend.jobs.wait_for_hosts()
+    return await begin_restart(request.backend.store, request.backend.hosts, request.app, request.body.target)
+
+
+@endpoints.add("GET", "/deployments/{deployment}", Permission.DEPLOYMENT_READ)
+async def get_deployment(request: ApiRequest[None]) -> Deployment:
+    """Get a deployment."""
+    return await request.backend.deployments.get(request.http.path["deployment"])
+
+
+@endpoints.add("GET", "/deployments/{deployment}/events", Permission.DEPLOYMENT_WATCH, event_type=DeploymentEvent)
+async def watch_deployment(request: ApiRequest[None]) -> Response:
+    """Stream the events of a deployment until it finishes."""
+    return await send_events(request.http, request.backend.deployments.watch_events(request.http.path["deployment"]))

@@ -1,0 +1,181 @@
+"""Endpoints for HTTP, TCP and UDP routes. Responses and events never contain a route's secrets."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TypeVar
+
+from msgspec.structs import asdict, replace
+
+from controller.model.apps import App
+from controller.model.permissions import Permission
+from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteUrl
+from controller.server import probe
+from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from controller.state import domains, ownership, validation
+from controller.state.admission.usage import check_route_ports
+from controller.state.store import ControllerStore, event_put
+from discovery.wire.errors import Forbidden
+from hostd.client import NodeRecords
+from router.errors import CertificateNotFound, InvalidRoute, RouteNotFound
+from router.names import cluster_suffix, normalize_host
+from router.tables import SLEEP_STATES
+from router.types import CertificateRecord, Route, RouteStatus
+
+RouteT = TypeVar("RouteT", bound=Route)
+
+URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/routes", Permission.ROUTE_LIST_ALL)
+async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
+    """List the routes of all apps that the caller may see."""
+    apps = {app.id: app for app in await request.backend.store.apps()}
+    routes = await request.backend.routes.statuses("")
+    return [_redact(route) for route in routes if request.can(Permission.ROUTE_READ, apps.get(route.owner))]
+
+
+@endpoints.add("GET", "/apps/{app}/routes", Permission.ROUTE_READ)
+async def list_routes(request: ApiRequest[None]) -> list[RouteStatus]:
+    """List an app's routes."""
+    return [_redact(route) for route in await request.backend.routes.statuses(request.app.id)]
+
+
+@endpoints.add("GET", "/apps/{app}/urls", Permission.APP_READ, query=URLS_QUERY)
+async def list_urls(request: ApiRequest[None]) -> list[RouteUrl]:
+    """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
+    return await urls_of(request, await request.backend.routes.list(request.app.id))
+
+
+async def urls_of(request: ApiRequest[None], routes: list[Route]) -> list[RouteUrl]:
+    """Return the URLs of the HTTP routes for the client of a request with `URLS_QUERY`, best first."""
+    backend, store = request.backend, request.backend.store.raw
+    nodes = await NodeRecords(store).list()
+    settings = domains.with_aliases(await backend.provisioner.edge_settings(), nodes)
+    address = domains.choose_address(nodes, backend.hosts.by_id.keys(), request.http.query.get("address", ""))
+    return await domains.route_urls(store, routes, settings, address)
+
+
+@endpoints.add("GET", "/apps/{app}/probe", Permission.DEPLOYMENT_WATCH)
+async def probe_app(request: ApiRequest[None]) -> AppProbe:
+    """Check that an app's processes are up, and request its URL."""
+    backend, app = request.backend, request.app
+    if not app.release_id:
+        return AppProbe(error="it has no release")
+    await backend.jobs.wait_for_hosts()
+    sleep_state = await SLEEP_STATES.get(backend.store.raw, app.id)
+    return await probe.probe_release(
+        await backend.store.release(app.id, app.release_id),
+        await backend.store.formation(app.id, app.release_id),
+        urls=await list_urls(request),
+        routes=await backend.routes.list(app.id),
+        jobs=backend.hosts.jobs_of(app.id),
+        is_asleep=sleep_state is not None and sleep_state.phase == "asleep",
+    )
+
+
+@endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)
+async def add_route(request: ApiRequest[NewRoute]) -> Route:
+    """Add a route."""
+    request.check_stored_bytes(is_listed=True)
+    backend, app, new = request.backend, request.app, request.body
+    await backend.store.check_services(app, {new.service} - {""})
+    ownership.check_route_port(new)
+    if new.kind != "http" and (team_app_ids := await backend.admission.team_app_ids(app)):
+        check_route_ports(new, await backend.routes.claims(), team_app_ids)
+    if new.kind == "udp":
+        await _check_mesh_port(backend, new.port)
+    if new.domain:
+        new = replace(new, domain=normalize_host(new.domain))
+        await backend.provisioner.check_domain(app, new.domain)
+        await _check_operator_name(request, new.domain)
+    record = None
+    if new.certificate or new.private_key:
+        record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
+    route = await backend.provisioner.add_route(app, replace(new, certificate="", private_key=""))
+    if record:
+        await backend.certificates.put(record, await backend.routes.list(app.id))
+    await _record_event(backend.store, "route", route)
+    return _redact(route)
+
+
+@endpoints.add("POST", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+async def update_route(request: ApiRequest[RouteChange]) -> Route:
+    """Update a route."""
+    backend, change = request.backend, request.body
+    route = await _find_route(backend, request.app, request.http.path["route"])
+    if change.certificate or change.allowed_networks or any((change.basic_auth or {}).values()):
+        request.check_stored_bytes(is_listed=True, is_recovery=True)
+    fields = {name: value for name, value in asdict(change).items() if value is not None}
+    if change.service is not None:
+        await backend.store.check_services(request.app, {change.service})
+    certificate, private_key = fields.pop("certificate", None), fields.pop("private_key", "")
+    record = None
+    if certificate or private_key:
+        record = await _validate_certificate(backend, request.app, route, certificate or "", private_key)
+
+    def apply_change(current: Route) -> Route:
+        if change.basic_auth is not None:
+            fields["basic_auth"] = validation.merge_logins(current.login_salt, current.basic_auth, change.basic_auth)
+        return replace(current, **fields)
+
+    await backend.routes.change(route.id, apply_change)
+    if record:
+        await backend.certificates.put(record, await backend.routes.list(route.owner))
+    elif certificate == "":
+        with contextlib.suppress(CertificateNotFound):
+            await backend.certificates.remove(route.owner, route.domain)
+    route = await backend.routes.get(route.id)
+    await _record_event(backend.store, "route", route)
+    return _redact(route)
+
+
+@endpoints.add("DELETE", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+async def remove_route(request: ApiRequest[None]) -> None:
+    """Remove a route."""
+    route = await _find_route(request.backend, request.app, request.http.path["route"])
+    await request.backend.routes.remove(route.id)
+    await _record_event(request.backend.store, "route_deleted", route)
+
+
+async def _check_mesh_port(backend: ApiBackend, port: int) -> None:
+    """Raise `InvalidRoute` if a node's WireGuard endpoint has this UDP port."""
+    if any(node.endpoint.endswith(f":{port}") for node in await NodeRecords(backend.store.raw).list()):
+        raise InvalidRoute(f"UDP port {port} is reserved for WireGuard", hint="omit the port to get a free one")
+
+
+async def _validate_certificate(
+    backend: ApiBackend, app: App, route: Route | NewRoute, certificate: str, private_key: str
+) -> CertificateRecord:
+    """Return the record for a certificate that was given with a route. It applies to the whole domain."""
+    if route.kind != "http" and route.tls_mode != "terminate":
+        raise InvalidRoute("a route that does not terminate TLS has no certificate", hint="use `--tls terminate`")
+    new = NewCertificate(certificate=certificate, private_key=private_key)
+    return await backend.certificates.validate(app.id, route.domain, new, await backend.routes.list(app.id))
+
+
+async def _find_route(backend: ApiBackend, app: App, route_id: str) -> Route:
+    route = await backend.routes.get(route_id)
+    if route.owner != app.id:
+        raise RouteNotFound(f"{app.name} has no route {route.id}", hint="run `flynn route` to list its routes")
+    return route
+
+
+async def _record_event(store: ControllerStore, kind: str, route: Route) -> None:
+    await store.add_events([event_put(kind, route.owner, route.id, _redact(route))])
+
+
+def _redact(route: RouteT) -> RouteT:
+    logins = tuple(replace(login, digest="") for login in route.basic_auth)
+    return replace(route, private_key="", proxy_token="", basic_auth=logins)
+
+
+async def _check_operator_name(request: ApiRequest[NewRoute], name: str) -> None:
+    """Reserve the names that visitors take for the operator's: the cluster's domain, its aliases and IP addresses."""
+    if request.can(Permission.ROUTE_WRITE):
+        return
+    is_address = name.replace(".", "").isdecimal()  # A node may get any address later.
+    if is_address or cluster_suffix(f".{name}", await request.backend.provisioner.edge_settings()) == name:
+        raise Forbidden(f"{name} names the cluster itself", hint="ask a cluster admin to add this route")

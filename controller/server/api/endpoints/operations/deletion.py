@@ -1,0 +1,105 @@
+"""Endpoints that delete, restore and purge apps."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from controller import tables
+from controller.model.apps import REVIEW_PARENT_META_KEY, App, AppDeleted, AppRestored, DeletedApp, NewAppRestore
+from controller.model.errors import AppHasVolumes, BudgetExceeded, LimitExceeded
+from controller.model.permissions import Permission, check_permission
+from controller.model.releases import PLACEHOLDER_PROCESS
+from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
+from discovery import clock
+from discovery.client import compare_exists
+from discovery.types import Delete
+from hostd.errors import InvalidSpec
+
+TEMPORARY_AGE_MAX_S = 3600.0
+_DELETE_QUERY = {
+    "volumes": "also delete the app's volumes; required if any of them holds data",
+    "purge": "delete the app and its data permanently, which needs an admin",
+    "temporary": "purge the app if it is under an hour old, has no data and has only fetched an image",
+}
+_RESTORE_QUERY = {"stopped": "scale all process types to 0 first"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)
+async def delete_app(request: ApiRequest[None]) -> AppDeleted:
+    """Delete an app. Unless it is a review app, it can be restored for seven days."""
+    backend, app, has_flag = request.backend, request.app, request.http.query_flag
+    is_disposable = REVIEW_PARENT_META_KEY in app.meta or (has_flag("temporary") and await _is_temporary(backend, app))
+    if has_flag("purge") or is_disposable:
+        request.audit.details["purge"] = "true"
+    if has_flag("purge") and not is_disposable:
+        check_permission(request.principal, Permission.APP_PURGE, app)
+    volumes = [volume for volume in (await backend.store.volumes(app.id)).values() if volume.has_data]
+    if volumes and not has_flag("volumes"):
+        raise AppHasVolumes(
+            f"{app.name} has volumes with data: {', '.join(volume.name for volume in volumes)}",
+            hint="run `flynn delete --with-volumes` to delete the app and its data",
+        )
+    routes, releases = await backend.routes.list(app.id), await backend.store.releases(app.id)
+    # Delete the review apps first, so that an interruption does not orphan them.
+    for disposable_app in [*await backend.review_apps.list_review_apps(app), *([app] if is_disposable else [])]:
+        await backend.store.delete_app(disposable_app)
+        await backend.routes.remove_owned(disposable_app.id)
+    if not is_disposable:
+        await backend.trash.delete(app.id, request.audit.actor)
+        if has_flag("purge"):
+            await _purge(backend, app)
+    await backend.directory.forget_purged_apps()
+    return AppDeleted(app_id=app.id, route_count=len(routes), release_count=len(releases), volume_count=len(volumes))
+
+
+async def _is_temporary(backend: ApiBackend, app: App) -> bool:
+    """Return whether an app has nothing worth restoring. This ignores metadata, which a non-admin could change."""
+    releases = await backend.store.releases(app.id)
+    return not (
+        clock.now_s() - app.created_at > TEMPORARY_AGE_MAX_S  # A deployer can make any app look unused.
+        or any(release.artifact_ids and PLACEHOLDER_PROCESS not in release.processes for release in releases)
+        or await backend.store.volumes(app.id)
+        or await backend.store.resource_env(app.id)
+        or await backend.store.raw.get(tables.REPOSITORIES.key(app.id))  # readable or not
+    )
+
+
+@endpoints.add("GET", "/deleted-apps", Permission.APP_LIST)
+async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
+    """List the deleted apps that can be restored, newest first."""
+    deleted_apps = await request.backend.store.trashed_apps()
+    return [deleted for deleted in deleted_apps if request.can(Permission.APP_READ, deleted.app)]
+
+
+@endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE, query=_RESTORE_QUERY)
+async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
+    """Restore a deleted app by its ID."""
+    new, old_name = request.body, request.app.name
+    if new.name not in ("", old_name) and not await tables.APP_NAMES.get(request.backend.store.raw, old_name):
+        check_permission(request.principal, Permission.APP_RENAME, request.app)
+    backend, app = request.backend, request.app
+    if new.name not in ("", old_name):  # This adds a release.
+        request.check_stored_bytes(is_recovery=True)
+    if request.http.query_flag("stopped"):
+        formations = Delete(tables.FORMATIONS.key(f"{app.id}/"), is_prefix=True)
+        await backend.store.raw.txn([compare_exists(tables.TRASH.key(app.id))], [formations])
+    try:
+        async with backend.admission.changing(app, lambda footprint: dataclasses.replace(footprint, is_deleted=False)):
+            return await backend.trash.restore(app.id, new.name, skips_conflicts=new.skips_conflicts)
+    except (BudgetExceeded, LimitExceeded, InvalidSpec) as error:
+        error.hint = "restore it without its jobs: --stopped"
+        raise
+
+
+@endpoints.add("DELETE", "/deleted-apps/{deleted_app}", Permission.APP_PURGE)
+async def purge_app(request: ApiRequest[None]) -> None:
+    """Permanently delete a deleted app by its ID, with the resources that no other app uses."""
+    await _purge(request.backend, request.app)
+    await request.backend.directory.forget_purged_apps()
+
+
+async def _purge(backend: ApiBackend, app: App) -> None:
+    await backend.trash.purge(app)
+    await backend.resources.purge_unshared(app.id)  # After a crash before this step, they expire by themselves.

@@ -1,0 +1,63 @@
+"""Endpoints for current usage, its history, and Prometheus."""
+
+from __future__ import annotations
+
+import asyncio
+
+from starlette.responses import Response
+
+from controller.loops.alerts.monitor import current_problems
+from controller.model.metrics import DEFAULT_RANGE, RANGES_S, ClusterUsage, MetricSeries
+from controller.model.permissions import Permission
+from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.metrics.service import merge
+from hostd.types import NODE_SERIES
+
+_RANGE_QUERY = {"range": f"one of {', '.join(RANGES_S)}; the default is {DEFAULT_RANGE}"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/metrics", Permission.FORMATION_READ, query=_RANGE_QUERY)
+async def get_app_metrics(request: ApiRequest[None]) -> MetricSeries:
+    """Get the history of an app's traffic, CPU and memory, with its deployments."""
+    return await request.backend.metrics.app_series(request.app, request.http.query.get("range", DEFAULT_RANGE))
+
+
+@endpoints.add("GET", "/nodes/{node}/metrics", Permission.NODE_READ, query=_RANGE_QUERY)
+async def get_node_metrics(request: ApiRequest[None]) -> MetricSeries:
+    """Get the history of a node's traffic, CPU and memory."""
+    range_name = request.http.query.get("range", DEFAULT_RANGE)
+    return await request.backend.metrics.node_series(request.http.path["node"], range_name)
+
+
+@endpoints.add("GET", "/usage", Permission.APP_LIST)
+async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
+    """Get the current traffic, CPU and memory of the apps and nodes that the caller can see."""
+    snapshot = await request.backend.metrics.snapshot()
+    can_read_all = request.can(Permission.APP_READ, None)
+    app_ids = {app.id for app in snapshot.apps if can_read_all or request.can(Permission.APP_READ, app)}
+    reports = snapshot.reports if request.can(Permission.NODE_READ, None) else {}
+    return ClusterUsage(
+        apps={id: usage for id, usage in snapshot.app_usage.items() if id in app_ids},
+        nodes={id: usage for id, report in reports.items() if (usage := merge([report.latest.get(NODE_SERIES)]))},
+        missing_nodes=snapshot.missing_nodes,
+    )
+
+
+@endpoints.add("GET", "/metrics", Permission.APP_LIST)
+async def scrape_metrics(request: ApiRequest[None]) -> Response:
+    """Get Prometheus metrics of the apps and nodes that the caller can see."""
+    # Only a scraped controller loads prometheus_client.
+    from controller.server.metrics.prometheus import ClusterCollector, controller_task_metrics
+
+    snapshot = await request.backend.metrics.snapshot()
+    collector = ClusterCollector(
+        snapshot=snapshot,
+        apps=[app for app in snapshot.apps if request.can(Permission.APP_READ, app)],
+        jobs=list(request.backend.hosts.fleet.jobs.values()),
+        problems=await current_problems(request.backend.store, request.backend.failing_tasks()),
+        tasks=controller_task_metrics(request.backend.health, request.backend.controller_id),
+        includes_nodes=request.can(Permission.NODE_READ, None),
+    )
+    return Response(await asyncio.to_thread(collector.render), media_type="text/plain; version=0.0.4")

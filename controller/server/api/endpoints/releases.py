@@ -1,0 +1,152 @@
+"""Endpoints for the releases of an app."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from msgspec.structs import replace
+
+from controller.model import redaction, release_history
+from controller.model.apps import App
+from controller.model.deployments import NewDeployment
+from controller.model.errors import NoRelease, ReleaseOutdated
+from controller.model.permissions import Permission
+from controller.model.releases import STAGED_ON_META_KEY, NewRelease, Release, ReleaseRef
+from controller.server.api.routing import REDACT_QUERY, ApiBackend, ApiRequest, EndpointGroup
+from controller.state import ownership, validation
+from controller.state.admission.usage import AppFootprint
+from controller.state.store import ControllerStore, new_id
+from discovery import clock
+from discovery.wire.errors import Conflict
+
+_CURRENT_QUERY = REDACT_QUERY | {"staged": "the ID of a release that is staged on the current one, to get instead"}
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ, query=REDACT_QUERY)
+async def list_releases(request: ApiRequest[None]) -> list[Release]:
+    """List an app's releases, newest first."""
+    releases = await request.backend.store.history(request.app.id, skips_unreadable=True)
+    return [_for_caller(request, release) for release in releases]
+
+
+@endpoints.add("POST", "/apps/{app}/releases", Permission.RELEASE_CREATE, query=REDACT_QUERY)
+async def create_release(request: ApiRequest[NewRelease]) -> Release:
+    """Create a release without deploying it."""
+    store, app = request.backend.store, request.app
+    request.check_stored_bytes()
+    current = await current_release(store, app) if app.release_id else None
+    release = validation.validate_release(redaction.with_hidden_values(request.body, current), app, clock.now_s())
+    await store.artifacts(release.artifact_ids)  # Raises ArtifactNotFound.
+    await store.check_services(app, ownership.services_of([release]))
+    processes = {
+        type: replace(process, volumes=store.qualify_volumes(app.id, process.volumes))
+        for type, process in release.processes.items()
+    }
+    release = replace(release, processes=processes)
+    await request.backend.volumes.check_release(app, release)
+    validation.check_env_size(release.env, current.env if current else {})
+    await request.backend.admission.check_processes(app, release, list(release.processes))
+    reason = release_history.creation_reason(release, current)
+    variables = release_history.changed_variables(current or replace(release, env={}), release)
+    request.audit.details["changes"] = ", ".join(variables) or reason
+    return _for_caller(request, await store.create_release(replace(release, reason=reason)))
+
+
+@endpoints.add("GET", "/apps/{app}/releases/{release}", Permission.RELEASE_READ, query=REDACT_QUERY)
+async def get_release(request: ApiRequest[None]) -> Release:
+    """Get a release by ID or by number (`vN`)."""
+    release = await request.backend.store.release(request.app.id, request.http.path["release"])
+    return _for_caller(request, release)
+
+
+@endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT, query=_CURRENT_QUERY)
+async def get_current_release(request: ApiRequest[None]) -> Release:
+    """Get an app's current release."""
+    if staged_id := request.http.query.get("staged"):
+        staged = await request.backend.store.release(request.app.id, staged_id)
+        if staged.meta.get(STAGED_ON_META_KEY) != request.app.release_id:
+            raise ReleaseOutdated(f"{request.app.name} was modified during the build", hint="try again")
+        return _for_caller(request, staged)
+    return _for_caller(request, await current_release(request.backend.store, request.app))
+
+
+@endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT, query=REDACT_QUERY)
+async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
+    """Set an app's current release without deploying it."""
+    release = await prepare_release(request)
+
+    def set_release_id(app: App) -> App:
+        validation.check_base_release(request.body, app)
+        return replace(app, release_id=release.id)
+
+    def make_current(footprint: AppFootprint) -> AppFootprint:  # Autoscaling follows the current release.
+        return dataclasses.replace(footprint, app=set_release_id(footprint.app))
+
+    async with request.backend.admission.changing(request.app, make_current, release):
+        await request.backend.store.change_app(request.app.id, set_release_id, is_between_deployments=True)
+    return _for_caller(request, release)
+
+
+def _for_caller(request: ApiRequest[Any], release: Release) -> Release:
+    if not redaction.has_secrets(release) and request.can(Permission.SECRET_READ, request.app):
+        return release
+    return release if request.disclose_secrets() else redaction.redacted(release)
+
+
+async def current_release(store: ControllerStore, app: App) -> Release:
+    """Return the app's current release. Raises `NoRelease` if it has none."""
+    if not app.release_id:
+        raise NoRelease(f"{app.name} has no release yet", hint="run `git push flynn main` to create one")
+    return await store.release(app.id, app.release_id)
+
+
+async def prepare_release(request: ApiRequest[ReleaseRef] | ApiRequest[NewDeployment]) -> Release:
+    """Return the release to make current. For a rollback, this is a copy with the app's current volumes and limits.
+
+    Raises:
+        Conflict: The target of the rollback failed to deploy.
+        DeploymentInProgress: A rollback was requested during a deployment.
+        ReleaseOutdated: `base_id` is no longer the current release.
+        Invalid: The release is not admitted, or would replace a volume that holds data with an empty one.
+    """
+    backend, store, app, ref = request.backend, request.backend.store, request.app, request.body
+    release = await store.confirmed_release(app.id, ref.release_id)
+    current = await current_release(store, app) if app.release_id else None
+    if current and release.number == current.number:
+        return release
+    if current is None or release.number > current.number or not release.artifact_ids:
+        await store.check_services(app, ownership.services_of([release]))  # The app may have had another name.
+        await _admit_again(backend, app, release)
+        if current and release.artifact_ids:
+            # Check again, because a volume may have received data since the release was created.
+            await backend.volumes.check_release(app, release)
+        return release
+    validation.check_base_release(ref, app)
+    for entry in await store.history(app.id):
+        if entry.id == release.id and entry.outcome == "failed":
+            raise Conflict(
+                f"v{entry.number} never served traffic: {entry.error}",
+                hint="run `flynn release` to find a release that was deployed successfully",
+            )
+    rollback_release = replace(
+        release,
+        id=new_id(),
+        processes=ownership.renamed_processes(release_history.rollback_processes(release, current), app.name),
+        reason=f"rollback to v{release.number}",
+        rollback_to=release.rollback_to or release.number,
+        created_at=clock.now_s(),
+    )
+    request.check_stored_bytes(is_recovery=True)
+    await _admit_again(backend, app, rollback_release)
+    await backend.volumes.check_release(app, rollback_release)
+    await store.raise_guard_failure(app.id, "")  # During a deployment, the copy would be left undeployed.
+    return await store.create_release(rollback_release)
+
+
+async def _admit_again(backend: ApiBackend, app: App, release: Release) -> None:
+    """Check a release that an older version may have stored, or that predates the current maximum per job."""
+    validation.check_release(release, app)
+    await backend.admission.check_processes(app, release, list(release.processes))

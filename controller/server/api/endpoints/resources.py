@@ -1,0 +1,181 @@
+"""Endpoints for resources and their providers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from controller.appliances.providers.registry import find_provider
+from controller.model.jobs import AppJob
+from controller.model.permissions import Permission
+from controller.model.releases import HIDDEN_VALUE
+from controller.model.resources import (
+    ApplianceResize,
+    BackupKey,
+    BackupReport,
+    ImageStatus,
+    NewAttachment,
+    NewResource,
+    NewResourceJob,
+    ResourceInfo,
+)
+from controller.server.api.routing import REDACT_QUERY, ApiRequest, EndpointGroup
+from controller.server.api.targets import resource_owners
+from controller.server.api.tenancy import is_root_transfer
+from discovery.wire.errors import Forbidden
+
+endpoints = EndpointGroup()
+
+
+@endpoints.add("GET", "/apps/{app}/resources", Permission.RESOURCE_LIST)
+async def list_app_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
+    """List an app's resources, including removed ones that can still be recovered."""
+    return [await _for_caller(request, info) for info in await request.backend.resources.list_resources(request.app)]
+
+
+@endpoints.add("GET", "/apps/{app}/resource-env", Permission.RESOURCE_ENV_READ, query=REDACT_QUERY)
+async def get_resource_env(request: ApiRequest[None]) -> dict[str, str]:
+    """Get the variables that an app's resources set."""
+    env = await request.backend.store.resource_env(request.app.id)
+    return env if env and request.disclose_secrets() else dict.fromkeys(env, HIDDEN_VALUE)
+
+
+@endpoints.add("POST", "/apps/{app}/resources", Permission.RESOURCE_CREATE)
+async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
+    """Create a resource for an app."""
+    return await _for_caller(request, await request.backend.resources.add(request.app, request.body))
+
+
+@endpoints.add("PUT", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
+    """Attach a resource to an app, or recover a removed one."""
+    return await _for_caller(
+        request, await request.backend.resources.attach(request.app, request.http.path["resource"], request.body)
+    )
+
+
+@endpoints.add("DELETE", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
+    """Detach a resource from an app. A resource that no app uses is deleted after seven days."""
+    return await _for_caller(
+        request, await request.backend.resources.detach(request.app, request.http.path["resource"])
+    )
+
+
+@endpoints.add("POST", "/apps/{app}/resources/{resource}/jobs", Permission.RESOURCE_CONNECT)
+async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
+    """Start a database client as a one-off job."""
+    return await request.backend.resources.start_job(
+        request.app, request.http.path["resource"], request.body, is_root_transfer=is_root_transfer(request)
+    )
+
+
+@endpoints.add("GET", "/resources", Permission.RESOURCE_READ_ALL)
+async def list_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
+    """List the resources of all apps that the caller may see."""
+    backend, names = request.backend, set()
+    for resource in (await backend.resources.inventory.read()).resources.values():
+        if any(request.can(Permission.RESOURCE_LIST, app) for app in await resource_owners(backend.store, resource)):
+            names.add(resource.name)
+    return [await _for_caller(request, info) for info in await backend.resources.list_resources() if info.name in names]
+
+
+@endpoints.add("GET", "/resources/{resource}", Permission.RESOURCE_LIST)
+async def get_resource(request: ApiRequest[None]) -> ResourceInfo:
+    """Get a resource."""
+    return await _for_caller(request, await request.backend.resources.get(request.http.path["resource"]))
+
+
+@endpoints.add("GET", "/resources/{resource}/jobs", Permission.RESOURCE_LIST)
+async def list_server_jobs(request: ApiRequest[None]) -> list[AppJob]:
+    """List the jobs of the members of a resource's server."""
+    server = await request.backend.store.app((await get_resource(request)).appliance)
+    return [job for job in await request.backend.jobs.list_jobs(server, include_ended=False) if job.type]
+
+
+@endpoints.add("DELETE", "/resources/{resource}", Permission.RESOURCE_ADMINISTER)
+async def purge_resource(request: ApiRequest[None]) -> None:
+    """Delete a removed resource now."""
+    await request.backend.resources.purge(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/limits", Permission.RESOURCE_ADMINISTER)
+async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
+    """Change the memory limit or the volume size of a resource's server."""
+    await _check_server_access(request)
+    return await _for_caller(
+        request, await request.backend.resources.resize(request.http.path["resource"], request.body)
+    )
+
+
+@endpoints.add("POST", "/resources/{resource}/promotions", Permission.RESOURCE_ADMINISTER)
+async def promote_last_member(request: ApiRequest[None]) -> ResourceInfo:
+    """Make the last member of a resource's server the primary, although it may lack the newest commits."""
+    await _check_server_access(request)
+    return await _for_caller(request, await request.backend.resources.promote(request.http.path["resource"]))
+
+
+@endpoints.add("POST", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+async def add_login(request: ApiRequest[None]) -> ResourceInfo:
+    """Add a second login and give it to the resource's apps."""
+    return await _for_caller(request, await request.backend.resources.add_login(request.http.path["resource"]))
+
+
+@endpoints.add("DELETE", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
+    """Revoke the older login and end its sessions."""
+    return await _for_caller(request, await request.backend.resources.revoke_old_login(request.http.path["resource"]))
+
+
+@endpoints.add("GET", "/resources/{resource}/backups", Permission.RESOURCE_LIST)
+async def get_backups(request: ApiRequest[None]) -> BackupReport:
+    """Get the backups of a resource's server."""
+    return await request.backend.resources.backups(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/backups", Permission.RESOURCE_ADMINISTER)
+async def request_backup(request: ApiRequest[None]) -> BackupReport:
+    """Request a full backup."""
+    return await request.backend.resources.request_backup(request.http.path["resource"])
+
+
+@endpoints.add("POST", "/resources/{resource}/verifications", Permission.RESOURCE_ADMINISTER)
+async def request_verification(request: ApiRequest[None]) -> BackupReport:
+    """Request a test restore of the newest backup."""
+    return await request.backend.resources.request_verification(request.http.path["resource"])
+
+
+@endpoints.add("GET", "/backup-keys", Permission.BACKUP_KEY_READ)
+async def list_backup_keys(request: ApiRequest[None]) -> list[BackupKey]:
+    """List the locations and passphrases of the database and volume backups in S3."""
+    request.audit.discloses_secrets = True
+    return await request.backend.resources.backup_keys()
+
+
+@endpoints.add("GET", "/providers/{provider}/image", Permission.PROVIDER_READ)
+async def get_provider_image(request: ApiRequest[None]) -> ImageStatus:
+    """Get the build state of a provider's image."""
+    return await request.backend.resources.inventory.image(find_provider(request.http.path["provider"]).image)
+
+
+@endpoints.add("POST", "/providers/{provider}/image", Permission.PROVIDER_UPDATE)
+async def update_provider_image(request: ApiRequest[None]) -> ImageStatus:
+    """Rebuild a provider's image with the newest packages, and then restart its servers."""
+    return await request.backend.resources.request_image_update(request.http.path["provider"])
+
+
+async def _for_caller(request: ApiRequest[Any], info: ResourceInfo) -> ResourceInfo:
+    """Omit the attachments of apps that the caller may not see."""
+    if request.can(Permission.APP_READ):
+        return info
+    names = {app.name for app in await request.visible_apps()}
+    return replace(info, attachments={name: variable for name, variable in info.attachments.items() if name in names})
+
+
+async def _check_server_access(request: ApiRequest[Any]) -> None:
+    """Raise `Forbidden` unless the resource has its own server, or the caller administers the whole cluster."""
+    name = request.http.path["resource"]
+    if not request.can(Permission.RESOURCE_ADMINISTER) and not (await request.backend.resources.get(name)).is_dedicated:
+        hint = "ask a cluster admin, or fork the resource to a dedicated server"
+        raise Forbidden(f"the server of {name} is shared by all teams", hint=hint)

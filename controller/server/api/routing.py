@@ -1,0 +1,249 @@
+"""Declare the endpoints of the controller's API.
+
+A handler is an async function that takes an `ApiRequest[BodyType]`. Its annotations define the request and response
+schemas, and the first line of its docstring is the summary in the OpenAPI document:
+
+    @endpoints.add("POST", "/apps", Permission.APP_CREATE)
+    async def create_app(request: ApiRequest[NewApp]) -> App: ...
+
+A handler runs only after the request was authenticated, decoded and authorized.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from types import NoneType
+from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
+
+import msgspec
+from starlette.responses import Response
+
+from controller.loops.alerts.channels import AlertChannels
+from controller.loops.backups.service import VolumeBackupService
+from controller.loops.certificates.service import CertificateService
+from controller.loops.cron import ScheduleStore
+from controller.loops.trash import AppTrash
+from controller.loops.webhooks.builds import BuildClient
+from controller.loops.webhooks.webhooks import WebhookService
+from controller.model.apps import App
+from controller.model.auth import Principal, Team
+from controller.model.errors import BudgetExceeded
+from controller.model.permissions import AccessTarget, Permission, is_allowed
+from controller.server.api.changes import ChangeFeed
+from controller.server.api.fairness import RequestFlow, RequestFlows
+from controller.server.auth.admission import UnfinishedBodies
+from controller.server.auth.authenticator import token_principal
+from controller.server.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
+from controller.server.auth.signin.service import SigninService
+from controller.server.metrics.service import MetricsService
+from controller.server.status import AppStatusCache
+from controller.state.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
+from controller.state.audit.draft import AuditDraft
+from controller.state.audit.recorder import AuditRecorder
+from controller.state.deployments import DeploymentStore
+from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.volumes import AppVolumes
+from controller.state.jobs.service import AppJobs
+from controller.state.provisioning import AppProvisioner
+from controller.state.resources.service import ResourceService
+from controller.state.review_apps import ReviewApps
+from controller.state.store import ControllerStore, app_not_found
+from discovery.kit.health import TaskHealth
+from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.http.server import RequestContext
+from hostd.problems import job_task_conditions
+from hostd.types import MIB
+from router.routes import Routes
+
+BodyT = TypeVar("BodyT")
+REDACT_QUERY = {"redact": "hide secret values, even if the caller may read them"}
+
+
+class ApiBackend:
+    """The components and settings that handlers work with."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        hosts: HostTracker,
+        jobs: AppJobs,
+        routes: Routes,
+        *,
+        builds: BuildClient,
+        health: TaskHealth,
+        controller_id: str,
+        domain: str,
+        git_address: str,
+        dashboard_keys: tuple[str, ...] = (),
+    ) -> None:
+        self.store = store
+        self.hosts = hosts
+        self.jobs = jobs
+        self.admission = jobs.admission
+        self.routes = routes
+        self.builds = builds
+        self.health = health
+        self.controller_id = controller_id
+        self.failing_tasks = partial(job_task_conditions, health, "controller", controller_id)
+        self.git_address = git_address
+        self.dashboard_keys = dashboard_keys
+        self.audit = AuditRecorder(store.raw)
+        self.certificates = CertificateService(store.raw)
+        self.statuses = AppStatusCache(store, hosts)
+        self.changes = ChangeFeed(store.raw, hosts)
+        self.deployments = DeploymentStore(store)
+        self.metrics = MetricsService(store, hosts)
+        self.directory = UserDirectory(store)
+        self.provisioner = AppProvisioner(store, routes, domain)
+        self.alert_channels = AlertChannels(store, self.provisioner)
+        self.resources = ResourceService(store, hosts, jobs)
+        self.records = self.admission.records
+        self.review_apps = ReviewApps(store, self.provisioner.create_app)
+        self.schedules = ScheduleStore(store)
+        self.trash = AppTrash(store)
+        self.signin = SigninService(store, self.directory)
+        self.flows = RequestFlows()
+        self.unfinished_bodies = UnfinishedBodies()
+        self.volumes = AppVolumes(store, hosts)
+        self.volume_backups = VolumeBackupService(store)
+        self.webhooks = WebhookService(store, routes, self.provisioner)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiRequest(Generic[BodyT]):
+    """An authenticated request with its decoded body."""
+
+    principal: Principal
+    target: AccessTarget
+    """The app or team that the permission is checked against, or `None` for a cluster-wide request."""
+    body: BodyT
+    http: RequestContext
+    backend: ApiBackend
+    audit: AuditDraft
+    """The request's entry in the audit log. A handler may add details, and a public one names the actor."""
+    flow: RequestFlow | None = None
+    """For a stream, the share of its caller. Cluster admins and git-receive have none."""
+
+    @property
+    def client_address(self) -> str:
+        """The client's IP address, which the client cannot forge."""
+        return self.audit.address
+
+    @property
+    def app(self) -> App:
+        """Return the target app of an endpoint that always has one."""
+        assert self.target_app is not None
+        return self.target_app
+
+    @property
+    def target_app(self) -> App | None:
+        return self.target if isinstance(self.target, App) else None
+
+    def can(self, permission: Permission, target: AccessTarget = None) -> bool:
+        """Return whether the caller holds a permission on an app, a team or the whole cluster."""
+        return is_allowed(self.principal, permission, target)
+
+    def check_stored_bytes(self, *, is_listed: bool = False, is_recovery: bool = False) -> None:
+        """Raise `BudgetExceeded` if the app may add no further records. Rollbacks and renewals have a reserve."""
+        self.backend.admission.check_team_bytes(self.app.team_id or "", is_listed=is_listed, is_recovery=is_recovery)
+        stored_bytes = self.backend.records.stored_bytes(self.app.id)
+        if stored_bytes >= APP_STORE_MAX_BYTES + (APP_STORE_RESERVE_BYTES if is_recovery else 0):
+            raise BudgetExceeded(
+                f"the records of {self.app.name} have reached its budget of {APP_STORE_MAX_BYTES // MIB} MiB",
+                hint="wait 20 minutes for old releases to be removed, or remove routes and certificates",
+            )
+
+    def confirm_caller(self, snapshot: DirectorySnapshot) -> None:
+        """Raise `Unauthorized` or `Conflict` if the caller's access has changed since the request was authorized.
+
+        A change that creates access calls this within its transaction. Otherwise it could undo a concurrent revocation.
+        """
+        if self.principal.token_id and token_principal(snapshot, self.principal.token_id) != self.principal:
+            raise Conflict("your roles changed during this request", hint="try again")
+
+    async def visible_apps(self) -> list[App]:
+        """Return the apps that the caller may see, sorted by name."""
+        return [app for app in await self.backend.store.apps() if self.can(Permission.APP_READ, app)]
+
+    async def find_app(self, name: str) -> App:
+        """Return an app by name or ID. Raises the same `AppNotFound` for a missing app and a hidden one."""
+        app = await self.backend.store.app(name)
+        self.check_visible([app], app_not_found(name))
+        return app
+
+    async def find_team(self, name: str) -> Team:
+        """Return a team by name or ID. Raises the same `TeamNotFound` for a missing team and a hidden one."""
+        team = (await self.backend.directory.read()).team(name)
+        self.check_visible([team], team_not_found(name))
+        return team
+
+    def check_visible(self, owners: Iterable[AccessTarget], not_found: NotFound) -> None:
+        """Raise the error for a missing object, unless the caller may see one of the object's owners."""
+        if not any(self.can(Permission.APP_READ, owner) for owner in owners):
+            self.audit.outcome = "refused"
+            raise not_found
+
+    def disclose_secrets(self) -> bool:
+        """Return whether the response may contain the app's secrets. If so, the audit log records that it does."""
+        is_disclosed = self.can(Permission.SECRET_READ, self.app) and not self.http.query_flag("redact")
+        self.audit.discloses_secrets |= is_disclosed
+        return is_disclosed
+
+
+ApiHandler = Callable[[ApiRequest[Any]], Awaitable[object]]
+HandlerT = TypeVar("HandlerT", bound=ApiHandler)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ApiEndpoint:
+    """One operation of the API, and the permission that it requires."""
+
+    method: str
+    path: str
+    permission: Permission
+    handler: ApiHandler
+    summary: str
+    kind: Literal["json", "sse", "websocket"]
+    query: dict[str, str]
+    body_type: type[msgspec.Struct] | None
+    response_type: object
+
+
+class EndpointGroup(list[ApiEndpoint]):
+    """The endpoints of one resource."""
+
+    def add(
+        self,
+        method: str,
+        path: str,
+        permission: Permission,
+        *,
+        query: dict[str, str] | None = None,
+        event_type: type[msgspec.Struct] | None = None,
+        is_websocket: bool = False,
+    ) -> Callable[[HandlerT], HandlerT]:
+        """Return a decorator that registers a handler.
+
+        `query` maps query parameters to their descriptions. `event_type` declares a stream of Server-Sent Events.
+        """
+
+        def register(handler: HandlerT) -> HandlerT:
+            hints = get_type_hints(handler)
+            (body_type,) = get_args(hints["request"])
+            endpoint = ApiEndpoint(
+                method=method,
+                path=path,
+                permission=permission,
+                handler=handler,
+                summary=(handler.__doc__ or "").partition("\n")[0].removesuffix("."),
+                kind="websocket" if is_websocket else "sse" if event_type else "json",
+                query=query or {},
+                body_type=None if body_type is NoneType else body_type,
+                response_type=event_type if hints["return"] in (NoneType, Response) else hints["return"],
+            )
+            self.append(endpoint)
+            return handler
+
+        return register

@@ -1,0 +1,242 @@
+"""Replace PostgreSQL, Redis and MySQL services with resources. All functions are pure.
+
+A resource has its own generated user, password and database name. A service is therefore replaced only if each client
+sets all of them in variables that can be rewritten. In any doubt the service keeps its image, which is always correct.
+"""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from controller.model.app_config import ResourceConfig
+from controller.server.changes.compose import names
+from controller.server.changes.compose.mounts import CLOCK_FILES
+from controller.server.changes.compose.network import is_public
+from controller.server.changes.compose.types import ComposeProject, ComposeService, ProjectState, Remarks
+
+
+@dataclass(frozen=True)
+class ResourceEngine:
+    """A provider, and patterns for the official image's settings.
+
+    `variables` matches all that the image reads, and `plain_variables` and `plain_command` the settings that a resource
+    satisfies.
+    """
+
+    provider: str
+    title: str
+    port: int
+    data_path: str
+    variables: str
+    plain_variables: str
+    plain_command: str
+
+
+@dataclass(frozen=True)
+class DatabaseReplacement:
+    """The resource that replaces a service, and the services that it is attached to as `variable`."""
+
+    service: str
+    variable: str
+    port: int
+    resource: ResourceConfig
+    clients: frozenset[str]
+
+
+class _NotReplaceable(Exception):
+    """The reason why a service must keep its image."""
+
+
+_POSTGRES_VERSION = 17
+_POSTGRES = ResourceEngine(
+    "postgres",
+    f"PostgreSQL {_POSTGRES_VERSION}, no superuser",
+    5432,
+    "/var/lib/postgresql",
+    "POSTGRES_.*|PGPORT",
+    "POSTGRES_(USER|PASSWORD|DB|DATABASE|HOST|PORT|HOST_AUTH_METHOD)",
+    "(postgres)?",
+)
+_MYSQL = ResourceEngine(
+    "mysql",
+    "MariaDB, no root login",
+    3306,
+    "/var/lib/mysql",
+    "(MYSQL|MARIADB)_.*",
+    "[A-Z]+_(USER|.*PASSWORD|DATABASE|HOST|PORT|AUTO_UPGRADE|DISABLE_UPGRADE_BACKUP|INITDB_SKIP_TZINFO)",
+    "(mysqld|mariadbd)?( ?--(default-authentication-plugin=mysql_native_password|character-set-server=utf8mb4))*",
+)
+_REDIS = ResourceEngine(
+    "redis",
+    "Valkey, no modules",
+    6379,
+    "/data",
+    "REDIS_ARGS|VALKEY_EXTRA_FLAGS",
+    "",
+    r"(redis-server|valkey-server)?"
+    r"( ?--(save( \d*)+|(appendonly|appendfsync|loglevel|requirepass) \S+|maxmemory-policy noeviction))*",
+)
+_ENGINES_BY_REPOSITORY = {
+    "postgres": _POSTGRES,
+    "pgvector/pgvector": _POSTGRES,
+    "mysql": _MYSQL,
+    "mariadb": _MYSQL,
+    "redis": _REDIS,
+    "valkey/valkey": _REDIS,
+}
+_NO_ADDRESS = re.compile(
+    r"(?i).*(TYPE|DRIVER|ENGINE|CLIENT|ADAPTER|DIALECT|VENDOR|PROVIDER|BACKEND|CONNECTION|STORE|USER|NAME|PASS|PASSWORD"
+    r"|DB|DATABASE)=[\w-]+"
+)
+"""An assignment whose value equals a service's name by coincidence, such as `DB_TYPE=postgres`."""
+_PART_SUFFIXES = {
+    "user": "USER(_?NAME)?",
+    "password": "PASS(WORD|WD)?|PWD",
+    "database": "(DB|DATABASE)(_?NAME)?|NAME",
+}
+
+
+def replace_databases(
+    project: ComposeProject, state: ProjectState, kept_images: Collection[str], remarks: Remarks
+) -> tuple[ComposeProject, list[DatabaseReplacement]]:
+    """Return the project with its clients' credentials rewritten, and the replacements.
+
+    A deployed database never changes between an image and a resource, because its data would be left behind.
+    """
+    attached = {variable: item for app in state.apps.values() for variable, item in app.config.resources.items()}
+    replacements = []
+    for name, service in project.services.items():
+        variable = f"COMPOSE_{names.to_label(name, 40).upper().replace('-', '_')}_URL"
+        engine, existing = _ENGINES_BY_REPOSITORY.get(service.repository), attached.get(variable)
+        if not existing and (not engine or name in state.apps):
+            continue
+        try:
+            if not engine or name in kept_images:
+                raise _NotReplaceable("--keep-image names it" if engine else "no resource matches its image")
+            _check_server(project, name, engine)
+            clients = _rewrite_clients(project, name, engine, variable)
+        except _NotReplaceable as reason:
+            if existing:
+                advice = "undo that, or dump the data and remove the resource from each app"
+                remarks.refuse(name, f"its data is in the resource {existing.name}, but now {reason}; {advice}")
+            remarks.note(name, f"runs its image instead of a resource, without backups: {reason}")
+            continue
+        resource_name = existing.name if existing else _unused_name(f"{project.name}-{name}", state)
+        if not existing:
+            offer = f"becomes the resource {resource_name} ({engine.title}), with backups"
+            remarks.note(name, f"{offer}; to run {service.image} instead, pass --keep-image {name}")
+            remarks.note(
+                name, "its container's settings, such as ports, limits and volumes, do not apply to a resource"
+            )
+            for client, new in clients.items():
+                changed = [key for key, value in new.env.items() if value != project.services[client].env[key]]
+                remarks.note(client, f"gets the credentials of {resource_name} in {', '.join(changed)}")
+        project = replace(project, services=project.services | clients)
+        resource = ResourceConfig(provider=engine.provider, name=resource_name)
+        replacements.append(DatabaseReplacement(name, variable, engine.port, resource, frozenset(clients)))
+    return project, replacements
+
+
+def _unused_name(text: str, state: ProjectState) -> str:
+    base = names.to_label(text, 36)
+    candidates = itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2)))
+    return next(name for name in candidates if name not in state.resource_names)
+
+
+def _check_server(project: ComposeProject, name: str, engine: ResourceEngine) -> None:
+    service = project.services[name]
+    if service.build or service.entrypoint or not re.fullmatch(engine.plain_command, " ".join(service.command or ())):
+        raise _NotReplaceable("it has its own build, command or server options")
+    if service.count != 1:
+        raise _NotReplaceable(f"it has {service.count} replicas")
+    if any(map(is_public, service.ports)):
+        raise _NotReplaceable("it publishes a port, and resources are reachable only inside the cluster")
+    version = re.search(r":(?:.*pg)?(\d+)[^/]*$", service.image.partition("@")[0])
+    if engine is _POSTGRES and version and int(version[1]) > _POSTGRES_VERSION:
+        raise _NotReplaceable(f"it asks for version {version[1]}, and resources have {_POSTGRES_VERSION}")
+    for key, value in service.env.items():
+        if value and re.fullmatch(engine.variables, key) and not re.fullmatch(engine.plain_variables, key):
+            raise _NotReplaceable(f"it sets {key}")
+    if service.configs or service.secrets:
+        raise _NotReplaceable("it mounts secrets or configs")
+    other_sources = {mount.source for key, other in project.services.items() if key != name for mount in other.volumes}
+    for mount in service.volumes:
+        local = project.paths.get(mount.source)
+        is_in_use = (local and (local.files or local.problem)) or mount.source in other_sources - {""}
+        if mount.target not in CLOCK_FILES and (is_in_use or not mount.target.startswith(engine.data_path)):
+            raise _NotReplaceable(f"it mounts files at {mount.target}")
+
+
+def _server_credentials(service: ComposeService, engine: ResourceEngine) -> dict[str, str]:
+    """Return the login and database that the official image creates, by the parts of `RESOURCE_REFERENCE`."""
+    env = {key.replace("MARIADB_", "MYSQL_"): value for key, value in service.env.items() if value}
+    if engine is _POSTGRES:
+        user = env.get("POSTGRES_USER", "postgres")
+        return {"user": user, "password": env.get("POSTGRES_PASSWORD", ""), "database": env.get("POSTGRES_DB", user)}
+    if engine is _MYSQL:
+        password = env.get("MYSQL_PASSWORD" if "MYSQL_USER" in env else "MYSQL_ROOT_PASSWORD", "")
+        return {"user": env.get("MYSQL_USER", "root"), "password": password, "database": env.get("MYSQL_DATABASE", "")}
+    return {"password": dict(itertools.pairwise(service.command or ())).get("--requirepass", "")}
+
+
+def _rewrite_clients(
+    project: ComposeProject, name: str, engine: ResourceEngine, variable: str
+) -> dict[str, ComposeService]:
+    credentials = _server_credentials(project.services[name], engine)
+    references = {part: "${{" + f"{variable}.{part}" + "}}" for part in credentials}
+    clients = {}
+    for client, service in project.services.items():
+        if client == name:
+            continue
+        host = names.host_pattern(names.hostnames(project, name, client))
+        if re.search(host, names.settings_text(project, client)):
+            raise _NotReplaceable(f"{client} names it in a command or a file, where credentials cannot be rewritten")
+        if service.repository in _ENGINES_BY_REPOSITORY and name not in service.depends_on:
+            continue  # another server that shares an env_file
+        try:
+            changes = _rewrite_env(service.env, rf"{host}(?::{engine.port})?", credentials, references)
+        except _NotReplaceable as reason:
+            raise _NotReplaceable(f"{client} {reason}") from None
+        if changes:
+            clients[client] = replace(service, environment={**service.env, **changes})
+        elif name in service.depends_on:
+            raise _NotReplaceable(f"{client} depends on it, but has no variable with its address and credentials")
+    if not clients:
+        raise _NotReplaceable("no service has a variable with its address and credentials")
+    return clients
+
+
+def _rewrite_env(
+    env: Mapping[str, str], address: str, credentials: Mapping[str, str], references: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the changed variables of a client. `address` is a pattern for the server's host and port."""
+    url_pattern = rf"(?P<scheme>[\w+]+)://(?:[^/]*@)?(?P<address>{address})(?P<path>/[^?\s]*)?(?P<query>\?\S*)?"
+    changes = {}
+    for key, value in env.items():
+        if url := re.fullmatch(url_pattern, value):
+            path, query = url["path"] or "", url["query"] or ""
+            if re.search("[?&](user|password|dbname)", query) or not re.search(
+                "postgres|sql|maria|redis|valkey", url["scheme"]
+            ):
+                raise _NotReplaceable(f"sets {key} in a form that cannot be rewritten")
+            if "database" in credentials:
+                if path != "/" + credentials["database"]:
+                    raise _NotReplaceable(f"does not name the server's initial database in {key}")
+                path = "/" + references["database"]
+            login = f"{references.get('user', '')}:{references['password']}"
+            changes[key] = f"{url['scheme']}://{login}@{url['address']}{path}{query}"
+        elif re.fullmatch(address, value) and (host_variable := names.HOST_VARIABLE.fullmatch(key)):
+            for part, old_value in credentials.items():
+                pattern = re.compile(f"{re.escape(host_variable[1])}({_PART_SUFFIXES[part]})", re.IGNORECASE)
+                related = list(filter(pattern.fullmatch, env))
+                if {env[other] for other in related} != {old_value}:
+                    raise _NotReplaceable(f"sets {key}, but no variable beside it has the {part}")
+                changes |= dict.fromkeys(related, references[part])
+        elif re.search(address, value) and not _NO_ADDRESS.fullmatch(f"{key}={value}"):
+            raise _NotReplaceable(f"sets {key} in a form that cannot be rewritten")
+    return changes

@@ -1,0 +1,134 @@
+"""Translate a service's volumes, bind mounts, secrets and configs to volumes and files. All functions are pure.
+
+A bind mount refers to the client's disk, which jobs cannot see. A missing or empty directory is a place for data, and
+becomes a volume. Existing files are configuration, and are copied. A writable directory with files could be either.
+"""
+
+from __future__ import annotations
+
+import base64
+import posixpath
+import re
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from controller.server.changes.compose.names import to_label
+from controller.server.changes.compose.types import ComposeMount, ComposeProject, Remarks
+from hostd.types import BUILD_CACHE_VOLUME, ImageDefaults, SecretFile, VolumeMount
+
+CLOCK_FILES = ("/etc/localtime", "/etc/timezone")
+_CONFIG_DIRECTORIES = ("/etc/", "/usr/local/etc/", "/docker-entrypoint")
+_FILE_NAME = re.compile(r".*([^/]\.[a-z]{2,6}3?|/\.env|/[A-Z]\w+file)")
+
+
+def display_path(project: ComposeProject, path: str) -> str:
+    """Return a path as a compose file would spell it. It stays the same when the project's directory moves."""
+    relative_path = posixpath.relpath(path, project.directory)
+    return path if relative_path.startswith("..") else f"./{relative_path}".removesuffix("/.")
+
+
+def translate_mounts(project: ComposeProject, name: str, remarks: Remarks) -> list[VolumeMount | SecretFile]:
+    """Return the volumes and files of a service. Volumes with the same source have the same name."""
+    result: list[VolumeMount | SecretFile] = []
+    # An inner mount comes later, and replaces a file of an outer one.
+    for original in sorted(project.services[name].volumes, key=lambda mount: mount.target):
+        mount = replace(original, target=posixpath.normpath(original.target))
+        if not mount.target.startswith("/"):
+            reason = "Compose reads a one-letter name as a drive" if mount.target[1:2] == ":" else "it is not absolute"
+            remarks.refuse(name, f"volumes: {mount.target} is not a valid target: {reason}")
+        elif mount.type == "bind":
+            result += _translate_bind(project, name, mount, remarks)
+        elif mount.type == "volume":
+            result.append(_volume(mount.source or f"{name}:{mount.target}", mount))
+        elif mount.type == "tmpfs":
+            remarks.note(name, "tmpfs is ignored: the job's temporary disk is used instead")
+        else:
+            remarks.refuse(name, f"volumes: the type {mount.type} of {mount.target} is not supported")
+    result += _declared_files(project, name, remarks)
+    return list({item.path: item for item in result}.values())
+
+
+def image_volumes(name: str, image: ImageDefaults, mounted: Sequence[VolumeMount]) -> list[VolumeMount]:
+    """Return a volume for each `VOLUME` that is not mounted. Compose keeps those when it recreates a container."""
+    paths = dict.fromkeys(image.unmounted_volumes([volume.path for volume in mounted]))
+    return [_volume(f"{name}:{path}", ComposeMount("volume", path)) for path in paths]
+
+
+def _volume(source: str, mount: ComposeMount) -> VolumeMount:
+    is_valid = re.fullmatch(r"[a-z0-9][a-z0-9._-]{0,62}", source) and source != BUILD_CACHE_VOLUME
+    name = source if is_valid else to_label(source, 40, is_unique=True)
+    return VolumeMount(name=name, path=mount.target, is_read_only=mount.read_only)
+
+
+def _file(path: str, content: bytes, mode: int) -> SecretFile:
+    try:
+        return SecretFile(path=path, content=content.decode(), mode=mode)
+    except UnicodeDecodeError:
+        return SecretFile(path=path, content_base64=base64.b64encode(content).decode(), mode=mode)
+
+
+def _translate_bind(
+    project: ComposeProject, name: str, mount: ComposeMount, remarks: Remarks
+) -> Iterator[VolumeMount | SecretFile]:
+    local, source = project.paths[mount.source], display_path(project, mount.source)
+    if mount.target in CLOCK_FILES:
+        remarks.note(name, f"the mount of {mount.target} is ignored: set TZ for a time zone other than UTC")
+    elif problem := _bind_problem(project, mount):
+        remarks.refuse(name, f"volumes: {source} {problem}")
+    elif local.files:
+        suffix = ", beside the image's own files" if local.kind == "directory" else ""
+        remarks.note(name, f"{source} is copied to {mount.target}, read-only{suffix}")
+        for file in local.files:
+            yield _file(f"{mount.target}/{file.name}".rstrip("/"), file.content, 0o555 if file.is_executable else 0o444)
+    else:
+        volume = _volume(source, mount)
+        remarks.note(name, f"{source} becomes the volume {volume.name} in the cluster")
+        yield volume
+
+
+def _bind_problem(project: ComposeProject, mount: ComposeMount) -> str:
+    local = project.paths[mount.source]
+    if any(path.endswith(("/docker.sock", "/podman.sock")) for path in (mount.source, mount.target)):
+        return "is Docker's socket, and the nodes run no Docker daemon"
+    if local.kind == "system":
+        return "belongs to the host, which apps cannot access"
+    if local.problem:
+        return f"{local.problem}; build it into the image, or use a named volume and fill it with `flynn cp`"
+    if local.files:
+        is_text = all(file.content and b"\0" not in file.content for file in local.files)
+        if mount.read_only or (is_text and (local.kind == "file" or mount.target.startswith(_CONFIG_DIRECTORIES))):
+            return ""
+        return "exists and is mounted writable; add :ro to copy it, or use a named volume and fill it with `flynn cp`"
+    binds = [other for service in project.services.values() for other in service.volumes if other.type == "bind"]
+    if outer := next((item for item in binds if _is_inside_volume(project, mount.source, item.source)), None):
+        return f"is inside {display_path(project, outer.source)}, and volumes cannot overlap; separate them"
+    is_written = any(other.source == mount.source and not other.read_only for other in binds)
+    if local.kind == "missing" and (not is_written or _FILE_NAME.fullmatch(mount.target)):
+        return "does not exist on this computer; create it, or remove the mount"
+    return ""
+
+
+def _is_inside_volume(project: ComposeProject, path: str, outer_path: str) -> bool:
+    outer = project.paths[outer_path]
+    return path.startswith(outer_path + "/") and outer.kind != "system" and not outer.files and not outer.problem
+
+
+def _declared_files(project: ComposeProject, name: str, remarks: Remarks) -> Iterator[SecretFile]:
+    service = project.services[name]
+    entries = [("secrets", "/run/secrets", item, project.secrets[item.source]) for item in service.secrets]
+    entries += [("configs", "/", item, project.configs[item.source]) for item in service.configs]
+    for key, directory, item, source in entries:
+        content = project.variables.get(source.environment, source.content).encode()
+        mode = int(item.mode, 8) if isinstance(item.mode, str) else item.mode
+        if source.environment and source.environment not in project.variables:
+            remarks.refuse(name, f"{key}: {item.source} needs the variable {source.environment}, which is not set")
+        elif source.file:
+            local, path = project.paths[source.file], display_path(project, source.file)
+            if local.kind != "file" or local.problem:
+                remarks.refuse(name, f"{key}: {path} {local.problem or 'is not a file on this computer'}")
+                continue
+            remarks.note(name, f"{path} is copied as one of its {key}")
+            content, mode = local.files[0].content, mode | (0o111 if local.files[0].is_executable else 0)
+        file = _file(posixpath.join(directory, item.target or item.source), content, mode & 0o777)
+        yield replace(file, uid=item.uid, gid=item.gid)

@@ -1,0 +1,362 @@
+"""Translate a compose project to app configurations. The translation is pure.
+
+Each service becomes an app. A volume belongs to one app, so services that share a volume form a *group*. They become
+the process types of one app, which is named after the group's *main service*.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import posixpath
+import re
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import PurePosixPath
+
+from msgspec.structs import replace
+
+from controller.model.app_config import AppConfig, ProcessConfig, SourceConfig
+from controller.model.apps import Link
+from controller.model.names import APP_NAME_LENGTH_MAX, is_port, is_web, service_name
+from controller.model.releases import RELEASE_PROCESS
+from controller.model.routes import NewRoute
+from controller.server.changes.compose import names, network
+from controller.server.changes.compose.databases import replace_databases
+from controller.server.changes.compose.keys import check_keys
+from controller.server.changes.compose.mounts import display_path, image_volumes, translate_mounts
+from controller.server.changes.compose.types import (
+    ComposeBuild,
+    ComposeProject,
+    ComposeService,
+    DeployedApp,
+    ProjectState,
+    ProjectTranslation,
+    Remarks,
+    ServiceStep,
+)
+from hostd.types import MIB, Port, Resources, SecretFile, VolumeMount
+
+RUN_ONCE_LABEL = "flynn.run-once"
+_TASK_NAME = re.compile(r"(.*[-_])?(init|setup|migrat(e|or|ions?)|seed|bootstrap|configurator|create\w*)([-_].*)?")
+
+
+def translate_project(
+    project: ComposeProject, state: ProjectState, kept_images: Collection[str] = ()
+) -> ProjectTranslation:
+    """Translate a project. `kept_images` are the database services that must not become resources.
+
+    Problems are not raised but collected in the result's remarks, so that the user sees all of them at once.
+    """
+    return _ProjectTranslator(project, state, kept_images).translate()
+
+
+class _ProjectTranslator:
+    """The intermediate results of one translation. Each dict is keyed by service name."""
+
+    def __init__(self, project: ComposeProject, state: ProjectState, kept_images: Collection[str]) -> None:
+        self._state, self._remarks = state, Remarks()
+        for name in set(kept_images) - project.services.keys():
+            self._remarks.refuse(name, "--keep-image names this service, but the file does not")
+        self._project, self._databases = replace_databases(project, state, kept_images, self._remarks)
+        replaced = {database.service for database in self._databases}
+        self._services = {name: item for name, item in self._project.services.items() if name not in replaced}
+        self._mounts = {name: translate_mounts(project, name, self._remarks) for name in self._services}
+        self._groups = {self._main_service(group): group for group in self._volume_groups()}
+        self._main = {name: main for main, group in self._groups.items() for name in group}
+        self._ports = {name: self._named_ports(name) for name in self._services}
+
+    def translate(self) -> ProjectTranslation:
+        check_keys(self._project, [database.service for database in self._databases], self._remarks)
+        if not self._services:
+            self._remarks.refuse(self._project.name, "the file has no active service; add one, or pass --profile")
+        for name in self._services:
+            self._check_service(name)
+            self._note_differences(name)
+        for main in self._groups:
+            self._check_group(main)
+        for main in self._state.apps.keys() - self._groups.keys():
+            command = f"flynn -a {self._app(main).config.name} delete"
+            self._remarks.leftovers[f"its app is no longer in the plan, and is kept; `{command}` removes it"] = {main}
+        order = self._start_order()
+        steps = tuple(ServiceStep(name, self._main[name], self._type(name), self._runs_once(name)) for name in order)
+        apps = {main: self._config(main) for main in order if main in self._groups}
+        return ProjectTranslation(apps, steps, self._remarks)
+
+    # Groups and names
+
+    def _volume_names(self, group: Sequence[str]) -> set[str]:
+        return {mount.name for name in group for mount in self._mounts[name] if isinstance(mount, VolumeMount)}
+
+    def _volume_groups(self) -> list[list[str]]:
+        groups: list[list[str]] = []
+        for name in self._services:
+            sharing = [group for group in groups if self._volume_names(group) & self._volume_names([name])]
+            merged = sorted([name, *(member for group in sharing for member in group)])
+            groups = [*(group for group in groups if group not in sharing), merged]
+        return groups
+
+    def _main_service(self, group: Sequence[str]) -> str:
+        def rank(name: str) -> tuple[bool, ...]:
+            service, has_data = self._services[name], bool(self._app(name).volumes & self._volume_names(group))
+            is_server = bool(network.http_port(service))
+            return has_data, name in self._state.apps, is_server, not self._runs_once(name), not service.command
+
+        return max(group, key=rank)
+
+    def _app(self, main: str) -> DeployedApp:
+        """Return the existing app of a main service, or an empty one with the name to create."""
+        name = names.to_label(f"{self._project.name}-{main}", APP_NAME_LENGTH_MAX)
+        return self._state.apps.get(main) or DeployedApp(AppConfig(name=name))
+
+    def _web_port(self, name: str) -> int:
+        """Return the service's HTTP port if it is the one behind the app's default route, otherwise 0."""
+        candidates = (self._main[name], *self._groups[self._main[name]])
+        first = next((other for other in candidates if network.http_port(self._services[other])), "")
+        return network.http_port(self._services[name]) if name == first else 0
+
+    def _type(self, name: str) -> str:
+        label = names.to_label(name, 24)
+        label = f"{label}-service" if is_web(label) or label == RELEASE_PROCESS else label
+        return "web" if self._web_port(name) and label not in self._app(self._main[name]).config.processes else label
+
+    def _check_group(self, main: str) -> None:
+        group, current = self._groups[main], self._app(main).config
+        if main not in self._state.apps and current.name in self._state.app_names:
+            self._remarks.refuse(main, f"the app {current.name} exists and is not this service's; pass another -p NAME")
+        app_names = [self._app(other).config.name for other in self._groups]
+        types = set(map(self._type, group))
+        if app_names.count(current.name) > 1 or len(types) < len(group):
+            self._remarks.refuse(main, "two service names differ only in case or punctuation; rename one")
+        for volume in sorted(self._volume_names(group)):
+            users = [name for name in group if volume in self._volume_names([name])]
+            if any(self._code(name) != self._code(users[0]) for name in users):
+                reason = "only services with the same image can share a volume"
+                self._remarks.refuse(", ".join(users), f"volumes: {volume} is shared, but {reason}")
+            owners = [other for other, app in self._state.apps.items() if volume in app.volumes]
+            if owners and main not in owners:
+                problem = f"the data of {volume} is in the app of the service {owners[0]}, and cannot move"
+                self._remarks.refuse(main, f"volumes: {problem}; keep that service's name, or rename the volume")
+        # A rollout runs a removed type beside a new one, and both would write to the volume.
+        stateful_types = {type for type, process in current.processes.items() if process.count and process.volumes}
+        if stateful_types - types and types - current.processes.keys():
+            self._remarks.refuse(main, "a process type with a volume is renamed; run `flynn compose down` first")
+
+    # Order
+
+    def _runs_once(self, name: str) -> bool:
+        service = self._services[name]
+        if RUN_ONCE_LABEL in service.labels:
+            return service.labels[RUN_ONCE_LABEL] == "true"
+        conditions = [other.depends_on[name].condition for other in self._services.values() if name in other.depends_on]
+        is_server = service.restart in ("always", "unless-stopped") or service.ports or service.expose
+        is_task = _TASK_NAME.fullmatch(name) and not is_server and "service_healthy" not in conditions
+        return "service_completed_successfully" in conditions or bool(is_task)
+
+    def _start_order(self) -> list[str]:
+        """Sort by `depends_on`, in which Compose allows no cycle.
+
+        Docker starts the other services concurrently and lets them retry. Here each must start at its first attempt, so
+        servers come before the services that name them, and databases and tasks come early.
+        """
+        pending, order = set(self._services), []
+        servers = {name: {other for other in pending if names.mentions(self._project, name, other)} for name in pending}
+
+        def rank(name: str) -> tuple[bool, bool, int, bool, bool, str]:
+            service = self._services[name]
+            is_blocked, is_database = (
+                bool(pending & service.depends_on.keys()),
+                service.repository in network.DATABASE_PORTS,
+            )
+            return (
+                is_blocked,
+                not is_database,
+                len(servers[name] & pending),
+                not self._runs_once(name),
+                bool(service.ports),
+                name,
+            )
+
+        while pending:
+            order.append(min(pending, key=rank))
+            pending.remove(order[-1])
+        return order
+
+    # Apps
+
+    def _code(self, name: str) -> ComposeBuild | str:
+        """Return a service's build, that of the service that builds its image, or else its image."""
+        service = self._services[name]
+        builders = [other for other in self._services.values() if other.image and other.image == service.image]
+        build = next((other.build for other in (service, *builders) if other.build), None)
+        if build is None:
+            return service.image
+        dockerfile = str(PurePosixPath(build.context, build.dockerfile))
+        relative_path = posixpath.relpath(dockerfile, build.context)
+        if not build.context.startswith("/"):
+            problem = "the context is not a local directory"
+        elif self._project.paths[dockerfile].kind != "file":
+            problem = f"{display_path(self._project, dockerfile)} does not exist"
+        elif relative_path.startswith("../"):
+            problem = "the Dockerfile is outside its context"
+        else:
+            return replace(build, dockerfile=relative_path)
+        if service.image:
+            self._remarks.note(name, f"build is ignored and the image is pulled: {problem}")
+        else:
+            self._remarks.refuse(name, f"build: {problem}")
+        return service.image
+
+    def _config(self, main: str) -> AppConfig:
+        group, code = self._groups[main], self._code(main)
+        envs = [self._services[name].env for name in group]
+        env: dict[str, str | None] = dict(item for item in envs[0].items() if all(item in e.items() for e in envs))
+        if isinstance(code, ComposeBuild):
+            settings = {**code.args, "DOCKERFILE_PATH": code.dockerfile, "DOCKERFILE_TARGET": code.target or None}
+            env |= {key: value for key, value in settings.items() if value is not None}
+            if code.args:
+                # A plan rebuilds when a variable with this prefix changes.
+                env["DOCKERFILE_ARGS_DIGEST"] = hashlib.sha256(repr(sorted(code.args.items())).encode()).hexdigest()
+                self._remarks.note(main, "build.args become variables of the app, which its jobs also see")
+        source = SourceConfig(image=code) if isinstance(code, str) else SourceConfig(directory=code.context)
+        timeouts_s = [port.check.effective_start_timeout_s for name in group for port in self._ports[name]]
+        return AppConfig(
+            name=self._app(main).config.name,
+            source=source if code else None,
+            env=env,
+            processes={self._type(name): self._process(name, env) for name in group},
+            resources={item.variable: item.resource for item in self._databases if item.clients.intersection(group)},
+            routes=self._routes(main),
+            links=self._links(main),
+            deploy_timeout_s=max([network.START_TIMEOUT_S, *timeouts_s]),
+        )
+
+    def _process(self, name: str, app_env: dict[str, str | None]) -> ProcessConfig:
+        service = self._services[name]
+        volumes = tuple(mount for mount in self._mounts[name] if isinstance(mount, VolumeMount))
+        if service.count <= 1 and not self._runs_once(name):  # Replicas must not share what Docker keeps apart.
+            volumes += tuple(image_volumes(name, self._app(self._main[name]).image, volumes))
+        return ProcessConfig(
+            count=0 if self._runs_once(name) else service.count,
+            command=service.command or (),
+            entrypoint=service.entrypoint,
+            user="0:0" if service.user == "0" else service.user or "0",  # A plain 0 selects the image's user.
+            working_dir=service.working_dir,
+            # A container keeps its host name when it restarts. RabbitMQ, for example, stores its data under that name.
+            hostname=service.hostname or (names.to_label(name, 63) if volumes and service.count <= 1 else ""),
+            env={key: value for key, value in service.env.items() if app_env.get(key) != value},
+            limits=_limits(service),
+            ports=self._ports[name],
+            volumes=volumes,
+            files=tuple(mount for mount in self._mounts[name] if isinstance(mount, SecretFile)),
+            stop_grace_s=network.duration_s(service.stop_grace_period),
+            # Docker stops a container before it starts the next, and a database relies on that.
+            is_singleton=service.count <= 1 and any(not volume.is_read_only for volume in volumes),
+        )
+
+    def _named_ports(self, name: str) -> tuple[Port, ...]:
+        if self._runs_once(name):
+            return ()
+        app = self._app(self._main[name])
+        ports: list[Port] = []
+        for port in network.service_ports(self._project, name, app.image.exposed_ports, self._remarks):
+            is_web_port = not ports and self._web_port(name)
+            label = names.to_label(f"{name}-{port.target}-{port.protocol}".removesuffix("-tcp"), 21)
+            ports.append(replace(port, service=service_name(app.config.name, "web" if is_web_port else label)))
+        return tuple(ports)
+
+    def _routes(self, main: str) -> tuple[NewRoute, ...]:
+        """Return the routes of the published ports, with the domains and options that were added by hand."""
+        existing, routes = self._app(main).config.routes, {}
+        for name in self._groups[main]:
+            ports, web_port = self._ports[name], self._web_port(name)
+            for new in (
+                network.service_routes(name, self._services[name], ports, web_port, self._remarks) if ports else ()
+            ):
+                matches = [old for old in existing if _is_same_route(old, new)]
+                route = replace(matches[0], service=new.service) if matches else new
+                routes[route.kind, route.port, route.service] = route
+        return (*routes.values(), *(route for route in existing if route.domain or route.path != "/"))
+
+    def _links(self, main: str) -> tuple[Link, ...]:
+        links: dict[tuple[str, int], Link] = {}
+        for client in self._groups[main]:
+            for link in self._client_links(client):
+                if links.setdefault((link.hostname, link.port), link) != link:
+                    self._remarks.note(client, f"{link.hostname} names several services, and reaches only the first")
+        return tuple(links.values())
+
+    def _client_links(self, client: str) -> Iterator[Link]:
+        for database in self._databases:
+            for hostname in (
+                names.hostnames(self._project, database.service, client) if client in database.clients else ()
+            ):
+                yield Link(hostname=hostname, port=database.port, variable=database.variable)
+        for server, ports in self._ports.items():
+            for hostname in names.hostnames(self._project, server, client):
+                for port in ports:
+                    if port.protocol == "tcp" and port.target:
+                        yield Link(hostname=hostname, port=port.target, service=port.service)
+
+    # Remarks
+
+    def _check_service(self, name: str) -> None:
+        service = self._services[name]
+        http_label = service.labels.get(network.HTTP_PORT_LABEL, "none")
+        if http_label != "none" and not is_port(http_label):
+            self._remarks.refuse(name, f"labels: {network.HTTP_PORT_LABEL} must be a port number or none")
+        if service.labels.get(RUN_ONCE_LABEL, "true") not in ("true", "false"):
+            self._remarks.refuse(name, f"labels: {RUN_ONCE_LABEL} must be true or false")
+        if "127.0.0.11" in names.settings_text(self._project, name):
+            advice = "service names are in /etc/hosts, so remove the resolver and use fixed names"
+            self._remarks.refuse(name, f"its configuration uses Docker's DNS server at 127.0.0.11; {advice}")
+
+    def _note_differences(self, name: str) -> None:
+        service, note = self._services[name], self._remarks.note
+        if service.labels.keys() - {network.HTTP_PORT_LABEL, RUN_ONCE_LABEL}:
+            note(name, "labels are ignored, including rules for a proxy; `flynn route` adds domains")
+        if not (service.mem_limit or service.deploy.resources.limits.memory):
+            note(name, f"memory is limited to {Resources().memory_bytes // MIB} MiB; mem_limit changes that")
+        if self._runs_once(name):
+            note(name, f"runs once after each change, without ports; the label {RUN_ONCE_LABEL}=false keeps it running")
+            return
+        if service.restart not in ("", "always", "unless-stopped"):
+            note(name, f"restarts whenever it exits; the label {RUN_ONCE_LABEL}=true makes it a task")
+        if self._web_port(name) and network.HTTP_PORT_LABEL not in service.labels:
+            note(
+                name,
+                f"port {self._web_port(name)} is assumed to be HTTP; the label {network.HTTP_PORT_LABEL} changes that",
+            )
+        is_used = any(
+            name in other.depends_on or names.mentions(self._project, key, name)
+            for key, other in self._services.items()
+        )
+        if len(self._services) > 1 and not any(port.target for port in self._ports[name]):
+            note(name, "is reachable only on the ports that its image exposes; list any others in expose")
+        if is_used and not any(map(network.is_public, service.ports)):
+            note(name, "is not public, but other apps in the cluster can connect to it")
+        if not any(other.ports for other in self._services.values()):
+            note(name, "has no URL, because the file publishes no ports")
+        published = "|".join(
+            re.escape(port.published) for other in self._services.values() for port in other.ports if port.published
+        )
+        local_url = re.compile(rf"https?://(localhost|127\.0\.0\.1)(:({published}))?(/.*)?")
+        if keys := [key for key, value in service.env.items() if local_url.fullmatch(value)]:
+            note(name, f"localhost in {', '.join(keys)} may need to be the app's URL")
+
+
+def _is_same_route(old: NewRoute, new: NewRoute) -> bool:
+    if old.kind != new.kind or old.domain or old.path != "/":
+        return False
+    return new.kind == "http" or (old.port == new.port if new.port else old.service == new.service)
+
+
+def _limits(service: ComposeService) -> Resources:
+    limits, open_files = service.deploy.resources.limits, service.ulimits.nofile
+    values = {
+        "memory_bytes": service.mem_limit or limits.memory,
+        "shm_bytes": service.shm_size,
+        "cpu_quota_millicores": round((service.cpus or limits.cpus) * 1000),
+        "cpu_weight": service.cpu_shares,
+        "pids_max": service.pids_limit or limits.pids,
+        "open_files_max": min(open_files if isinstance(open_files, int) else open_files.get("hard", 0), 1_000_000),
+    }
+    return replace(Resources(), **{name: value for name, value in values.items() if value > 0})

@@ -1,0 +1,259 @@
+"""The part of Compose's model that is translated, the deployed state of a project, and the translation's result.
+
+Source: the Compose Specification, in the canonical form that `docker compose config` prints. A key without a field
+here is listed in `ComposeProject.other_keys`, so add a field only together with its translation.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from msgspec import Struct
+
+from controller.model.app_config import AppConfig
+from hostd.types import ImageDefaults
+
+
+class ComposeBuild(Struct, frozen=True):
+    """A service's `build`. `context` is an absolute path or a URL."""
+
+    context: str = ""
+    dockerfile: str = "Dockerfile"
+    target: str = ""
+    args: dict[str, str | None] = {}
+
+
+class ComposePort(Struct, frozen=True):
+    """A published port. `published` is a number, a range, or empty for any free port."""
+
+    target: int
+    published: str = ""
+    host_ip: str = ""
+    protocol: Literal["tcp", "udp"] = "tcp"
+
+
+class ComposeMount(Struct, frozen=True):
+    """An entry of a service's `volumes`. An anonymous volume has no `source`."""
+
+    type: str
+    target: str
+    source: str = ""
+    read_only: bool = False
+
+
+class ComposeFileMount(Struct, frozen=True):
+    """An entry of a service's `secrets` or `configs`. Newer versions of Compose print `mode` as octal text."""
+
+    source: str
+    target: str = ""
+    uid: int = 0
+    gid: int = 0
+    mode: int | str = 0o444
+
+
+class ComposeFileSource(Struct, frozen=True):
+    """A top-level secret or config."""
+
+    file: str = ""
+    environment: str = ""
+    content: str = ""
+
+
+class ComposeHealthCheck(Struct, frozen=True):
+    """A service's `healthcheck`, with Docker's defaults. Durations are in Go's format, such as `1m30s`."""
+
+    test: tuple[str, ...] = ()
+    interval: str = "30s"
+    timeout: str = "30s"
+    start_period: str = "0s"
+    retries: int = 3
+    disable: bool = False
+
+
+class ComposeDependency(Struct, frozen=True):
+    """An entry of `depends_on`."""
+
+    condition: str = "service_started"
+
+
+class ComposeAttachment(Struct, frozen=True):
+    """A service's settings in one network."""
+
+    aliases: tuple[str, ...] = ()
+
+
+class ComposeLimits(Struct, frozen=True):
+    """`deploy.resources.limits`. `memory` is in bytes."""
+
+    cpus: float = 0
+    memory: int = 0
+    pids: int = 0
+
+
+class ComposeResources(Struct, frozen=True):
+    """`deploy.resources`."""
+
+    limits: ComposeLimits = ComposeLimits()
+
+
+class ComposeDeploy(Struct, frozen=True):
+    """A service's `deploy`."""
+
+    replicas: int | None = None
+    resources: ComposeResources = ComposeResources()
+
+
+class ComposeUlimits(Struct, frozen=True):
+    """A service's `ulimits`. A limit is one number, or has the keys `soft` and `hard`."""
+
+    nofile: int | dict[str, int] = 0
+
+
+class ComposeService(Struct, frozen=True):
+    """A service. Sizes are in bytes. A variable that is `None` is not set."""
+
+    image: str = ""
+    build: ComposeBuild | None = None
+    command: tuple[str, ...] | None = None
+    entrypoint: tuple[str, ...] | None = None
+    environment: dict[str, str | None] = {}
+    user: str = ""
+    working_dir: str = ""
+    labels: dict[str, str] = {}
+    restart: str = ""
+    depends_on: dict[str, ComposeDependency] = {}
+    healthcheck: ComposeHealthCheck = ComposeHealthCheck()
+    stop_grace_period: str = "10s"
+    ports: tuple[ComposePort, ...] = ()
+    expose: tuple[str, ...] = ()
+    networks: dict[str, ComposeAttachment | None] = {}
+    container_name: str = ""
+    hostname: str = ""
+    links: tuple[str, ...] = ()
+    volumes: tuple[ComposeMount, ...] = ()
+    secrets: tuple[ComposeFileMount, ...] = ()
+    configs: tuple[ComposeFileMount, ...] = ()
+    scale: int = 1
+    deploy: ComposeDeploy = ComposeDeploy()
+    mem_limit: int = 0
+    shm_size: int = 0
+    cpus: float = 0
+    cpu_shares: int = 0
+    pids_limit: int = 0
+    ulimits: ComposeUlimits = ComposeUlimits()
+
+    @property
+    def count(self) -> int:
+        """The number of containers."""
+        return self.scale if self.deploy.replicas is None else self.deploy.replicas
+
+    @property
+    def env(self) -> dict[str, str]:
+        """The variables that are set."""
+        return {name: value for name, value in self.environment.items() if value is not None}
+
+    @property
+    def repository(self) -> str:
+        """The image's name without its registry, `library/`, tag and digest."""
+        first, slash, rest = self.image.partition("@")[0].partition("/")
+        path = rest if slash and ("." in first or ":" in first) else first + slash + rest
+        return path.partition(":")[0].removeprefix("library/")
+
+
+class LocalFile(Struct, frozen=True):
+    """A file on the client. `name` is relative to its `LocalPath`, and empty if that is the file itself."""
+
+    name: str
+    content: bytes
+    is_executable: bool = False
+
+
+class LocalPath(Struct, frozen=True):
+    """A path on the client. `problem` completes a sentence about the path if its files cannot be copied."""
+
+    kind: Literal["missing", "file", "directory", "system"]
+    files: tuple[LocalFile, ...] = ()
+    problem: str = ""
+
+
+class OtherKey(Struct, frozen=True):
+    """A key that the model lacks. `key` is a dotted path below the entry `name` of a top-level `section`."""
+
+    section: str
+    name: str
+    key: str
+    value: Any
+
+
+class ComposeProject(Struct, frozen=True):
+    """A compose file with all its local inputs.
+
+    `paths` has the source of each bind mount, secret and config, and each Dockerfile. `variables` has the values of
+    the secrets and configs that come from the environment.
+    """
+
+    name: str
+    services: dict[str, ComposeService] = {}
+    secrets: dict[str, ComposeFileSource] = {}
+    configs: dict[str, ComposeFileSource] = {}
+    directory: str = ""
+    paths: dict[str, LocalPath] = {}
+    variables: dict[str, str] = {}
+    other_keys: tuple[OtherKey, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class DeployedApp:
+    """An existing app of a project, with its image's settings and the names of its volumes that have data."""
+
+    config: AppConfig
+    image: ImageDefaults = field(default_factory=ImageDefaults)
+    volumes: frozenset[str] = frozenset()
+
+
+@dataclass(frozen=True)
+class ProjectState:
+    """A project's apps by the service that each was created for, and the names that are in use in the cluster."""
+
+    apps: dict[str, DeployedApp] = field(default_factory=dict)
+    app_names: frozenset[str] = frozenset()
+    resource_names: frozenset[str] = frozenset()
+
+
+@dataclass
+class Remarks:
+    """The differences from Docker, and the reasons to refuse a file. Each maps a text to the services it concerns."""
+
+    notes: dict[str, set[str]] = field(default_factory=dict)
+    refusals: dict[str, set[str]] = field(default_factory=dict)
+    leftovers: dict[str, set[str]] = field(default_factory=dict)
+    """Notes on the apps whose service is no longer in the plan."""
+
+    def note(self, subject: str, text: str) -> None:
+        """Record a difference that does not keep the project from running."""
+        self.notes.setdefault(text, set()).add(subject)
+
+    def refuse(self, subject: str, text: str) -> None:
+        """Record a reason to refuse the file."""
+        self.refusals.setdefault(text, set()).add(subject)
+
+
+@dataclass(frozen=True)
+class ServiceStep:
+    """A service to start, as a process type of the app of `main_service`."""
+
+    service: str
+    main_service: str
+    process_type: str
+    runs_once: bool
+
+
+@dataclass(frozen=True)
+class ProjectTranslation:
+    """The apps by their main service, and the services in start order. It is usable only without refusals."""
+
+    apps: dict[str, AppConfig]
+    steps: tuple[ServiceStep, ...]
+    remarks: Remarks

@@ -1,0 +1,136 @@
+"""Request a page from an app's current release, to report whether a deploy really serves.
+
+The request goes directly to a job. A router could answer it without the app, with a redirect or a password prompt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import string
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from urllib.parse import quote, urljoin, urlsplit
+
+import h11
+
+from controller.model.formations import Formation
+from controller.model.names import is_web
+from controller.model.releases import RELEASE_PROCESS, Release
+from controller.model.routes import AppProbe, RouteUrl
+from controller.state.fleet import translate
+from hostd.types import Job
+from router.types import Route
+
+TIMEOUT_S = 20.0
+REDIRECTS_MAX = 5
+_READ_BYTES = 65536
+
+
+async def probe_release(
+    release: Release,
+    formation: Formation,
+    *,
+    jobs: Iterable[Job],
+    routes: Sequence[Route],
+    urls: Sequence[RouteUrl],
+    is_asleep: bool,
+) -> AppProbe:
+    """Check that each scaled process type has a job that is up, and request the app's URL. Takes up to `TIMEOUT_S`."""
+    scaled_types = {type for type, count in formation.processes.items() if count}
+    if not scaled_types:
+        types = release.processes.keys() - {RELEASE_PROCESS}
+        return AppProbe(stopped_type="web" if "web" in types else min(types, default="web"))
+    up_jobs = [
+        job
+        for job in jobs
+        if (job.spec.labels.get("app"), job.spec.labels.get("release")) == (release.app_id, release.id)
+        and translate.state_of(job) == "up"
+    ]
+    for type in sorted(scaled_types - {job.spec.labels.get("type") for job in up_jobs}):
+        if not (is_asleep and is_web(type)):
+            return AppProbe(error=f"no {type} job is up")
+    if is_asleep:
+        return AppProbe(url=next((url for url in urls if not url.is_wildcard), None), is_asleep=True)
+    return await _request_first_url(up_jobs, routes, urls)
+
+
+async def _request_first_url(jobs: Iterable[Job], routes: Sequence[Route], urls: Sequence[RouteUrl]) -> AppProbe:
+    """Request the first URL that one of the running `jobs` serves. The result has no URL if there is none."""
+    routes_by_id = {route.id: route for route in routes}
+    listeners = {
+        port.service: (job.host_ip, number, port.check)
+        for job in jobs
+        for port, number in zip(job.spec.ports, job.ports, strict=True)
+    }
+    for url in urls:
+        route = routes_by_id.get(url.route_id)
+        if route is None or url.is_wildcard or route.redirect_host or route.service not in listeners:
+            continue
+        host, port, check = listeners[route.service]
+        if route.backend_protocol != "http1":
+            return AppProbe(url=url)
+        path = check.path if check.kind == "http" else urlsplit(url.url).path or "/"
+        try:
+            return await _follow_redirects(host, port, url, path)
+        except (OSError, h11.ProtocolError) as error:
+            # A TCP route or a custom TCP check declares that the port may use another protocol.
+            # A command, such as an image's HEALTHCHECK, says nothing about the protocol.
+            has_tcp_route = any(other.kind == "tcp" and other.service == route.service for other in routes)
+            is_http = check.kind in ("http", "http-any") or (check.kind == "command" and not has_tcp_route)
+            has_failed = is_http or isinstance(error, ConnectionRefusedError)
+            return AppProbe(url=url, path=path, error=_describe(error)) if has_failed else AppProbe()
+    for host, port, check in listeners.values():
+        if check.kind == "http-any":  # The port has no URL, and this check accepts a first release that answers 500.
+            with suppress(OSError, h11.ProtocolError):
+                async with asyncio.timeout(TIMEOUT_S):
+                    return AppProbe(path="/", status=(await _request(host, port, "http://localhost", "/")).status_code)
+            break
+    return AppProbe()
+
+
+def _describe(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return f"no response in {TIMEOUT_S:g} s"
+    return "the connection was refused" if isinstance(error, ConnectionRefusedError) else "no valid HTTP/1.1 response"
+
+
+async def _follow_redirects(host: str, port: int, url: RouteUrl, path: str) -> AppProbe:
+    """Request a path and follow its redirects within `url`, because a home page often only leads to a login page."""
+    base_url, target = url.url, path
+    secure_url = base_url.replace("http://", "https://", 1)
+    async with asyncio.timeout(TIMEOUT_S):
+        response = await _request(host, port, base_url, target)
+        for _ in range(REDIRECTS_MAX):
+            if dict(response.headers).get(b"location", b"").startswith(secure_url.encode()):
+                base_url = secure_url
+            if not (next_target := _redirect_target(response, base_url, target)):
+                break
+            target = next_target
+            response = await _request(host, port, base_url, target)
+    return AppProbe(url=url, path=target.partition("?")[0], status=response.status_code)  # A query can hold a token.
+
+
+def _redirect_target(response: h11.Response, url: str, target: str) -> str:
+    """Return the path and query that a response redirects to, or an empty string unless that is below `url`."""
+    location, origin = dict(response.headers).get(b"location"), urljoin(url, "/").removesuffix("/")
+    if not location or not 300 <= response.status_code < 400:
+        return ""
+    try:
+        destination = urljoin(origin + target, quote(location, safe=string.punctuation)).partition("#")[0]
+    except ValueError:
+        return ""
+    return destination.removeprefix(origin) if destination.startswith(url.rstrip("/") + "/") else ""
+
+
+async def _request(host: str, port: int, url: str, target: str) -> h11.Response:
+    """Send the request that a router would forward for `url`, and return the head of the response."""
+    parts, connection = urlsplit(url), h11.Connection(h11.CLIENT, max_incomplete_event_size=_READ_BYTES)
+    headers = {"Host": parts.netloc, "X-Forwarded-Proto": parts.scheme, "Accept": "*/*", "User-Agent": "hostd"}
+    reader, writer = await asyncio.open_connection(host, port)
+    with closing(writer):
+        writer.write(connection.send(h11.Request(method="GET", target=target, headers=list(headers.items()))))
+        while not isinstance(event := connection.next_event(), h11.Response):
+            await asyncio.sleep(0)  # A job that floods interim responses must not block the event loop.
+            if event is h11.NEED_DATA:
+                connection.receive_data(await reader.read(_READ_BYTES))
+        return event

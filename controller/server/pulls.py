@@ -1,0 +1,106 @@
+"""Pass the registry settings to the jobs that download images.
+
+A build job runs an app's code, so it gets the settings without passwords. Only a *pull job* gets the passwords. That
+job runs nothing but `PULL_COMMAND` from a platform image, and its creator cannot set variables such as PYTHONPATH.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+
+from msgspec.json import decode, encode
+from msgspec.structs import replace
+
+from controller.model.builds import (
+    BUILD_COMMAND,
+    DEFAULT_REGISTRY,
+    PULL_COMMAND,
+    PULL_VARIABLES,
+    REGISTRY_LOGIN_TIMEOUT_S,
+    ImageRegistry,
+)
+from controller.model.cluster import StoredRegistry
+from controller.model.jobs import NewJob
+from controller.state.fleet.hosts import HostTracker
+from controller.state.jobs.service import AppJobs
+from controller.state.registries import parse_host, read_registries
+from controller.state.store import ControllerStore
+from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from discovery.wire.fields import DECODE_ERRORS
+from hostd.types import BUILD_CACHE_VOLUME, SecretFile, VolumeMount
+from rootfs.errors import NameInvalid
+from rootfs.oci.reference import parse
+
+_PULL_JOB = NewJob(
+    args=PULL_COMMAND, inherits_env=False, is_detached=True, inherits_proxy=True, labels={"purpose": "build"}
+)
+SETTINGS_PATH = "/run/registries.json"
+
+
+def _settings_file(registries: Iterable[ImageRegistry]) -> SecretFile:
+    return SecretFile(path=SETTINGS_PATH, content=encode(list(registries)).decode())
+
+
+async def is_pull_job(store: ControllerStore, new: NewJob) -> bool:
+    """Return whether a request differs from a plain pull job only in its task, its limits and the build cache."""
+    cache = VolumeMount(name=BUILD_CACHE_VOLUME, path="/cache")
+    return (
+        replace(new, artifact_ids=(), env={}, volumes=(), resources=_PULL_JOB.resources) == _PULL_JOB
+        and new.env.keys() <= PULL_VARIABLES
+        and all(replace(volume, size_bytes=0) == cache for volume in new.volumes)
+        and [artifact.kind for artifact in await store.artifacts(new.artifact_ids)] == ["image"]
+    )
+
+
+def _pulled_hosts(env: Mapping[str, str], registries: Mapping[str, StoredRegistry]) -> set[str]:
+    """Return the registries of a pull job's images, and their mirrors. The job itself reports invalid references."""
+    references, hosts = [env.get("PULL_IMAGE", "")], set()
+    with suppress(*DECODE_ERRORS):
+        references = decode(env.get("PULL_BASES", ""), type=list[str])
+    for text in references:
+        with suppress(NameInvalid, Invalid):
+            host = parse_host(parse(text, DEFAULT_REGISTRY).registry)
+            hosts.add(host)
+            if host in registries and registries[host].mirror:
+                hosts.add(parse_host(registries[host].mirror.partition("/")[0]))
+    return hosts
+
+
+async def registry_files(store: ControllerStore, new: NewJob) -> tuple[SecretFile, ...]:
+    """Return the file with the registry settings that a one-off job may see, if any."""
+    if await is_pull_job(store, new):
+        registries = await read_registries(store)
+        hosts = _pulled_hosts(new.env, registries)
+        return (
+            _settings_file(item if item.host in hosts else item.without_password() for item in registries.values()),
+        )
+    if new.args == BUILD_COMMAND and (registries := await read_registries(store)):
+        return (_settings_file(registry.without_password() for registry in registries.values()),)
+    return ()
+
+
+async def check_login(store: ControllerStore, hosts: HostTracker, jobs: AppJobs, registry: StoredRegistry) -> None:
+    """Log in from a pull job of git-receive, which reaches the registry in the same way as later pulls.
+
+    Raises `Invalid` if the login fails, and `Unavailable` or `DeadlineExceeded` if the outcome is unknown.
+    """
+    app = await store.app("gitreceive")
+    build_artifact = (await store.release(app.id, app.release_id)).env["BUILD_ARTIFACT"]
+    new = replace(_PULL_JOB, artifact_ids=(build_artifact,), env={"PULL_LOGIN": registry.host})
+    job = await jobs.run(app, new, (_settings_file([registry]),), timeout_s=REGISTRY_LOGIN_TIMEOUT_S)
+    try:
+        async with asyncio.timeout(REGISTRY_LOGIN_TIMEOUT_S):
+            job = [state async for state in jobs.wait(app, job.id)][-1]
+    except TimeoutError:
+        await jobs.stop(app, job.id)
+        raise DeadlineExceeded(f"the login to {registry.host} timed out", hint="try again") from None
+    if job.exit_status == 0:
+        return
+    host = hosts.by_id.get(job.host_id)
+    lines = [line.text.lstrip(" !") async for line in host.client.log(job.id) if line.stream == 1] if host else []
+    if not lines:
+        reason = job.error or f"job {job.id} ended without a result"
+        raise Unavailable(f"failed to verify the login to {registry.host}: {reason}", hint="try again")
+    raise Invalid(lines[0], hint=" ".join(lines[1:]))

@@ -1,0 +1,90 @@
+"""Summarize the state of all apps."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+
+import msgspec
+
+from controller import tables
+from controller.model.apps import APPLIANCE_META_KEY, App, AppState, AppStatus
+from controller.model.errors import ReleaseNotFound
+from controller.model.names import is_web
+from controller.state.fleet.hosts import HostTracker
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.errors import RecordUnreadable
+from hostd.tables import CONTROLLER_LEADER
+from router.tables import POLICIES, SLEEP_STATES
+from router.types import AppPolicy
+
+CACHE_AGE_MAX_S = 60.0
+"""Only the expiry of a certificate changes a status without a change in the store or on a host."""
+
+
+class AppStatusCache:
+    """The latest list of statuses. After a change, every open dashboard page asks for the same list."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker) -> None:
+        self._store = store
+        self._hosts = hosts
+        self._key: object = None
+        self._statuses: list[AppStatus] = []
+
+    async def get(self, options: object, load: Callable[[], Awaitable[list[AppStatus]]]) -> list[AppStatus]:
+        """Return the result of `load`, or its last result if the options, the store and the hosts are unchanged."""
+        revision = (await self._store.raw.range(CONTROLLER_LEADER.key())).revision
+        key = options, revision, self._hosts.notifier.version, clock.monotonic_s() // CACHE_AGE_MAX_S
+        if key != self._key:
+            self._key, self._statuses = key, await load()
+        return self._statuses
+
+
+def process_state(counts: Mapping[str, int], up_counts: Mapping[str, int], *, is_asleep: bool) -> AppState:
+    """Compare the desired and the healthy number of jobs, both by process type."""
+    if not counts:
+        return "stopped"
+    missing_types = [
+        type for type, count in counts.items() if up_counts.get(type, 0) < count and not (is_asleep and is_web(type))
+    ]
+    if not missing_types:
+        return "asleep" if is_asleep else "up"
+    return "degraded" if is_asleep or any(up_counts.get(type) for type in counts) else "down"
+
+
+async def app_statuses(store: ControllerStore, hosts: HostTracker, urls: Mapping[str, str]) -> list[AppStatus]:
+    """Return the status of every readable app, sorted by name. `urls` is keyed by app ID.
+
+    An app whose desired state is unknown is degraded.
+    """
+    apps, formations = await store.apps(), await tables.FORMATIONS.list(store.raw)
+    locks, policies = await tables.DEPLOYMENT_LOCKS.list(store.raw), await POLICIES.list(store.raw)
+    sleep_states = await SLEEP_STATES.list(store.raw)
+    frozen_ids = {*map(tables.FORMATIONS.owner_id, formations.unreadable), *locks.unreadable, *sleep_states.unreadable}
+    counts: dict[str, dict[str, dict[str, int]]] = {}
+    for formation in formations.readable.values():
+        counts.setdefault(formation.app_id, {})[formation.release_id] = formation.processes
+
+    async def state_of(app: App) -> AppState:
+        app_counts = counts.get(app.id, {}).get(app.release_id, {})
+        if APPLIANCE_META_KEY in app.meta:  # It has no current release, because each member has its own.
+            app_counts = {type: 1 for processes in counts.get(app.id, {}).values() for type in processes}
+        if app.id in frozen_ids:
+            return "degraded"
+        if app.id in locks.readable:
+            return "deploying"
+        try:
+            if not app_counts and not await store.is_deployed(app):
+                return "new"
+        except (RecordUnreadable, ReleaseNotFound):
+            return "degraded"
+        if policies.readable.get(app.id, AppPolicy()).is_in_maintenance:
+            return "maintenance"
+        sleep_state = sleep_states.readable.get(app.id)
+        up_counts = Counter(job.group.type for job in hosts.fleet.jobs_of(app.id) if job.state == "up")
+        return process_state(app_counts, up_counts, is_asleep=sleep_state is not None and sleep_state.phase == "asleep")
+
+    return [
+        AppStatus(**msgspec.structs.asdict(app), state=await state_of(app), url=urls.get(app.id, "")) for app in apps
+    ]

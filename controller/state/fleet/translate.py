@@ -1,0 +1,357 @@
+"""Translate process types to hostd's `JobSpec`, and hostd's `Job` to `AppJob`. All functions are pure.
+
+A job's environment is merged in this order, with later values taking precedence: images (bottom first), the release,
+the app's resources, the process type, and the platform's FLYNN_APP_ID, FLYNN_APP_NAME, FLYNN_RELEASE_ID and
+FLYNN_PROCESS_TYPE. hostd adds PORT unless the app sets it.
+
+Grants are bind-mounted at their host paths, so that a socket address is valid both inside and outside the job.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import PurePosixPath
+from urllib.parse import urlsplit
+
+import msgspec
+
+from controller.model.apps import App
+from controller.model.builds import BUILD_COMMAND
+from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.names import is_port, is_web, service_name
+from controller.model.releases import DETECTED_PORT_META_KEY, RESOURCE_REFERENCE, Artifact, ProcessType, Release
+from controller.state.validation import is_system
+from discovery.types import Instance
+from discovery.wire.tls.services import SERVICES_DIR
+from hostd.types import (
+    INTERNAL_ROUTER_HOST,
+    INTERNAL_ROUTER_PORTS,
+    BindMount,
+    ImageDefaults,
+    Job,
+    JobLink,
+    JobSpec,
+    LayerRef,
+    Port,
+    SecretFile,
+)
+
+DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+DEFAULT_RUN_DIR = "/run/hostd"
+ORIGIN_BOOTSTRAP = "bootstrap"
+SLUG_RUNNER = ("/bin/sh", "/app/.hostd/start")
+"""The launcher in every slug. It runs a process type (`TYPE`) or a command (`-- COMMAND`) in the app's environment."""
+_GRANT_PATHS = {"discovery": "discovery", "hostd": "api", "tls": f"tls/{SERVICES_DIR}/{{app}}"}
+PLATFORM_CODE_DIR = "/opt/hostd"
+_RESERVED_LABELS = frozenset({"app", "app_name", "release", "type", "origin"})
+_JOB_STATE_BY_STATUS: Mapping[str, JobState] = {
+    "pending": "pending",
+    "starting": "starting",
+    "running": "starting",
+    "stopping": "stopping",
+    "done": "down",
+    "crashed": "crashed",
+    "failed": "failed",
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class TargetHost:
+    """The host that a job spec is built for."""
+
+    host_id: str
+    host_ip: str
+    run_dir: str = DEFAULT_RUN_DIR
+
+
+def target_host_of(instance: Instance) -> TargetHost:
+    """Describe a registered host. Its run directory is taken from `run_dir`, or else from a Unix socket `url`."""
+    run_dir = instance.meta.get("run_dir", "")
+    parts = urlsplit(instance.meta.get("url", ""))
+    if not run_dir and parts.scheme == "unix":
+        run_dir = str(PurePosixPath(parts.path).parent.parent)
+    return TargetHost(host_id=instance.id, host_ip=instance.host, run_dir=run_dir or DEFAULT_RUN_DIR)
+
+
+def ports_of(app_name: str, type: str, process: ProcessType, *, tcp_services: Collection[str] = ()) -> tuple[Port, ...]:
+    """Return the ports of a process type. A web type that declares none gets one default port.
+
+    By default, a web job's first port is up once it responds to an HTTP request. This does not apply if the release
+    configures another check, or if the service is in `tcp_services`, because a TCP route may carry any protocol.
+    """
+    if not is_web(type):
+        return process.ports
+    first, *others = process.ports or (Port(service=service_name(app_name, type)),)
+    if first.check.is_default and first.protocol == "tcp" and first.service not in tcp_services:
+        first = msgspec.structs.replace(first, check=msgspec.structs.replace(first.check, kind="http-any"))
+    return (first, *others)
+
+
+def _with_target(ports: tuple[Port, ...], port_variable: str) -> tuple[Port, ...]:
+    """Forward the first port to the number in the app's own `PORT` variable, unless the port has its own number."""
+    if not ports or ports[0].number or ports[0].target or not is_port(port_variable):
+        return ports
+    return (msgspec.structs.replace(ports[0], target=int(port_variable)), *ports[1:])
+
+
+def with_image_check(process: ProcessType, config: ImageDefaults) -> ProcessType:
+    """Apply the image's HEALTHCHECK to the first port of a process type, unless the release configures a check."""
+    if not process.ports:
+        return process
+    first = msgspec.structs.replace(process.ports[0], check=config.check_for(process.ports[0]))
+    return msgspec.structs.replace(process, ports=(first, *process.ports[1:]))
+
+
+def layers_of(artifacts: Sequence[Artifact]) -> tuple[LayerRef, ...]:
+    return tuple(layer for artifact in artifacts for layer in artifact.layers)
+
+
+def config_of(artifacts: Sequence[Artifact]) -> ImageDefaults:
+    """Merge the artifacts' image configurations. Values that an upper artifact sets take precedence."""
+    merged = ImageDefaults()
+    for artifact in artifacts:
+        config = artifact.config
+        merged = ImageDefaults(
+            entrypoint=config.entrypoint or merged.entrypoint,
+            cmd=config.cmd or merged.cmd,
+            env={**merged.env, **config.env},
+            working_dir=config.working_dir if config.working_dir not in ("", "/") else merged.working_dir,
+            user=config.user or merged.user,
+            volumes=config.volumes or merged.volumes,
+            stop_signal=config.stop_signal or merged.stop_signal,
+            health_check=config.health_check or merged.health_check,
+        )
+    return merged
+
+
+def has_runner(artifacts: Sequence[Artifact]) -> bool:
+    """Return whether a slug contains `SLUG_RUNNER`. Slugs built from a Dockerfile do not, and always set a user."""
+    return any(artifact.kind == "slug" and not artifact.config.user for artifact in artifacts)
+
+
+def _process_args(type: str, process: ProcessType, artifacts: Sequence[Artifact]) -> tuple[str, ...]:
+    if process.entrypoint is not msgspec.UNSET:
+        return process.entrypoint + (process.command or ())
+    if process.command:
+        return _one_off_args(NewJob(args=process.command), artifacts)
+    if process.args:
+        return process.args
+    config = config_of(artifacts)
+    return config.entrypoint + config.cmd or ((*SLUG_RUNNER, type) if has_runner(artifacts) else ())
+
+
+def _one_off_args(new: NewJob, artifacts: Sequence[Artifact]) -> tuple[str, ...]:
+    config = config_of(artifacts)
+    entrypoint = config.entrypoint or ((*SLUG_RUNNER, "--") if has_runner(artifacts) else ())
+    return entrypoint + (new.args or config.cmd)
+
+
+def _label_part(text: str, limit: int) -> str:
+    return re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")[:limit].strip("-")
+
+
+def job_id(app_name: str, type: str, random_hex: str) -> str:
+    """Build a readable job ID, which is also the job's hostname."""
+    return f"{_label_part(app_name, 28)}-{_label_part(type or 'run', 16) or 'job'}-{random_hex}"
+
+
+def _platform_env(app: App, release_id: str, type: str, host: TargetHost, process: ProcessType) -> dict[str, str]:
+    env = {
+        "FLYNN_APP_ID": app.id,
+        "FLYNN_APP_NAME": app.name,
+        "FLYNN_RELEASE_ID": release_id,
+        "FLYNN_PROCESS_TYPE": type,
+    }
+    if "discovery" in process.grants:
+        env["DISCOVERD"] = f"unix://{host.run_dir}/discovery/discovery.sock"
+    if "hostd" in process.grants:
+        env["HOSTD_NODES"] = f"{host.run_dir}/api/nodes"
+    if "tls" in process.grants:
+        env["TLS_DIR"] = _granted_path("tls", app, host)
+    if process.has_host_network:
+        env["HOST_IP"] = host.host_ip
+    return env
+
+
+def _granted_path(grant: str, app: App, host: TargetHost) -> str:
+    return f"{host.run_dir}/{_GRANT_PATHS[grant].format(app=app.name)}"
+
+
+def _mounts(app: App, process: ProcessType, host: TargetHost) -> tuple[BindMount, ...]:
+    paths = [_granted_path(grant, app, host) for grant in process.grants]
+    return tuple(BindMount(source=path, path=path) for path in paths)
+
+
+def with_resource_env(release: Release, resource_env: Mapping[str, str]) -> Release:
+    """Return a release with the variables of the app's resources. They are not stored in it, to survive a rollback."""
+    processes = {
+        type: msgspec.structs.replace(process, env=expand_references(process.env, resource_env))
+        for type, process in release.processes.items()
+    }
+    env = {**expand_references(release.env, resource_env), **resource_env}
+    return msgspec.structs.replace(release, env=env, processes=processes)
+
+
+def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -> dict[str, str]:
+    """Replace each `RESOURCE_REFERENCE` in the values. One that names no attached resource is left as it is."""
+
+    def expand(match: re.Match[str]) -> str:
+        if match[1] not in resource_env:
+            return match[0]
+        url = urlsplit(resource_env[match[1]])
+        login = {"user": url.username, "password": url.password}
+        return str({**login, "host": url.hostname, "port": url.port, "database": url.path[1:]}[match[2]] or "")
+
+    return {name: RESOURCE_REFERENCE.sub(expand, value) for name, value in env.items()}
+
+
+def _links(app: App, env: Mapping[str, str]) -> tuple[JobLink, ...] | msgspec.UnsetType:
+    """Return an app's links for hostd. A link to a resource is omitted unless `env` has the resource's URL."""
+    links = []
+    for link in app.links or ():
+        if link.service:
+            links.append(JobLink(hostname=link.hostname, port=link.port, service=link.service))
+            continue
+        with suppress(ValueError):
+            url = urlsplit(env.get(link.variable, ""))
+            if url.hostname == INTERNAL_ROUTER_HOST and url.port and url.port in INTERNAL_ROUTER_PORTS:
+                links.append(JobLink(hostname=link.hostname, port=link.port, internal_port=url.port))
+    return tuple(links) or msgspec.UNSET
+
+
+def job_spec(
+    *,
+    app: App,
+    release: Release,
+    type: str,
+    artifacts: Sequence[Artifact],
+    host: TargetHost,
+    id: str,
+    origin: str = "",
+    tcp_services: Collection[str] = (),
+) -> JobSpec:
+    """Build the spec of one job of a formation. The release must define the process type."""
+    process = release.processes[type]
+    config = config_of(artifacts)
+    labels = {"app": app.id, "app_name": app.name, "release": release.id, "type": type}
+    if process.is_global:
+        labels["scope"] = "global"
+    env = {"PATH": DEFAULT_PATH} | config.env | release.env | process.env
+    ports = ports_of(app.name, type, with_image_check(process, config), tcp_services=tcp_services)
+    detected_port = release.meta.get(DETECTED_PORT_META_KEY, "") if type == "web" else ""
+    return JobSpec(
+        id=id,
+        layers=layers_of(artifacts),
+        args=_process_args(type, process, artifacts),
+        env=env | _platform_env(app, release.id, type, host, process),
+        working_dir=process.working_dir or config.working_dir or "/",
+        user=process.user if process.user != "0" else config.user or "0",
+        ports=ports if process.has_host_network else _with_target(ports, env.get("PORT", detected_port)),
+        links=_links(app, release.env),
+        volumes=process.volumes,
+        secrets=process.files or (),
+        hostname=process.hostname or "",
+        directories=config.unmounted_volumes([volume.path for volume in process.volumes]),
+        mounts=_mounts(app, process, host),
+        read_only_paths=("/",) if is_system(app) else (),
+        store_prefixes=process.store_prefixes,
+        resources=process.resources,
+        capabilities_add=process.capabilities_add,
+        has_host_network=process.has_host_network,
+        user_namespace=process.user_namespace,
+        restart=process.restart,
+        is_singleton=process.is_singleton,
+        stop_signal=config.stop_signal_number(),
+        stop_grace_s=process.stop_grace_s,
+        labels=labels | ({"origin": origin} if origin else {}),
+    )
+
+
+def one_off_spec(
+    *, app: App, release: Release | None, new: NewJob, artifacts: Sequence[Artifact], host: TargetHost, id: str
+) -> JobSpec:
+    """Build the spec of a one-off job. The command is appended to the image's entrypoint or the slug's runner."""
+    config = config_of(artifacts)
+    release_id = release.id if release else ""
+    inherited_env = dict(release.env) if release and new.inherits_env else {}
+    terminal_env = {"TERM": "xterm-256color"} if new.has_tty else {}
+    labels = {key: value for key, value in new.labels.items() if key not in _RESERVED_LABELS}
+    if release and new.process_type:
+        spec = job_spec(app=app, release=release, type=new.process_type, artifacts=artifacts, host=host, id=id)
+        return _as_one_off(spec, new, labels)
+    return JobSpec(
+        id=id,
+        layers=layers_of(artifacts),
+        secrets=_common_files(release) if release and new.inherits_env and not new.artifact_ids else (),
+        args=_one_off_args(new, artifacts),
+        env={"PATH": DEFAULT_PATH}
+        | config.env
+        | inherited_env
+        | terminal_env
+        | new.env
+        | _platform_env(app, release_id, "", host, ProcessType()),
+        working_dir=new.working_dir or config.working_dir or "/",
+        user=new.user or config.user or "0",
+        has_tty=new.has_tty,
+        rows=new.rows,
+        columns=new.columns,
+        has_stdin=not new.is_detached,
+        has_log=new.has_log,
+        links=_links(app, inherited_env) if new.inherits_env else msgspec.UNSET,
+        volumes=new.volumes,
+        resources=new.resources,
+        read_only_paths=(PLATFORM_CODE_DIR,) if new.args == BUILD_COMMAND else (),  # builds install packages elsewhere
+        can_bind_mount=new.can_bind_mount,
+        can_mount_overlay=True if new.can_bind_mount and new.args == BUILD_COMMAND else msgspec.UNSET,
+        inherits_proxy=new.inherits_proxy,
+        labels=labels | {"app": app.id, "app_name": app.name, "release": release_id, "type": ""},
+    )
+
+
+def _as_one_off(spec: JobSpec, new: NewJob, labels: dict[str, str]) -> JobSpec:
+    """Turn the spec of a formation's job into one that the scheduler ignores and that receives no traffic."""
+    return msgspec.structs.replace(
+        spec,
+        env=spec.env | new.env,
+        user=new.user or spec.user,
+        ports=(),
+        restart="never",
+        is_singleton=False,
+        has_stdin=not new.is_detached,
+        labels=labels | {key: spec.labels[key] for key in ("app", "app_name", "release")} | {"type": ""},
+    )
+
+
+def _common_files(release: Release) -> tuple[SecretFile, ...]:
+    first, *others = [process.files or () for process in release.processes.values()] or [()]
+    return tuple(file for file in first if all(file in files for files in others))
+
+
+def state_of(job: Job) -> JobState:
+    """Map hostd's job status to the controller's job state. A job is `up` once it is running and healthy."""
+    return "up" if job.status == "running" and job.is_up else _JOB_STATE_BY_STATUS[job.status]
+
+
+def app_job_of(job: Job) -> AppJob:
+    """Convert a host's job to its representation in the controller's API."""
+    labels = job.spec.labels
+    return AppJob(
+        id=job.spec.id,
+        app_id=labels.get("app", ""),
+        release_id=labels.get("release", ""),
+        type=labels.get("type", ""),
+        host_id=job.host_id,
+        state=state_of(job),
+        args=job.spec.args,
+        host_ip=job.host_ip,
+        ports=job.ports,
+        created_at=job.created_at,
+        started_at=job.started_at,
+        ended_at=job.ended_at,
+        exit_status=job.exit_status,
+        detected_port=job.detected_port or msgspec.UNSET,
+        error=job.error.message if job.error else "",
+    )

@@ -1,0 +1,54 @@
+"""Complete a build job with what git-receive cannot know: its memory limit and the app's resource variables.
+
+All functions are pure.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from urllib.parse import urlsplit
+
+from msgspec.structs import replace
+
+from controller.model.jobs import NewJob
+from controller.state.fleet.translate import expand_references
+from hostd.types import MIB
+
+PLACEHOLDER_HOST = "unavailable-during-build.invalid"
+"""A name that never resolves (RFC 6761). `buildpack.builder.diagnosis` looks for it in a failed build's output."""
+_GIB = 1024 * MIB
+
+
+def memory_limit_bytes(configured_bytes: int, node_bytes: int) -> int:
+    """Return a build's memory limit. `configured_bytes` is 0 if unset, and `node_bytes` is 0 if unknown.
+
+    The default is half of the node, up to 4 GiB. Few front ends build in less than 2 GiB, so a small node gives up to
+    three quarters of its memory.
+    """
+    if not node_bytes:
+        return configured_bytes or 2 * _GIB
+    default_bytes = min(max(node_bytes // 2, 2 * _GIB), node_bytes * 3 // 4, 4 * _GIB)
+    return min(configured_bytes or default_bytes, node_bytes) // MIB * MIB
+
+
+def placeholder(name: str, value: str) -> str:
+    """Return a well-formed replacement for a resource variable, which reveals only a URL's scheme."""
+    if "://" in value:
+        return f"{urlsplit(value).scheme}://build:build@{PLACEHOLDER_HOST}:1/0"  # Redis needs a numeric database
+    return PLACEHOLDER_HOST if name.endswith("HOST") else "1" if name.endswith("PORT") else "build"
+
+
+def complete_build_job(new: NewJob, memory_bytes: int, resource_env: Mapping[str, str]) -> NewJob:
+    """Return the job with its memory limit, and with placeholders for the resource variables.
+
+    Frameworks often parse DATABASE_URL during a build without connecting. The real values must not be used, because
+    git-receive chooses the code of a build and reads its output.
+    """
+    placeholders = {name: placeholder(name, value) for name, value in resource_env.items()}
+    env = {"BUILD_MEMORY_BYTES": str(memory_bytes), "PLACEHOLDER_ENV": json.dumps(placeholders)}
+    return replace(
+        new,
+        env=expand_references(new.env, placeholders) | env,
+        resources=replace(new.resources, memory_bytes=memory_bytes),
+    )

@@ -1,0 +1,101 @@
+"""Derive the configuration that an appliance's jobs receive. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from msgspec.structs import replace
+
+from controller.model.cluster import BucketAccess
+from controller.model.resources import (
+    Appliance,
+    ApplianceConfig,
+    BackupKey,
+    Inventory,
+    RepositoryAccess,
+    Resource,
+    SftpAccess,
+)
+from hostd.types import INTERNAL_ROUTER_HOST
+
+
+def repository_bucket(repository: Resource, bucket: BucketAccess) -> BucketAccess:
+    """Return the bucket with the prefix of a repository."""
+    return replace(bucket, prefix=f"{bucket.prefix}/backups/{repository.database.name}")
+
+
+def repository_access(inventory: Inventory, name: str, bucket: BucketAccess | None) -> RepositoryAccess | None:
+    """Return the location and keys of a repository, or `None` if it or its destination does not exist.
+
+    Raises `RecordUnreadable`.
+    """
+    repository = inventory.resource(name)
+    if repository is None:
+        return None
+    access = RepositoryAccess(name=name, passphrase=repository.passphrase)
+    if not repository.appliance:
+        return replace(access, bucket=repository_bucket(repository, bucket)) if bucket else None
+    backup_store, login = inventory.appliances[repository.appliance], repository.database.logins[0]
+    sftp = SftpAccess(
+        host=INTERNAL_ROUTER_HOST,
+        port=backup_store.port,
+        username=login.username,
+        private_key=login.password,
+        host_key=backup_store.secrets.ssh_public_key,
+    )
+    return replace(access, sftp=sftp)
+
+
+def backup_keys(inventory: Inventory, bucket: BucketAccess, app_names: Mapping[str, str]) -> list[BackupKey]:
+    """Return the keys of the repositories in the bucket that receive backups. `app_names` is keyed by app ID."""
+    contents: dict[str, list[str]] = {}
+    for appliance in inventory.appliances.values():
+        for item in inventory.resources_in(appliance):
+            text = f"{item.name}: {item.provider} database {item.database.name}"
+            contents.setdefault(appliance.repository, []).append(text)
+    for policy in inventory.volume_policies.values():
+        contents[policy.repository] = [f"{app_names.get(policy.app_id, policy.app_id)}: volume {policy.name}"]
+    return [
+        BackupKey(
+            contents=tuple(texts),
+            bucket_url=bucket.url,
+            region=bucket.region,
+            path=access.bucket.prefix,
+            passphrase=access.passphrase,
+        )
+        for name, texts in contents.items()
+        if (access := repository_access(inventory, name, bucket)) and access.bucket
+    ]
+
+
+def appliance_config(
+    inventory: Inventory,
+    appliance: Appliance,
+    bucket: BucketAccess | None,
+    addresses: Mapping[int, str] | None = None,
+    leaving_members: Collection[int] = (),
+) -> ApplianceConfig:
+    """Return an appliance's configuration. `addresses` has the IP address of each member's node."""
+    return ApplianceConfig(
+        id=appliance.id,
+        name=appliance.name,
+        provider=appliance.provider,
+        port=appliance.port,
+        secrets=appliance.secrets,
+        volume_bytes=appliance.volume_bytes,
+        members=dict(addresses or {}),
+        leaving_members=tuple(sorted(leaving_members)),
+        databases=tuple(resource.database for resource in inventory.resources_in(appliance)),
+        repository=repository_access(inventory, appliance.repository, bucket),
+        backup_request=appliance.backup_request,
+        needs_full_backup=bool(appliance.verification.error),
+        is_repository_retired=bool(appliance.repository) and appliance.repository == appliance.former_repository,
+    )
+
+
+def restore_config(inventory: Inventory, appliance: Appliance, bucket: BucketAccess | None) -> ApplianceConfig:
+    """Return the configuration for a job that reads backups, without the tenants' logins and the server's keys."""
+    secrets = replace(appliance.secrets, private_key="", ssh_private_key="")
+    if appliance.provider != "postgres":  # Only its restores log in to the source, to have the newest WAL archived.
+        secrets = replace(secrets, admin_password="")
+    return replace(appliance_config(inventory, appliance, bucket), databases=(), secrets=secrets)

@@ -1,0 +1,75 @@
+"""Build the images of providers on first use, and combine them with the platform's code."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+
+import msgspec
+from msgspec.structs import replace
+
+from controller.model.errors import ArtifactNotFound
+from controller.model.releases import Artifact
+from controller.model.resources import JOB_UID, ImageStatus
+from controller.state.fleet.hosts import TrackedHost
+from controller.state.resources.inventory import InventoryStore
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.wire.errors import ServiceError
+from hostd.types import ImageDefaults, LayerRef
+
+log = logging.getLogger(__name__)
+_CODE_LAYER_COUNT = 2
+"""The top layers of the system image: the Python libraries and the platform's code."""
+
+
+class ApplianceImages:
+    """The artifacts of appliance jobs."""
+
+    def __init__(self, store: ControllerStore) -> None:
+        self._store = store
+        self._inventory = InventoryStore(store.raw)
+
+    async def artifact_ids(self, image: str) -> tuple[str, ...]:
+        """Return the artifacts for a job in an on-demand image, or in the system image if `image` is empty.
+
+        The result is empty until the image is built. The code is that of the controller's current release, so an update
+        of the platform reaches the appliances without rebuilding their images.
+        """
+        image_id = (await self._inventory.image(image)).artifact_id if image else ""
+        if image and not image_id:
+            return ()
+        controller = await self._store.app("controller")
+        release = await self._store.release(controller.id, controller.release_id)
+        system = await self._store.artifact(release.artifact_ids[-1])
+        layers = system.layers[-_CODE_LAYER_COUNT:] if image else system.layers
+        code_id = await self._register(layers, replace(system.config, user=f"{JOB_UID}:{JOB_UID}"))
+        return (image_id, code_id) if image else (code_id,)
+
+    async def build(self, image: str, host: TrackedHost) -> bool:
+        """Build an image on a host, publish the progress and the outcome, and return whether it succeeded."""
+        status = await self._inventory.image(image)
+        try:
+            async for line in host.client.build_image(image, is_fresh=status.is_update_requested):
+                await self._inventory.set_image(image, replace(status, progress=line, error=""))
+            built = await host.client.image(image)
+        except ServiceError as error:
+            log.warning("failed to build image %s on %s: %s", image, host.id, error.message)
+            reason = f"failed to build image {image} on node {host.id}: {error.message}"
+            await self._inventory.set_image(image, ImageStatus(artifact_id=status.artifact_id, error=reason))
+            return False
+        await self._inventory.set_image(
+            image, ImageStatus(artifact_id=await self._register(built.layers, built.config))
+        )
+        return True
+
+    async def _register(self, layers: tuple[LayerRef, ...], config: ImageDefaults) -> str:
+        """Return the ID of the artifact with this content, creating it if necessary."""
+        id = (
+            "appliance-" + hashlib.sha256(msgspec.json.encode((layers, config), order="deterministic")).hexdigest()[:32]
+        )
+        artifact = Artifact(id=id, kind="image", layers=layers, config=config, created_at=clock.now_s())
+        try:
+            return (await self._store.artifact(id)).id
+        except ArtifactNotFound:
+            return (await self._store.create_artifact(artifact)).id

@@ -1,0 +1,88 @@
+"""The observed state of an appliance's members."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from controller.model.resources import Appliance, ApplianceStatus, MemberReport
+from controller.model.volumes import NodeState
+from controller.state.fleet.hosts import HostTracker
+from hostd.errors import VolumeCorrupt
+from hostd.types import TERMINAL_JOB_STATUSES, VolumeRecord
+
+
+@dataclass(frozen=True, kw_only=True)
+class ObservedMember:
+    """A member, its node and its volume. `role` is a `MemberRole`, or `down` if it has no job that reports."""
+
+    number: int
+    host_id: str
+    node_state: NodeState = "up"
+    role: str = "down"
+    has_volume: bool = True
+    """False until the volume has been created."""
+    is_volume_missing: bool = False
+    is_volume_corrupt: bool = False
+    is_draining: bool = False
+    is_stalled: bool = False
+    """Whether it has been unhealthy for longer than a restart should take. Only the resource manager tracks this."""
+    volume_used_percent: int = 0
+    is_promotable: bool = False
+    requires_standby: bool = False
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether it is the primary or is streaming from it."""
+        return self.role in ("primary", "standby")
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether its data is gone or unreadable."""
+        return self.is_volume_missing or self.is_volume_corrupt or self.node_state == "removed"
+
+
+def member_name(number: int) -> str:
+    """Return the name of a member's process type and volume."""
+    return f"member-{number}"
+
+
+def observe_members(
+    appliance: Appliance, status: ApplianceStatus, volumes: Mapping[str, VolumeRecord], hosts: HostTracker
+) -> list[ObservedMember]:
+    """Return an appliance's members. `volumes` are keyed by `APP_ID.NAME`. A member runs where its volume is."""
+    members = []
+    for number, initial_host_id in sorted(appliance.members.items()):
+        volume = volumes.get(f"{appliance.id}.{member_name(number)}")
+        host_id = volume.host_id if volume and volume.has_data else initial_host_id
+        host, report = hosts.fleet.hosts.get(host_id), status.members.get(number, MemberReport(job_id=""))
+        job = hosts.job(report.job_id)
+        is_reporting = bool(report.job_id) and not (job and job.status in (*TERMINAL_JOB_STATUSES, "stopping"))
+        members.append(
+            ObservedMember(
+                number=number,
+                host_id=host_id,
+                node_state=hosts.node_state(host_id),
+                role=report.role if is_reporting else "down",
+                has_volume=volume is not None and volume.has_data,
+                is_volume_missing=volume is not None and volume.state == "missing",
+                is_volume_corrupt=not is_reporting and _last_error_code(appliance, number, hosts) == VolumeCorrupt.code,
+                is_draining=host is not None and host.info.is_draining,
+                volume_used_percent=report.volume_used_percent,
+                is_promotable=is_reporting and report.is_promotable and hosts.node_state(host_id) == "up",
+                requires_standby=report.requires_standby,
+            )
+        )
+    return members
+
+
+def _last_error_code(appliance: Appliance, number: int, hosts: HostTracker) -> str:
+    """Return the code of the error with which a member's last ended job failed to start, if it did."""
+    labels = {"app": appliance.id, "type": member_name(number)}
+    jobs = [
+        job
+        for job in hosts.jobs_of(appliance.id)
+        if job.status in TERMINAL_JOB_STATUSES and labels.items() <= job.spec.labels.items()
+    ]
+    last_job = max(jobs, key=lambda job: hosts.times(job).changed_s, default=None)
+    return last_job.error.code if last_job and last_job.error else ""

@@ -1,0 +1,207 @@
+"""Create and change the records in an `Inventory`. These functions generate names and secrets, but perform no I/O."""
+
+from __future__ import annotations
+
+import itertools
+import re
+import secrets
+
+from msgspec.structs import replace
+
+from controller.appliances.providers.registry import server_provider
+from controller.model.errors import ResourceNotFound
+from controller.model.resources import (
+    BACKUP_PROVIDER,
+    RETENTION_S,
+    Appliance,
+    ApplianceSecrets,
+    Database,
+    Inventory,
+    Login,
+    Resource,
+)
+from controller.state.store import new_id
+from discovery.wire.errors import Conflict, Invalid
+from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME_MAX_BYTES
+
+MEMORY_MIN_BYTES, MEMORY_MAX_BYTES = 256 * MIB, 2**20 * MIB
+APPLIANCE_VOLUME_MIN_BYTES = 512 * MIB
+_NAME_PATTERN = re.compile(r"(?=.{1,63}$)[a-z][a-z0-9]*(-[a-z0-9]+)+")
+_VARIABLE_PATTERN = re.compile(r"[A-Z][A-Z0-9_]{0,99}_URL")
+
+
+def resource_not_found(name: str) -> ResourceNotFound:
+    return ResourceNotFound(f"resource {name[:80]!r} not found", hint="run `flynn resource list --all`")
+
+
+def find_resource(inventory: Inventory, name: str) -> Resource:
+    """Return a resource that users can manage. Raises `ResourceNotFound` or `RecordUnreadable`."""
+    resource = inventory.resource(name)
+    if resource is None or not is_visible(resource):
+        raise resource_not_found(name)
+    return resource
+
+
+def is_visible(resource: Resource) -> bool:
+    """Return whether users can see a resource. Repositories and resources that are being deleted are hidden."""
+    return resource.provider != BACKUP_PROVIDER and resource.database.state != "deleted"
+
+
+def attached_as(inventory: Inventory, app_id: str, variable: str) -> Resource | None:
+    """Return the resource that sets an app's variable."""
+    return next((item for item in inventory.resources.values() if item.attachments.get(app_id) == variable), None)
+
+
+def check_variable(variable: str) -> None:
+    """Raise `Invalid` unless `variable` can hold the URL of a resource."""
+    if not _VARIABLE_PATTERN.fullmatch(variable):
+        raise Invalid(
+            f"invalid variable name {variable[:80]!r}", hint="use uppercase letters, digits and _, and end with _URL"
+        )
+
+
+def check_name(name: str) -> None:
+    """Raise `Invalid` unless a resource can have this name. Commands tell it from a variable by its dash."""
+    if not _NAME_PATTERN.fullmatch(name):
+        hint = "use up to 63 lowercase letters, digits and dashes, with at least one dash, as in shop-db"
+        raise Invalid(f"invalid resource name {name[:80]!r}", hint=hint)
+
+
+def check_limits(memory_bytes: int, volume_bytes: int) -> None:
+    """Raise `Invalid` if an appliance cannot run with these limits. 0 stands for the default."""
+    if memory_bytes and not MEMORY_MIN_BYTES <= memory_bytes <= MEMORY_MAX_BYTES:
+        raise Invalid(f"a memory limit of {memory_bytes // MIB} MiB is out of range", hint="use 256 MiB to 1 TiB")
+    if volume_bytes and not APPLIANCE_VOLUME_MIN_BYTES <= volume_bytes <= VOLUME_MAX_BYTES:
+        raise Invalid(f"a volume size of {volume_bytes // MIB} MiB is out of range", hint="use 512 MiB to 16 TiB")
+
+
+def own_variable(resource_name: str) -> str:
+    """Return the variable that is derived from a resource's name."""
+    return resource_name.upper().replace("-", "_") + "_URL"
+
+
+def unused_name(inventory: Inventory, base: str) -> str:
+    """Return `base`, or `base-2` and so on if a resource has that name."""
+    names = itertools.chain([base], (f"{base}-{number}" for number in itertools.count(2)))
+    return next(
+        name for name in names if name not in inventory.resources and name not in inventory.unreadable_resources
+    )
+
+
+def new_login(database_name: str) -> Login:
+    """Generate a login for a database."""
+    return Login(f"{database_name}_{secrets.token_hex(3)}", secrets.token_hex(24))
+
+
+def new_database(connections_max: int) -> Database:
+    """Generate a database. Its name is random, because other users of a shared server can list the names."""
+    name = f"db_{secrets.token_hex(8)}"
+    return Database(name=name, logins=(new_login(name),), connections_max=connections_max)
+
+
+def free_port(inventory: Inventory) -> int | None:
+    """Return a port that no appliance has. There is none while the port of an unreadable appliance is unknown."""
+    if inventory.unreadable_appliances.keys() - inventory.routed_ports.keys():
+        return None
+    used_ports = {appliance.port for appliance in inventory.appliances.values()} | {*inventory.routed_ports.values()}
+    return next((port for port in INTERNAL_ROUTER_PORTS if port not in used_ports), None)
+
+
+def add_appliance(
+    inventory: Inventory,
+    provider_name: str,
+    *,
+    is_shared: bool = False,
+    memory_bytes: int = 0,
+    volume_bytes: int = 0,
+    preferred_host_id: str = "",
+) -> Appliance:
+    """Add an appliance without members. Raises `Conflict` or `RecordUnreadable` if no port is known to be free."""
+    # Imported here, so that a controller without resources does not load `cryptography`.
+    from discovery.wire.tls import certificates
+
+    port = free_port(inventory)
+    if port is None:
+        if inventory.unreadable_appliances:
+            raise next(iter(inventory.unreadable_appliances.values()))
+        raise Conflict(
+            f"the cluster already has {len(inventory.appliances)} database servers, which is the limit",
+            hint="delete unused resources with `flynn resource remove --purge`",
+        )
+    provider, name = server_provider(provider_name), f"{provider_name}-{secrets.token_hex(3)}"
+    purposes = (certificates.SERVER_AUTH, certificates.CLIENT_AUTH)
+    tls = certificates.create_self_signed(name, [INTERNAL_ROUTER_HOST], purposes)
+    ssh_private_key, ssh_public_key = certificates.create_ssh_key()
+    inventory.appliances[name] = Appliance(
+        id=new_id(),
+        name=name,
+        provider=provider_name,
+        port=port,
+        secrets=ApplianceSecrets(
+            admin_password=secrets.token_hex(24),
+            certificate=tls.certificate_pem.decode(),
+            private_key=tls.key_pem.decode(),
+            ssh_private_key=ssh_private_key,
+            ssh_public_key=ssh_public_key,
+        ),
+        memory_bytes=memory_bytes or provider.default_memory_bytes,
+        volume_bytes=volume_bytes or provider.default_volume_bytes,
+        is_shared=is_shared,
+        preferred_host_id=preferred_host_id,
+    )
+    return inventory.appliances[name]
+
+
+def add_repository(inventory: Inventory, backup_store: str) -> str:
+    """Add a repository to a backup store, or to the S3 bucket if `backup_store` is empty. Return its name."""
+    from discovery.wire.tls import certificates
+
+    name = f"repository_{secrets.token_hex(8)}"
+    inventory.resources[name] = Resource(
+        name=name,
+        provider=BACKUP_PROVIDER,
+        appliance=backup_store,
+        database=Database(name=name, logins=(Login(name, certificates.create_ssh_key()[0]),)),
+        passphrase=secrets.token_hex(32),
+    )
+    return name
+
+
+def may_hold_unreadable(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an unreadable resource could be in this appliance."""
+    return bool(inventory.unreadable_resources) and (
+        appliance.has_several_tenants or not inventory.resources_in(appliance)
+    )
+
+
+def is_obsolete(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an appliance has no database that is in use. It is deleted next, unless a record was lost."""
+    if may_hold_unreadable(inventory, appliance):
+        return False
+    return all(resource.database.state == "deleted" for resource in inventory.resources_in(appliance))
+
+
+def is_orphaned(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an appliance has no readable resource, so that nothing says that its data may be deleted."""
+    return not inventory.resources_in(appliance)
+
+
+def disabled(resource: Resource) -> Resource:
+    """Return a resource that refuses logins, and is deleted after `RETENTION_S`."""
+    if resource.database.state == "disabled":
+        return resource
+    return replace(resource, database=replace(resource.database, state="disabled"), expires_in_s=RETENTION_S)
+
+
+def deleted(resource: Resource) -> Resource:
+    """Return a resource whose data is to be deleted now."""
+    return replace(resource, attachments={}, database=replace(resource.database, state="deleted"), expires_in_s=0)
+
+
+def detached(resource: Resource, app_id: str) -> Resource:
+    """Return a resource without an app's attachment. It is disabled if no other app uses it."""
+    attachments = {id: variable for id, variable in resource.attachments.items() if id != app_id}
+    # Once another app has used a review app's resource, it gets the usual retention time.
+    review_app_id = app_id if app_id == resource.review_app_id else ""
+    resource = replace(resource, attachments=attachments, last_app_id=app_id, review_app_id=review_app_id)
+    return resource if attachments else disabled(resource)

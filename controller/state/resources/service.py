@@ -1,0 +1,507 @@
+"""The operations of the resource API. They only change records, so an interrupted one is either complete or absent."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import secrets
+from collections.abc import Callable, Collection
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.appliances.providers.base import Provider
+from controller.appliances.providers.registry import find_provider
+from controller.appliances.store_keys import appliance_prefix, config_key
+from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.errors import BudgetExceeded, ResourceNotFound, ResourceNotReady
+from controller.model.jobs import ROOT_TRANSFER_PURPOSE, AppJob, NewJob
+from controller.model.resources import (
+    Appliance,
+    ApplianceResize,
+    ApplianceStatus,
+    BackupKey,
+    BackupReport,
+    CopySource,
+    ImageStatus,
+    Inventory,
+    NewAttachment,
+    NewResource,
+    NewResourceJob,
+    Resource,
+    ResourceInfo,
+    TaskRequest,
+    format_time,
+)
+from controller.state.admission.usage import APP_DATABASES_MAX, check_database_ports, check_job_maximum
+from controller.state.fleet.hosts import HostTracker
+from controller.state.fleet.translate import app_job_of
+from controller.state.jobs.service import AppJobs
+from controller.state.resources import planning, records, reports
+from controller.state.resources.configs import backup_keys
+from controller.state.resources.inventory import InventoryStore, app_variables, copy_inventory, resource_url
+from controller.state.resources.observed import ObservedMember, observe_members
+from controller.state.resources.operations import DatabaseJobs
+from controller.state.resources.records import find_resource
+from controller.state.store import ControllerStore, event_put
+from discovery import clock
+from discovery.errors import RecordUnreadable
+from discovery.wire.errors import Conflict, Invalid
+from hostd.tables import VOLUMES
+from hostd.types import Resources
+
+T = TypeVar("T")
+ADD_TIMEOUT_S = 2.0
+LOGIN_CHANGE_TIMEOUT_S = 20.0
+_PENDING_STATES = ("provisioning", "unavailable")
+
+
+class ResourceService:
+    """Manage resources. Any controller may call these methods. They raise `ResourceNotFound` for an unknown name."""
+
+    def __init__(self, store: ControllerStore, hosts: HostTracker, jobs: AppJobs) -> None:
+        self._store = store
+        self._hosts = hosts
+        self._jobs = jobs
+        self.inventory = InventoryStore(store.raw)
+        self._database_jobs = DatabaseJobs(store, jobs)
+
+    # Queries
+
+    async def list_resources(self, app: App | None = None) -> list[ResourceInfo]:
+        """List all resources, or those that are attached to an app or were removed from it.
+
+        Unreadable resources are omitted. Raises `RecordUnreadable` if one of them is attached to `app`.
+        """
+        inventory = await self.inventory.read()
+        if app is not None and inventory.unreadable_resources:
+            known_variables = app_variables(inventory).get(app.id, {})
+            if (await self._store.resource_env(app.id)).keys() - known_variables.keys():
+                raise next(iter(inventory.unreadable_resources.values()))
+        return [
+            await self._describe(inventory, item)
+            for _, item in sorted(inventory.resources.items())
+            if records.is_visible(item) and (app is None or app.id in (item.attachments or [item.last_app_id]))
+        ]
+
+    async def get(self, name: str) -> ResourceInfo:
+        """Return the state of a resource."""
+        inventory = await self.inventory.read()
+        return await self._describe(inventory, find_resource(inventory, name))
+
+    async def _describe(self, inventory: Inventory, resource: Resource) -> ResourceInfo:
+        appliance, provider = inventory.appliances[resource.appliance], find_provider(resource.provider)
+        status = await self.inventory.status(appliance.id)
+        try:
+            members = await self._members(appliance, status)
+            state = reports.resource_state(resource, members, status, await self.inventory.image(provider.image))
+        except RecordUnreadable as error:
+            members, state = [], ("unavailable", f"its state is unknown, because {error.message}")
+        app_names = {}
+        for app_id in resource.attachments:
+            with contextlib.suppress(RecordUnreadable):
+                if app := await tables.APPS.get(self._store.raw, app_id):
+                    app_names[app_id] = app.name
+        return reports.resource_info(
+            resource, appliance, members, state, app_names=app_names, members_max=provider.members_max
+        )
+
+    async def _members(self, appliance: Appliance, status: ApplianceStatus | None = None) -> list[ObservedMember]:
+        await self._jobs.wait_for_hosts()
+        status = status or await self.inventory.status(appliance.id)
+        volumes = (await VOLUMES.list(self._store.raw, f"{appliance.id}.")).complete()
+        return observe_members(appliance, status, volumes, self._hosts)
+
+    async def _wait_until_applied(self, name: str, timeout_s: float) -> ResourceInfo:
+        """Return a resource's state once its server has applied it, or after `timeout_s`.
+
+        The state is checked after each report of the server, which retries after an error.
+        """
+        inventory = await self.inventory.read()
+        appliance_id = inventory.appliances[find_resource(inventory, name).appliance].id
+        watch, is_current = self._store.raw.watch(appliance_prefix(appliance_id)), False
+        with contextlib.suppress(TimeoutError):
+            async with contextlib.aclosing(watch) as events, asyncio.timeout(timeout_s):
+                async for event in events:
+                    is_current = is_current or event.is_current
+                    is_report = is_current and event.key != config_key(appliance_id)
+                    if is_report and (info := await self.get(name)).state not in _PENDING_STATES:
+                        return info
+        return await self.get(name)
+
+    # Lifecycle
+
+    async def add(self, app: App, new: NewResource, *, attachments_max: float = math.inf) -> ResourceInfo:
+        """Create a resource and attach it to an app. See `NewResource`.
+
+        Raises:
+            Invalid: An option is out of range, or the source has no backup of the requested time.
+            Conflict: The variable or name is in use, the source cannot be copied, or the app has `attachments_max`.
+        """
+        provider = find_provider(new.provider)
+        if new.name:
+            records.check_name(new.name)
+        records.check_limits(new.memory_bytes, new.volume_bytes)
+        if provider.is_shareable and not new.is_dedicated and (new.memory_bytes or new.volume_bytes):
+            raise Invalid("memory and disk limits apply to a whole server", hint="add --dedicated")
+        variable = new.variable or ("" if new.source else provider.variable)
+        if variable:
+            await self._check_variable(app, variable)
+        inventory = await self.inventory.read()
+        if new.source and not records.attached_as(inventory, app.id, variable):
+            await self._check_source(inventory, provider, new.source)
+        lost_names = [
+            name for name, item in inventory.appliances.items() if item.is_shared and await self._is_lost(item)
+        ]
+        await self._check_memory(new.memory_bytes)
+        team_app_ids = await self._jobs.admission.team_app_ids(app)
+
+        def add_within_share(current: Inventory) -> str:
+            before = copy_inventory(current)
+            added_name = add_resource(current, app, replace(new, variable=variable), lost_names, attachments_max)
+            check_database_ports(before, current, team_app_ids)
+            return added_name
+
+        name = await self._update_within_quota([app.id], add_within_share)
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+
+    async def _check_memory(self, memory_bytes: int) -> None:
+        if memory_bytes:
+            maximum = await self._jobs.admission.job_maximum()
+            check_job_maximum("the server", maximum, Resources(memory_bytes=memory_bytes))
+
+    async def _update_within_quota(self, app_ids: Collection[str], change: Callable[[Inventory], T]) -> T:
+        async with self._jobs.admission.changing_databases(app_ids) as check:
+
+            def checked_change(inventory: Inventory) -> T:
+                result = change(inventory)
+                check(inventory)
+                return result
+
+            return await self.inventory.update(checked_change)
+
+    async def _is_lost(self, appliance: Appliance) -> bool:
+        try:
+            members = await self._members(appliance)
+        except RecordUnreadable:
+            return False
+        return bool(members) and all(member.is_lost for member in members)
+
+    async def _check_variable(self, app: App, variable: str) -> None:
+        """Refuse to hide a variable that the user has set, because the app would silently switch databases."""
+        records.check_variable(variable)
+        env = (await self._store.release(app.id, app.release_id)).env if app.release_id else {}
+        if variable in env and variable not in await self._store.resource_env(app.id):
+            raise Conflict(
+                f"{app.name} already sets {variable}",
+                hint=f"run `flynn env unset {variable}`, or choose another variable with --as",
+            )
+
+    async def _check_source(self, inventory: Inventory, provider: Provider, source: CopySource) -> None:
+        resource = find_resource(inventory, source.resource)
+        if resource.provider != provider.name:
+            raise Invalid(f"{resource.name} is a {resource.provider} resource and cannot be copied to {provider.name}")
+        if not source.is_from_backup:
+            await self._require_ready(resource.name)
+            return
+        appliance = inventory.appliances[resource.appliance]
+        history = reports.current_history(appliance, await self.inventory.status(appliance.id))
+        oldest_at = reports.oldest_restorable_at(history)
+        if not oldest_at and not appliance.former_repository:
+            raise Conflict(f"{resource.name} has no backup yet", hint=history.error or "wait for the first backup")
+        # The span of a former repository is not tracked. The restore itself reports a time that it lacks.
+        first_at, now_s = max(0 if appliance.former_repository else oldest_at, resource.created_at), clock.now_s()
+        if source.target_at and not first_at <= source.target_at <= now_s:
+            raise Invalid(
+                f"{resource.name} cannot be restored to that time",
+                hint=f"choose a time from {format_time(first_at + 1)} to {format_time(now_s)}",
+            )
+
+    async def _require_ready(self, name: str) -> None:
+        info = await self.get(name)
+        if info.state in ("removed", "failed"):
+            hint = info.message or f"recover it with `flynn resource attach {name}`"
+            raise Conflict(f"resource {name} has the state {info.state}", hint=hint)
+        if info.state != "ready":
+            raise ResourceNotReady(f"resource {name} is not ready: {info.message}", hint="see `flynn resource info`")
+
+    async def attach(self, app: App, name: str, new: NewAttachment) -> ResourceInfo:
+        """Attach a resource to an app, and recover it if it was removed. Raises `Conflict` if the variable is set."""
+        provider = find_provider(find_resource(await self.inventory.read(), name).provider)
+        variable = new.variable or provider.variable
+        await self._check_variable(app, variable)
+
+        def attach(inventory: Inventory) -> None:
+            resource, holder = find_resource(inventory, name), records.attached_as(inventory, app.id, variable)
+            if resource.source:
+                raise Conflict(f"the copy to {name} has not succeeded", hint=f"see `flynn resource info {name}`")
+            if holder and holder.name != name:
+                if not new.may_displace:
+                    hint = "choose another variable with --as, or replace that resource with --force"
+                    raise Conflict(f"{variable} of {app.name} is set by resource {holder.name}", hint=hint)
+                if records.attached_as(inventory, app.id, own_variable := records.own_variable(holder.name)):
+                    hint = f"attach {holder.name} under another variable first"
+                    raise Conflict(f"{own_variable} of {app.name} is already set", hint=hint)
+                attachments = holder.attachments | {app.id: own_variable}
+                inventory.resources[holder.name] = replace(holder, attachments=attachments)
+            database = replace(resource.database, state="active")
+            attachments = resource.attachments | {app.id: variable}
+            inventory.resources[name] = replace(resource, attachments=attachments, database=database, expires_in_s=0)
+
+        await self._update_within_quota([app.id], attach)
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+
+    async def detach(self, app: App, name: str) -> ResourceInfo:
+        """Detach a resource from an app. Without any app, it is kept for `RETENTION_S` and then deleted."""
+
+        def detach(resource: Resource) -> Resource:
+            if app.id not in (resource.attachments or [resource.last_app_id]):
+                raise _not_attached(app, name)
+            return records.detached(resource, app.id) if resource.attachments else resource
+
+        await self._change(name, detach)
+        await self._record_event("resource_deleted", app, name)
+        return await self.get(name)
+
+    async def purge(self, name: str) -> None:
+        """Delete a removed resource now. Raises `Conflict` if an app uses it."""
+
+        def purge(resource: Resource) -> Resource:
+            if resource.attachments:
+                hint = "remove it from all its apps first, and purge those that `flynn trash` lists"
+                raise Conflict(f"resource {name} is still attached", hint=hint)
+            return records.deleted(resource)
+
+        await self._change(name, purge)
+
+    async def purge_unshared(self, app_id: str) -> None:
+        """Delete the resources of a purged app that no other app uses, including those that it had removed."""
+
+        def purge(inventory: Inventory) -> None:
+            for name, resource in inventory.resources.items():
+                if list(resource.attachments or [resource.last_app_id]) == [app_id]:
+                    inventory.resources[name] = records.deleted(resource)
+
+        await self.inventory.update(purge)
+
+    async def _change(self, name: str, change: Callable[[Resource], Resource]) -> None:
+        def apply(inventory: Inventory) -> None:
+            inventory.resources[name] = change(find_resource(inventory, name))
+
+        await self.inventory.update(apply)
+
+    async def _change_appliance(self, name: str, change: Callable[[Appliance], Appliance]) -> None:
+        def apply(inventory: Inventory) -> None:
+            appliance = inventory.appliances[find_resource(inventory, name).appliance]
+            inventory.appliances[appliance.name] = change(appliance)
+
+        await self.inventory.update(apply)
+
+    async def _record_event(self, kind: str, app: App, name: str) -> None:
+        await self._store.add_events([event_put(kind, app.id, name)])
+
+    async def resize(self, name: str, limits: ApplianceResize) -> ResourceInfo:
+        """Change the limits of a resource's appliance. Raises `Invalid` if out of range or the volume would shrink."""
+        records.check_limits(limits.memory_bytes, limits.volume_bytes)
+
+        def resize(appliance: Appliance) -> Appliance:
+            if 0 < limits.volume_bytes < appliance.volume_bytes:
+                raise Invalid(f"the volume of {name} cannot shrink", hint="fork it to a smaller dedicated server")
+            memory_bytes = limits.memory_bytes or appliance.memory_bytes
+            return replace(
+                appliance, memory_bytes=memory_bytes, volume_bytes=limits.volume_bytes or appliance.volume_bytes
+            )
+
+        def apply(current: Inventory) -> None:
+            appliance = current.appliances[find_resource(current, name).appliance]
+            current.appliances[appliance.name] = resize(appliance)
+
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        server = inventory.appliances[resource.appliance]
+        if limits.memory_bytes > server.memory_bytes and not server.is_shared:
+            await self._check_memory(limits.memory_bytes)
+        await self._update_within_quota(resource.attachments or [resource.last_app_id], apply)
+        return await self.get(name)
+
+    async def promote(self, name: str) -> ResourceInfo:
+        """Make the last member of a resource's appliance its primary. See `planning.retire_lost_members`."""
+        inventory = await self.inventory.read()
+        members = await self._members(inventory.appliances[find_resource(inventory, name).appliance])
+        await self._change_appliance(name, lambda appliance: planning.retire_lost_members(appliance, members))
+        return await self.get(name)
+
+    # Password rotation
+
+    async def add_login(self, name: str) -> ResourceInfo:
+        """Add a second login, and give it to the apps once the server accepts it. Raises `ResourceNotReady`."""
+
+        def add(resource: Resource) -> Resource:
+            database = resource.database
+            if len(database.logins) > 1:
+                return resource
+            login = records.new_login(database.name)
+            return replace(
+                resource, database=replace(database, logins=(*database.logins, login)), next_login=login.username
+            )
+
+        def promote(resource: Resource) -> Resource:
+            logins = sorted(resource.database.logins, key=lambda login: login.username != resource.next_login)
+            return replace(resource, database=replace(resource.database, logins=tuple(logins)), next_login="")
+
+        for step in (add, promote):
+            await self._require_ready(name)
+            await self._change(name, step)
+            info = await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
+        return info
+
+    async def revoke_old_login(self, name: str) -> ResourceInfo:
+        """Revoke the login that apps are no longer given. Raises `ResourceNotReady` if the server does not confirm."""
+        await self._change(
+            name,
+            lambda item: replace(item, database=replace(item.database, logins=item.database.logins[:1]), next_login=""),
+        )
+        info = await self._wait_until_applied(name, LOGIN_CHANGE_TIMEOUT_S)
+        await self._require_ready(name)
+        return info
+
+    # Backups and jobs
+
+    async def backups(self, name: str) -> BackupReport:
+        """Return the backups of a resource's appliance."""
+        inventory = await self.inventory.read()
+        appliance = inventory.appliances[find_resource(inventory, name).appliance]
+        status = await self.inventory.status(appliance.id)
+        history = reports.current_history(appliance, status)
+        repository, destination, shares_disk = inventory.resource(appliance.repository), "not chosen yet", False
+        if repository and repository.appliance:
+            backup_store = inventory.appliances[repository.appliance]
+            host_id = next((m.host_id for m in await self._members(backup_store)), backup_store.preferred_host_id)
+            destination = f"node {host_id}"
+            shares_disk = reports.shares_disk(await self._members(appliance, status), host_id)
+        elif repository and (bucket := await self.inventory.bucket()):
+            destination = f"S3 bucket {bucket.url}"
+        return BackupReport(
+            destination=destination,
+            shares_disk=shares_disk,
+            is_in_bucket=repository is not None and not repository.appliance,
+            backups=history.backups,
+            oldest_backup_at=history.oldest_backup_at,
+            restorable_until_at=history.restorable_until_at,
+            error=history.error,
+            verified_at=appliance.verification.verified_at,
+            verification_error=appliance.verification.error,
+            verification_start_error=appliance.verification.start_error,
+            is_backup_pending=history.request != appliance.backup_request or not (history.backups or history.error),
+            is_verification_pending=reports.is_verification_due(appliance, history),
+        )
+
+    async def backup_keys(self) -> list[BackupKey]:
+        """Return the locations and passphrases of all backups in S3. Raises `Conflict` without a bucket."""
+        if (bucket := await self.inventory.bucket()) is None:
+            hint = "set one with `hostd blobstore s3`, or keep the output of `hostd backup` outside the cluster"
+            raise Conflict("the cluster has no S3 bucket, so its backups would be lost with it", hint=hint)
+        app_names = {app.id: app.name for app in await self._store.apps()}
+        return backup_keys((await self.inventory.read()).complete(), bucket, app_names)
+
+    async def request_backup(self, name: str) -> BackupReport:
+        """Request a full backup. Raises `ResourceNotReady`."""
+        await self._require_ready(name)
+        await self._change_appliance(name, lambda item: replace(item, backup_request=secrets.token_hex(8)))
+        return await self.backups(name)
+
+    async def request_verification(self, name: str) -> BackupReport:
+        """Request a test restore of the newest backup. Raises `ResourceNotReady`, or `Conflict` without a backup."""
+        await self._require_ready(name)
+        if not (report := await self.backups(name)).backups:
+            raise Conflict(f"{name} has no usable backup", hint=report.error or "wait for the first backup")
+        await self._change_appliance(name, lambda item: replace(item, verification_request=secrets.token_hex(8)))
+        return await self.backups(name)
+
+    async def start_job(self, app: App, name: str, new: NewResourceJob, *, is_root_transfer: bool = False) -> AppJob:
+        """Start a client as a one-off job of an app that has the resource. The job waits for a client to attach."""
+        inventory = await self.inventory.read()
+        resource = find_resource(inventory, name)
+        if app.id not in resource.attachments:
+            raise _not_attached(app, name)
+        await self._require_ready(name)
+        request = TaskRequest(
+            provider=resource.provider,
+            operation=new.operation,
+            url=resource_url(inventory, resource),
+            args=new.args,
+            source_url=new.source_url,
+            replaces_data=new.replaces_data,
+        )
+        env = {"TERM": new.term} if new.term else {}
+        job = NewJob(args=(), env=env, has_tty=new.has_tty, rows=new.rows, columns=new.columns, has_log=False)
+        if is_root_transfer:
+            job = replace(job, labels={"purpose": ROOT_TRANSFER_PURPOSE})
+        return app_job_of(await self._database_jobs.start(app, inventory.appliances[resource.appliance], request, job))
+
+    async def request_image_update(self, provider_name: str) -> ImageStatus:
+        """Request a rebuild of a provider's image with the newest packages. Raises `Conflict` if it is not in use."""
+        provider = find_provider(provider_name)
+        if all(item.provider != provider.name for item in (await self.inventory.read()).appliances.values()):
+            raise Conflict(f"no resource uses the provider {provider.name}", hint="its image is built on first use")
+        status = replace(await self.inventory.image(provider.image), is_update_requested=True, error="")
+        await self.inventory.set_image(provider.image, status)
+        return status
+
+
+def add_resource(
+    inventory: Inventory, app: App, new: NewResource, lost_appliances: Collection[str], attachments_max: float
+) -> str:
+    """Add a resource to the inventory, unless the app has it under that variable. Return its name."""
+    provider = find_provider(new.provider)
+    is_shared = provider.is_shareable and not new.is_dedicated
+    if existing := records.attached_as(inventory, app.id, new.variable):
+        if new.source and new.source != existing.source:
+            hint = "a copy needs an unused variable, so choose another one with --as; if an interrupted command "
+            hint += f"created that resource, see `flynn resource info {existing.name}`"
+            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+        if (existing.provider, inventory.appliances[existing.appliance].is_shared) != (provider.name, is_shared):
+            hint = "choose another variable with --as, or remove that resource"
+            raise Conflict(f"{new.variable} of {app.name} is set by resource {existing.name}", hint=hint)
+        return existing.name
+    if inventory.resource(new.name):
+        raise Conflict(f"resource {new.name} exists or is being deleted", hint="attach it, or choose another name")
+    if sum(app.id in item.attachments for item in inventory.resources.values()) >= attachments_max:
+        raise Conflict(f"{app.name} already has {attachments_max} resources", hint="use `flynn resource add`")
+    _check_database_budget(inventory, app)
+    shared_appliances = (
+        item
+        for item in inventory.appliances.values()
+        if is_shared and item.is_shared and item.provider == provider.name
+        if item.name not in lost_appliances and not records.is_obsolete(inventory, item)
+    )
+    appliance = next(shared_appliances, None) or records.add_appliance(
+        inventory, provider.name, is_shared=is_shared, memory_bytes=new.memory_bytes, volume_bytes=new.volume_bytes
+    )
+    name = new.name or records.unused_name(inventory, f"{app.name}-{provider.name}")
+    inventory.resources[name] = Resource(
+        name=name,
+        provider=provider.name,
+        appliance=appliance.name,
+        database=records.new_database(provider.connections_max(is_shared=is_shared)),
+        attachments={app.id: new.variable or records.own_variable(name)},
+        review_app_id=app.id if REVIEW_PARENT_META_KEY in app.meta else "",
+        source=new.source,
+        created_at=clock.now_s(),
+    )
+    return name
+
+
+def _check_database_budget(inventory: Inventory, app: App) -> None:
+    resources = filter(records.is_visible, inventory.resources.values())
+    if sum(app.id in (item.attachments or [item.last_app_id]) for item in resources) >= APP_DATABASES_MAX:
+        message = f"{app.name} already has {APP_DATABASES_MAX} resources, including removed ones"
+        raise BudgetExceeded(message, hint="delete one with `flynn resource remove NAME --purge`")
+
+
+def _not_attached(app: App, name: str) -> ResourceNotFound:
+    return ResourceNotFound(f"resource {name} is not attached to {app.name}", hint="run `flynn resource list`")

@@ -1,0 +1,149 @@
+"""Create and list review apps. An app that enables them gets one for each branch that is pushed to it.
+
+A review app inherits its parent's limits, its mount points (with empty volumes) and the variables that select the build
+and the port. It does not inherit other variables, because a branch could otherwise migrate the production database. If
+the parent names a template app, all variables and limits come from the template. `controller.state.resources.review`
+adds its databases. It sleeps when it is idle. Its route starts with the users and allowed networks of the parent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import re
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from weakref import WeakValueDictionary
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
+from controller.model.errors import AppNotFound
+from controller.model.formations import DEFAULT_SLEEP_AFTER_S
+from controller.model.names import APP_NAME_LENGTH_MAX, service_name
+from controller.model.releases import NewRelease, Release
+from controller.state import ownership, validation
+from controller.state.admission import specs
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.wire.errors import AlreadyExists, Conflict
+from router.settings import update_policy
+from router.types import AppPolicy
+
+REVIEW_APPS_MAX = 10
+"""The limit per parent app. It is needed because every pusher can create review apps."""
+_INHERITED_VARIABLES = (
+    "APP_BASE",
+    "APP_JSON_PATH",
+    "BUILDPACK_URL",
+    "DISABLE_ASSET_BUILD",
+    "DISABLE_COLLECTSTATIC",
+    "DOCKERFILE_CONTEXT",
+    "DOCKERFILE_PATH",
+    "DOCKERFILE_TARGET",
+    "PORT",
+)
+
+
+def candidate_names(parent: App, branch: str) -> tuple[str, str]:
+    """Return the preferred name for a branch's review app, and a fallback in case that name is taken."""
+    name = "-".join(re.findall(r"[a-z0-9]+", f"{parent.name}-review-{branch}".lower()))
+    suffix = hashlib.sha256(f"{parent.id}/{branch}".encode()).hexdigest()[:6]
+    hashed_name = f"{name[: APP_NAME_LENGTH_MAX - len(suffix) - 1].rstrip('-')}-{suffix}"
+    return name if len(name) <= APP_NAME_LENGTH_MAX else hashed_name, hashed_name
+
+
+def initial_release(app: App, template: Release, *, copy_env: bool) -> NewRelease:
+    """Return a release with the settings of `template`, the app's own volumes and services, and no artifacts."""
+    processes = {}
+    for type, process in template.processes.items():
+        volumes = [replace(item, name=item.name.removeprefix(f"{template.app_id}.")) for item in process.volumes]
+        ports = [replace(item, number=0, service=service_name(app.name, type)) for item in process.ports[:1]]
+        env = process.env if copy_env else {}
+        processes[type] = replace(
+            process,
+            volumes=ownership.qualify_volumes(app.id, volumes),
+            ports=tuple(ports),
+            initial_count=UNSET,
+            env=env,
+            files=process.files if copy_env else UNSET,  # They hold secrets, as variables do.
+        )
+    env = {name: value for name, value in template.env.items() if copy_env or name in _INHERITED_VARIABLES}
+    return NewRelease(artifact_ids=(), env=env, processes=processes)
+
+
+def _with_default_sleep(policy: AppPolicy) -> AppPolicy:
+    return replace(policy, sleep_after_s=policy.sleep_after_s or DEFAULT_SLEEP_AFTER_S)
+
+
+class ReviewApps:
+    """Manage review apps. `create_app` creates an app with its default route, protected like that of a parent."""
+
+    def __init__(self, store: ControllerStore, create_app: Callable[[NewApp, App], Awaitable[App]]) -> None:
+        self._store = store
+        self._create_app = create_app
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+
+    async def list_review_apps(self, parent: App) -> list[App]:
+        return [app for app in await self._store.apps() if app.meta.get(REVIEW_PARENT_META_KEY) == parent.id]
+
+    async def ensure(self, parent: App, branch: str) -> App:
+        """Return the review app of a branch. Create it, or complete an interrupted creation, if necessary.
+
+        Raises:
+            Conflict: Review apps are disabled, the limit is reached, or the template is deleted or in another team.
+            AppProtected: The template is a system app.
+        """
+        if REVIEW_TEMPLATE_META_KEY not in parent.meta:
+            raise Conflict(f"review apps are not enabled for {parent.name}", hint="run `flynn review enable`")
+        if REVIEW_PARENT_META_KEY in parent.meta:  # They would be neither moved nor deleted with the first parent.
+            raise Conflict(f"{parent.name} is a review app", hint="push the branch to its parent")
+        async with self._locks.setdefault(parent.id, asyncio.Lock()):
+            return await self._ensure(parent, branch)
+
+    async def _ensure(self, parent: App, branch: str) -> App:
+        review_apps = await self.list_review_apps(parent)
+        app = next((review for review in review_apps if review.meta.get(REVIEW_BRANCH_META_KEY) == branch), None)
+        if app is not None and app.release_id:
+            return app
+        if app is None and len(review_apps) >= REVIEW_APPS_MAX:
+            hint = "list them with `flynn review`, and delete one with `flynn -a NAME delete`"
+            raise Conflict(f"{parent.name} already has {REVIEW_APPS_MAX} review apps", hint=hint)
+        template = await self._template_release(parent)
+        if template:  # A template that an older version stored must not leave an app without settings behind.
+            specs.validate_settings(initial_release(parent, template, copy_env=False), parent, 0)
+        app = app or await self._create_review(parent, branch)
+        await update_policy(self._store.raw, app.id, _with_default_sleep)
+        if template is None:
+            return app
+        new = initial_release(app, template, copy_env=bool(parent.meta[REVIEW_TEMPLATE_META_KEY]))
+        release = await self._store.create_release(specs.validate_settings(new, app, clock.now_s()))
+
+        def set_release(app: App) -> App:
+            return replace(app, release_id=app.release_id or release.id, deploy_timeout_s=parent.deploy_timeout_s)
+
+        return await self._store.change_app(app.id, set_release)
+
+    async def _template_release(self, parent: App) -> Release | None:
+        try:
+            app = await self._store.app(parent.meta[REVIEW_TEMPLATE_META_KEY] or parent.id)
+        except AppNotFound as error:
+            raise Conflict(
+                "the template for review apps was deleted", hint="choose another with `flynn review enable --from APP`"
+            ) from error
+        validation.check_changeable(app)  # The variables of a system app contain the cluster's keys.
+        if app.team_id != parent.team_id:
+            hint = "choose an app of the same team with `flynn review enable --from APP`"
+            raise Conflict("the template for review apps belongs to another team", hint=hint)
+        return await self._store.release(app.id, app.release_id) if app.release_id else None
+
+    async def _create_review(self, parent: App, branch: str) -> App:
+        meta = {REVIEW_PARENT_META_KEY: parent.id, REVIEW_BRANCH_META_KEY: branch}
+        preferred_name, fallback_name = candidate_names(parent, branch)
+        with suppress(AppNotFound):  # If its record is unreadable, the branch must not get a second app.
+            await self._store.app(preferred_name)
+        try:
+            return await self._create_app(NewApp(name=preferred_name, meta=meta), parent)
+        except AlreadyExists:
+            return await self._create_app(NewApp(name=fallback_name, meta=meta), parent)

@@ -1,0 +1,306 @@
+"""Keep routes in the store.
+
+A route's key is derived from its domain and path, or from its port and SNI name. The routers watch these keys, so a
+change takes effect within milliseconds.
+"""
+
+from __future__ import annotations
+
+import builtins
+import contextlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+import msgspec
+
+from discovery.client import Store
+from discovery.kit.table import Transaction, transact
+from discovery.types import Delete, Put
+from router import tables
+from router.errors import InvalidRoute, RouteExists, RouteNotFound
+from router.names import canonical_name, covers
+from router.settings import read_problems, read_settings
+from router.tables import INTERNAL_PREFIX, ROUTES_PREFIX
+from router.types import NO_SERVICE, UNKNOWN_OWNER, EdgeSettings, Route, RouteStatus
+from router.validation import validate_route
+
+AUTOMATIC_PORTS = range(3000, 3501)
+"""The ports for TCP and UDP routes that do not specify one."""
+
+
+def route_key(route: Route) -> str:
+    """Return the store key of a validated route."""
+    if route.kind == "http":
+        return f"{ROUTES_PREFIX}http/{route.domain}{route.path}"
+    return f"{ROUTES_PREFIX}{route.kind}/{route.port}" + (f"/{route.domain}" if route.domain else "")
+
+
+def placeholder_route(name: str) -> Route | None:
+    """Return a route to no service that claims the domain, path or port in the name of an unreadable record.
+
+    Returns `None` if no valid route can have this name.
+    """
+    kind, _, address = name.partition("/")
+    first, _, rest = address.partition("/")
+    route = Route(id=f"unreadable/{name}", kind="http", service=NO_SERVICE, owner=UNKNOWN_OWNER)
+    with contextlib.suppress(InvalidRoute, ValueError):
+        if kind == "http":
+            return validate_route(msgspec.structs.replace(route, domain=first, path=rest))
+        if kind in ("tcp", "udp"):
+            mode = "terminate" if rest else "off"
+            return validate_route(
+                msgspec.structs.replace(route, kind=kind, port=int(first), domain=rest, tls_mode=mode)
+            )
+    return None
+
+
+def with_placeholders(known: Mapping[str, Route], unreadable_names: Iterable[str]) -> list[Route]:
+    """Return the known routes, and a placeholder for each unreadable record that is not among them."""
+    placeholders = (placeholder_route(name) for name in unreadable_names if name not in known)
+    return [*known.values(), *filter(None, placeholders)]
+
+
+def internal_route_key(port: int) -> str:
+    """Return the store key of the internal route on a port of `INTERNAL_PORTS`."""
+    return f"{tables.INTERNAL_ROUTES.prefix}{port}"
+
+
+def primary_prefix(service: str) -> str:
+    """Return the store prefix that a service's jobs need write access to in order to announce their primary."""
+    return f"{INTERNAL_PREFIX}primaries/{service}/"
+
+
+def primary_key(service: str) -> str:
+    """Return the store key that holds the job ID of a service's primary.
+
+    The job writes the key itself, so the value is untrusted. It only selects among the service's registered instances.
+    """
+    return primary_prefix(service) + "job"
+
+
+def route_name(route: Route) -> str:
+    """Return a route's name for messages, such as `example.com/api`, `db.example.com:5432` or `UDP port 3000`."""
+    if route.kind == "http":
+        return route.domain + route.path.rstrip("/")
+    return f"{route.domain}:{route.port}" if route.domain else f"{route.kind.upper()} port {route.port}"
+
+
+def find_conflict(
+    new_route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
+) -> Route | None:
+    """Return an existing route that conflicts with `new_route`, if there is one.
+
+    Only routes with a domain can share a port. A domain has one owner, across HTTP and TCP routes.
+    """
+    for other in routes:
+        has_same_port = (other.kind, other.port) == (new_route.kind, new_route.port)
+        if route_key(other) == route_key(new_route) or (has_same_port and not (other.domain and new_route.domain)):
+            return other
+    return find_other_owner(new_route, routes, settings, is_default=is_default) if new_route.domain else None
+
+
+def find_other_owner(
+    route: Route, routes: Sequence[Route], settings: EdgeSettings, *, is_default: bool
+) -> Route | None:
+    """Return a route of another owner that claims the domain of `route`, directly or as an alias."""
+    new_name = canonical_name(route.domain, settings)
+    overlapping_routes = []
+    for other in (other for other in routes if other.domain):
+        name = canonical_name(other.domain, settings)
+        pairs = ((name, new_name), (other.domain, route.domain))
+        if any(covers(first, second) or covers(second, first) for first, second in pairs):
+            overlapping_routes.append((other, name == new_name))
+    if any((other.owner, other.domain) == (route.owner, route.domain) for other, _ in overlapping_routes):
+        return None
+    has_name = any(other.owner == route.owner and is_same_name for other, is_same_name in overlapping_routes)
+    for other, is_same_name in overlapping_routes:
+        if other.owner != route.owner and (is_same_name or not (is_default or has_name)):
+            return other
+    return None
+
+
+def _with_port(route: Route, routes: Sequence[Route]) -> Route:
+    """Assign a free port to a TCP or UDP route that has none. Raises `RouteExists`."""
+    if route.kind == "http" or route.port:
+        return route
+    used_ports = {other.port for other in routes if other.kind == route.kind}
+    for port in AUTOMATIC_PORTS:
+        if port not in used_ports:
+            return msgspec.structs.replace(route, port=port)
+    message = f"all {route.kind.upper()} ports from {AUTOMATIC_PORTS[0]} to {AUTOMATIC_PORTS[-1]} are routed"
+    raise RouteExists(message, hint="specify a port", owner="")
+
+
+def _record_name(route: Route) -> str:
+    return route_key(route).removeprefix(tables.ROUTES.prefix)
+
+
+def _conflict_error(existing: Route) -> RouteExists:
+    if existing.owner == UNKNOWN_OWNER:
+        message = f"{route_name(existing)} is reserved by a route whose record is unreadable"
+        return RouteExists(message, hint="`hostd doctor` on a node shows how to repair it", owner="")
+    hint = "remove the existing route first (see `flynn route`), or choose another name"
+    return RouteExists(f"{route_name(existing)} is already routed", hint=hint, owner=existing.owner)
+
+
+class Routes:
+    """The cluster's routes."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+
+    async def list(self, owner: str = "", *, kind: str = "") -> list[Route]:
+        """Return all readable routes, or those of `owner` or of one `kind`, oldest first."""
+        routes = (await tables.ROUTES.list(self._store, kind)).readable.values()
+        return sorted((r for r in routes if owner in ("", r.owner)), key=lambda r: (r.created_at, r.id))
+
+    async def claims(self) -> builtins.list[Route]:
+        """Return all routes, with a placeholder for each unreadable one. Only this can show that a name is free."""
+        listing = await tables.ROUTES.list(self._store)
+        return sorted(with_placeholders(listing.readable, listing.unreadable), key=lambda r: (r.created_at, r.id))
+
+    async def statuses(self, owner: str = "") -> builtins.list[RouteStatus]:
+        """Return the routes, each with any problem that a router has reported for it."""
+        problems = await read_problems(self._store)
+        return [
+            RouteStatus(**msgspec.structs.asdict(route), problem=problems.get(route.id, ""))
+            for route in await self.list(owner)
+        ]
+
+    async def get(self, id: str) -> Route:
+        """Return a route by its ID.
+
+        Raises:
+            RouteNotFound: No route has this ID.
+        """
+        for route in await self.list():
+            if route.id == id:
+                return route
+        raise RouteNotFound(f"no route {id}", hint="run `flynn route` to list the routes")
+
+    async def add(self, route: Route, *, is_default: bool = False, count_max: int | None = None) -> Route:
+        """Add a route in a transaction of its own. See `add_in`."""
+        return await transact(
+            self._store, lambda transaction: self.add_in(transaction, route, is_default=is_default, count_max=count_max)
+        )
+
+    async def add_in(
+        self,
+        transaction: Transaction,
+        route: Route,
+        *,
+        is_default: bool = False,
+        count_max: int | None = None,
+        replacing: bytes | None = None,
+    ) -> Route:
+        """Add a route. A TCP or UDP route with port 0 gets the lowest free port of `AUTOMATIC_PORTS`.
+
+        The owner of a domain owns all its paths, and a wildcard claims every name that it matches. The owner of
+        `NAME.DOMAIN` also owns its aliases. An app's default domain (`is_default`) is exempt from other owners'
+        wildcards. `replacing` is an earlier stored value of the route, whose unknown fields are kept.
+
+        Raises:
+            InvalidRoute: The owner already has `count_max` routes of this kind. See also `validate_route`.
+            RouteExists: The port, or the domain and path, is already routed, or the domain has another owner.
+                `detail["owner"]` is the owner of the existing route.
+        """
+        await transaction.exists(tables.LAST_ADDED)
+        routes = await self.claims()
+        count = sum((other.owner, other.kind) == (route.owner, route.kind) for other in routes)
+        if count_max is not None and count >= count_max:
+            raise InvalidRoute(
+                f"the app already has {count} {route.kind.upper()} routes, and the limit is {count_max}",
+                hint="remove one with `flynn route remove`, or use a second app",
+            )
+        new_route = validate_route(_with_port(route, routes))
+        if conflict := find_conflict(new_route, routes, await read_settings(self._store), is_default=is_default):
+            raise _conflict_error(conflict)
+        transaction.add(
+            Put(route_key(new_route), tables.ROUTES.encode(new_route, replacing=replacing)),
+            Put(tables.LAST_ADDED.key(), new_route.id.encode()),
+        )
+        return new_route
+
+    async def remove(self, id: str) -> Route:
+        """Remove a route by its ID and return it.
+
+        Raises:
+            RouteNotFound: No route has this ID.
+        """
+        route = await self.get(id)
+        await self._delete(route)
+        return route
+
+    async def update(self, id: str, **fields: object) -> Route:
+        """Set fields of a route. See `change`."""
+        return await self.change(id, lambda route: msgspec.structs.replace(route, **fields))
+
+    async def change(self, id: str, change: Callable[[Route], Route]) -> Route:
+        """Apply `change` to a route atomically, and return the result. It is called again after a concurrent write.
+
+        Raises:
+            InvalidRoute: See `validate_route`.
+            RouteNotFound: No route has this ID.
+        """
+        name = _record_name(await self.get(id))
+
+        async def update(transaction: Transaction) -> Route:
+            route = await transaction.get(tables.ROUTES, name)
+            if route is None or route.id != id:
+                raise RouteNotFound(f"route {id} was just removed")
+            updated_route = validate_route(change(route))
+            if _record_name(updated_route) != name:
+                raise InvalidRoute(
+                    "a route's domain, path and port cannot be changed", hint="add a new route and remove this one"
+                )
+            if updated_route != route:
+                await transaction.put(tables.ROUTES, name, updated_route)
+            return updated_route
+
+        return await transact(self._store, update)
+
+    async def remove_owned(self, owner: str) -> int:
+        """Remove all routes of an owner and return how many were removed."""
+        routes = await self.list(owner)
+        for route in routes:
+            await self._delete(route)
+        return len(routes)
+
+    async def _delete(self, route: Route) -> None:
+        """Delete a route, unless another one has taken its name meanwhile."""
+        await tables.ROUTES.update(
+            self._store, _record_name(route), lambda stored: stored if stored and stored.id != route.id else None
+        )
+
+
+def encode_route(route: Route) -> bytes:
+    """Encode a route for the store."""
+    return tables.ROUTES.encode(route)
+
+
+def decode_route(value: bytes) -> Route:
+    """Decode a stored route."""
+    return msgspec.json.decode(value, type=Route)
+
+
+async def lookup_name(name: str, resolver: tuple[str, int] | None) -> tuple[str, ...]:
+    """Return the DNS answers that decide whether a CA can validate `name`. Loads dnspython. Raises `Unavailable`.
+
+    For a host name, these are its IPv4 and IPv6 addresses, sorted. For a wildcard, they are the chain of CNAME targets
+    of its `_acme-challenge` record.
+    """
+    from router import lookup
+
+    return await (lookup.challenge_aliases if name.startswith("*.") else lookup.addresses)(name, resolver)
+
+
+async def request_backend_ports(store: Store, request_id: str) -> None:
+    """Ask every router for its backends' ports. `backend_ports` reads the replies. Raises `Unavailable`."""
+    await store.txn(
+        [], [Delete(tables.PORTS_REPLIES.prefix, is_prefix=True), Put(tables.PORTS_REQUEST.prefix, request_id.encode())]
+    )
+
+
+async def backend_ports(store: Store, request_id: str) -> dict[str, frozenset[int]]:
+    """Return the replies received so far for a request, by router host address. Raises `Unavailable`."""
+    replies = (await tables.PORTS_REPLIES.list(store)).readable
+    return {host: ports for host, (reply_id, ports) in replies.items() if reply_id == request_id}

@@ -1,0 +1,275 @@
+"""The backup store, with asyncssh as the client."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import resource
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import asyncssh
+import pytest
+from msgspec.structs import replace
+
+from controller.appliances.providers import backup_store
+from controller.appliances.providers.backup_store import BackupStoreProvider
+from controller.appliances.providers.base import LocalMember
+from controller.model.errors import EngineFailed
+from controller.model.resources import ApplianceConfig, ApplianceSecrets, Database, Login
+from discovery.client import Store
+from hostd.types import MIB
+from tests.support.ports import free_port
+from tests.support.waiting import async_wait_until
+
+
+def new_key() -> str:
+    return asyncssh.generate_private_key("ssh-ed25519").export_private_key().decode()
+
+
+HOST_KEY = new_key()
+DATABASE_ONE, DATABASE_TWO = (Database(name=name, logins=(Login(name, new_key()),)) for name in ("one", "two"))
+
+
+class RunningBackupStore:
+    def __init__(self, directory: Path) -> None:
+        self.provider, self.port, self.directory = BackupStoreProvider(), free_port(), directory
+        secrets = ApplianceSecrets(
+            admin_password="", certificate="", private_key="", ssh_private_key=HOST_KEY, ssh_public_key=""
+        )
+        config = ApplianceConfig(
+            id="id",
+            name="store",
+            provider="backups",
+            port=1,
+            secrets=secrets,
+            volume_bytes=0,
+            databases=(DATABASE_ONE, DATABASE_TWO),
+        )
+        self.member = LocalMember(
+            number=1,
+            config=config,
+            store=cast(Store, None),
+            data_dir=directory,
+            run_dir=directory,
+            host_ip="127.0.0.1",
+            ports=(self.port,),
+            memory_bytes=0,
+        )
+
+    def connect(self, login: Login = DATABASE_ONE.logins[0]) -> Any:
+        return asyncssh.connect(
+            "127.0.0.1",
+            self.port,
+            config=None,
+            agent_path=None,
+            username=login.username,
+            client_keys=[asyncssh.import_private_key(login.password)],
+            known_hosts=([asyncssh.import_private_key(HOST_KEY).convert_to_public()], [], []),
+        )
+
+    @contextlib.asynccontextmanager
+    async def sftp(self) -> AsyncIterator[asyncssh.SFTPClient]:
+        async with self.connect() as connection, connection.start_sftp_client() as sftp:
+            yield sftp
+
+    async def apply(self, database: Database) -> None:
+        await self.provider.ensure_database(self.member, database)
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[RunningBackupStore]:
+    server = RunningBackupStore(tmp_path)
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.provider.serve(server.member))
+        await async_wait_until("the store listens", lambda: server.member.role == "primary")
+        yield server
+        task.cancel()
+
+
+async def write(sftp: asyncssh.SFTPClient, path: str, data: bytes = b"data") -> None:
+    async with sftp.open(path, "wb") as file:
+        await file.write(data)
+
+
+async def test_store_starts_although_a_repository_cannot_be_created(tmp_path: Path) -> None:
+    server = RunningBackupStore(tmp_path)
+    (tmp_path / DATABASE_TWO.name).symlink_to("missing")  # mkdir fails, as on a full volume
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(server.provider.serve(server.member))
+        await async_wait_until("the store listens", lambda: server.member.role == "primary")
+        async with server.sftp() as sftp:
+            await write(sftp, "file")
+        task.cancel()
+
+
+async def test_client_is_confined_to_its_directory(server: RunningBackupStore) -> None:
+    secret = server.directory / "two" / "secret"
+    secret.write_text("secret")
+    async with server.sftp() as sftp:
+        for path in ("../two/secret", "/../two/secret", "//../two/secret", str(secret), f"/{secret}"):
+            with pytest.raises(asyncssh.SFTPNoSuchFile):
+                await sftp.open(path)
+        await write(sftp, "/../file")
+        await sftp.rename("file", "../../renamed")
+        for link in (sftp.symlink, sftp.link):
+            with pytest.raises(asyncssh.SFTPOpUnsupported):
+                await link("renamed", "link")
+        await sftp.chmod("/", 0)
+    assert sorted(os.listdir(server.directory)) == ["one", "two"]
+    assert os.listdir(server.directory / "one") == ["renamed"]
+    assert (server.directory / "one").stat().st_mode & 0o777 == 0o700
+
+
+async def test_only_sftp_is_offered(server: RunningBackupStore) -> None:
+    async with server.connect() as connection:
+        for request in (
+            lambda: connection.run("id"),
+            connection.create_process,
+            lambda: connection.open_connection("127.0.0.1", server.port),
+            lambda: connection.open_unix_connection("/run/socket"),
+            lambda: connection.forward_remote_port("", 0, "127.0.0.1", 1),
+        ):
+            with pytest.raises((asyncssh.ChannelOpenError, asyncssh.ChannelListenError)):
+                await request()
+
+
+async def test_key_authenticates_only_for_its_own_repository(server: RunningBackupStore) -> None:
+    for username in ("two", "..", "unknown"):
+        with pytest.raises(asyncssh.PermissionDenied):
+            await server.connect(Login(username, DATABASE_ONE.logins[0].password))
+    with pytest.raises(EngineFailed):
+        await server.apply(replace(DATABASE_ONE, name="..", state="deleted"))
+
+
+async def test_disabled_repository_keeps_data_and_deleted_one_does_not(server: RunningBackupStore) -> None:
+    async with server.connect() as connection, server.connect(DATABASE_TWO.logins[0]) as other:
+        await write(await connection.start_sftp_client(), "file")
+        await server.apply(replace(DATABASE_ONE, state="disabled"))
+        await asyncio.wait_for(connection.wait_closed(), 10)
+        await write(await other.start_sftp_client(), "file")
+    with pytest.raises(asyncssh.PermissionDenied):
+        await server.connect()
+    await server.apply(DATABASE_ONE)
+    async with server.sftp() as sftp:
+        assert await sftp.exists("file")
+    for _ in range(2):
+        await server.apply(replace(DATABASE_ONE, state="deleted"))
+    assert os.listdir(server.directory) == ["two"]
+
+
+async def test_changes_are_synced_before_the_reply(server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced: list[str] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(f"/proc/self/fd/{fd}").readlink().name))
+    async with server.sftp() as sftp:
+        await sftp.mkdir("dir")
+        assert synced == ["one"]
+        await write(sftp, "dir/file")
+        assert synced[1:] == ["file", "dir"]
+        await sftp.rename("dir/file", "file")
+        assert sorted(synced[3:]) == ["dir", "one"]
+
+
+async def test_short_write_is_an_error(server: RunningBackupStore) -> None:
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    limit_bytes = 2**30  # above the size of any log file that pytest writes meanwhile
+    async with server.sftp() as sftp, sftp.open("file", "wb") as file:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (limit_bytes, limits[1]))
+        try:
+            with pytest.raises(asyncssh.SFTPFailure, match="File too large"):
+                await file.write(b"data", limit_bytes - 2)
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+        await sftp.remove("file")
+
+
+async def test_nearly_full_store_refuses_data_only_from_a_repository_above_its_share(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = shutil.disk_usage(server.directory)
+    monkeypatch.setattr(backup_store, "SHARED_FRACTION", 1.0)
+    async with server.sftp() as sftp, server.connect(DATABASE_TWO.logins[0]) as other:
+        await sftp.mkdir("/data")
+        for path in ("/data/large", "/data/second"):
+            await write(sftp, path, os.urandom(MIB))
+        monkeypatch.setattr(backup_store, "SHARED_FRACTION", 3 * MIB / (volume.used + volume.free))
+        for path in ("/data/new", "/pgbackrest/archive/main/17-1/segment", "/locks/../data/new"):
+            with pytest.raises(asyncssh.SFTPFailure, match="exceeds its share"):
+                await write(sftp, path)
+        await write(await other.start_sftp_client(), "file")
+        for path in ("/locks/id", "/index/id", "/pgbackrest/backup/main/backup.info.copy"):
+            await sftp.makedirs(path.rpartition("/")[0])
+            await write(sftp, path)
+        async with sftp.open("/data/large", "rb") as file:
+            assert await file.read(1)
+        await sftp.remove("/data/large")
+        await write(sftp, "/data/new")
+
+
+async def test_idle_connections_cannot_lock_clients_out(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backup_store, "UNAUTHENTICATED_CONNS_MAX", 2)
+    idle = [await asyncio.open_connection("127.0.0.1", server.port) for _ in range(2)]
+    async with server.sftp() as sftp:
+        await write(sftp, "file")
+    await asyncio.wait_for(idle[0][0].read(), 10)
+    for _, writer in idle:
+        writer.close()
+
+
+async def test_files_are_private_and_replaced_atomically_but_never_resized(server: RunningBackupStore) -> None:
+    async with server.sftp() as sftp:
+        await sftp.mkdir("dir", asyncssh.SFTPAttrs(permissions=0))
+        await write(sftp, "old")
+        async with sftp.open("new", "w+b", asyncssh.SFTPAttrs(permissions=0o777)) as file:
+            await file.write(b"abcdef")
+            await file.write(b"X", 3)
+            await file.chmod(0)
+            data: bytes = await file.read(3, 2)
+            assert data == b"cXe"
+            with pytest.raises(asyncssh.SFTPOpUnsupported):
+                await file.truncate(0)
+        await sftp.posix_rename("new", "old")
+        with pytest.raises(asyncssh.SFTPOpUnsupported):
+            await sftp.truncate("old", 0)
+    directory = server.directory / "one"
+    assert {path.name: path.stat().st_mode & 0o777 for path in directory.iterdir()} == {"dir": 0o700, "old": 0o600}
+    assert (directory / "old").read_bytes() == b"abcXef"
+
+
+async def test_share_applies_from_four_fifths_and_counts_only_active_repositories(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = SimpleNamespace(used=1_599_999, free=400_001)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: volume)
+    async with server.sftp() as sftp:
+        await write(sftp, "large", os.urandom(MIB))
+        await write(sftp, "file")
+        volume.used, volume.free = 1_600_000, 400_000
+        with pytest.raises(asyncssh.SFTPFailure, match="no space left on device"):
+            await write(sftp, "file")
+        await server.apply(replace(DATABASE_TWO, state="disabled"))
+        await write(sftp, "file")
+
+
+async def test_new_repository_and_removals_are_synced_and_pending_logins_close_no_session(
+    server: RunningBackupStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: set[Path] = set()
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(Path(f"/proc/self/fd/{fd}").readlink()))
+    monkeypatch.setattr(backup_store, "UNAUTHENTICATED_CONNS_MAX", 1)
+    (server.directory / "one/file").touch()
+    async with server.sftp() as sftp:
+        reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
+        with contextlib.closing(writer):
+            await reader.readline()
+            await server.apply(replace(DATABASE_TWO, name="three"))
+            await sftp.remove("file")
+            assert len(server.provider.connections) == 2
+    assert synced == {server.directory, server.directory / "one"}
+    await async_wait_until("closed connections are dropped", lambda: not server.provider.connections)

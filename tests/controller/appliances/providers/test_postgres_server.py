@@ -1,0 +1,162 @@
+"""The PostgreSQL provider's logins, dumps and loads, on the machine's real PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from controller.appliances.providers.base import COPY_STARTED, LocalMember
+from controller.appliances.providers.postgres import client, failover, settings
+from controller.appliances.providers.postgres.provider import SCRATCH_HBA_RULES, PostgresProvider, owner_env
+from controller.model.errors import EngineFailed
+from controller.model.resources import Database
+from controller.state.resources import records
+from discovery.wire.errors import Conflict, Invalid
+from tests.controller.state.resources.inventories import local_member
+from tests.support.ports import free_port
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.real_time
+INSTALLED_BIN_DIR = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=Path("/missing/initdb")).parent
+ADD_MISSING_ROLE_SQL = """
+CREATE ROLE added;
+UPDATE pg_authid SET rolname = 'pg_use_reserved_connections'
+WHERE rolname = 'added' AND to_regrole('pg_use_reserved_connections') IS NULL;
+"""
+"""Versions before 16 lack this role."""
+PROVIDER = PostgresProvider()
+
+
+@pytest.fixture(scope="module")
+def member() -> Iterator[LocalMember]:
+    """Run a server with the provider's access rules. The provider's paths lead to the installed version."""
+    user, port, start_real = "nobody" if os.getuid() == 0 else None, free_port(), asyncio.create_subprocess_exec
+
+    async def start(program: str | Path, *args: str, **options: Any) -> asyncio.subprocess.Process:
+        args = tuple(re.sub("^--compress=.*", "--compress=0", arg) for arg in args)  # Version 15 has only levels.
+        return await start_real(str(program).replace(str(client.BIN_DIR), str(INSTALLED_BIN_DIR)), *args, **options)
+
+    with tempfile.TemporaryDirectory() as name, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio, "create_subprocess_exec", start)
+        member = local_member(Path(name))
+        member.ports = (port,)
+        hba_file = Path(name, "pg_hba.conf")
+        hba_file.write_text("\n".join((*settings.HBA_RULES, *SCRATCH_HBA_RULES)) + "\n")
+        # The directory is last, because its new owner could replace an entry with a symlink.
+        for path in (hba_file, member.run_dir, name):
+            shutil.chown(path, user or os.getuid())
+        initdb = [f"{INSTALLED_BIN_DIR}/initdb", "--no-sync", "--no-locale", "-Upostgres", "data"]
+        subprocess.run(initdb, check=True, capture_output=True, cwd=name, user=user)
+        postgres = [f"{INSTALLED_BIN_DIR}/postgres", "-Ddata", f"-p{port}", f"-k{member.run_dir}", "-h127.0.0.1", "-F"]
+        with subprocess.Popen([*postgres, f"--hba_file={hba_file}"], cwd=name, user=user) as server:
+            try:
+                wait_until("PostgreSQL is ready", lambda: "ready" in Path(name, "data/postmaster.pid").read_text())
+                psql = [f"{INSTALLED_BIN_DIR}/psql", "-c", ADD_MISSING_ROLE_SQL]
+                subprocess.run(psql, check=True, env=client.socket_env(member.run_dir, port))
+                yield member
+            finally:
+                server.send_signal(signal.SIGINT)
+
+
+async def ensure(member: LocalMember, database: Database) -> str:
+    """Apply a database's state, and return the URL of its first login."""
+    await PROVIDER.ensure_database(member, database)
+    login = database.logins[0]
+    return f"postgres://{login.username}:{login.password}@127.0.0.1:{member.ports[0]}/{database.name}"
+
+
+async def sql(url: str, statements: str) -> str:
+    return await client.query(client.session_env(url), statements)
+
+
+async def test_primary_has_no_upstream_server(member: LocalMember) -> None:
+    """The fence retries this query on any error, so a wrong query would only show as a slow failover."""
+    assert await client.query(client.socket_env(member.run_dir, member.ports[0]), failover._UPSTREAM_SQL) == ""
+
+
+async def test_only_current_logins_reach_a_database_and_only_deletion_drops_it(member: LocalMember) -> None:
+    database = records.new_database(7)
+    url, new_login = await ensure(member, database), records.new_login(database.name)
+    limit_sql = "SELECT rolconnlimit FROM pg_roles WHERE rolname = session_user"
+    assert await sql(url, f"CREATE TABLE t AS SELECT 1; {limit_sql}") == "7"
+    with pytest.raises(EngineFailed, match=r"no pg_hba\.conf entry"):
+        await sql(url.removesuffix(database.name) + "postgres", "")
+    await ensure(member, replace(database, logins=(new_login, *database.logins)))
+    assert await sql(url, "TABLE t") == "1"
+    rotated = replace(database, logins=(new_login,))
+    new_url = await ensure(member, rotated)
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(url, "")
+    await ensure(member, replace(rotated, state="disabled"))
+    with pytest.raises(EngineFailed, match="authentication failed"):
+        await sql(new_url, "")
+    await ensure(member, rotated)
+    assert await sql(new_url, "ALTER TABLE t RENAME TO u; TABLE u") == "1"
+    await ensure(member, replace(rotated, state="deleted"))
+    names = await client.query(
+        client.socket_env(member.run_dir, member.ports[0]),
+        "SELECT datname FROM pg_database UNION SELECT rolname FROM pg_roles",
+    )
+    assert database.name not in names
+
+
+async def test_data_is_replaced_only_on_request_and_by_a_complete_dump(member: LocalMember, tmp_path: Path) -> None:
+    async def load(content: bytes, *, replaces_data: bool) -> None:
+        (tmp_path / "input").write_bytes(content)
+        with (tmp_path / "input").open("rb") as file:
+            await PROVIDER.load(target, file.fileno(), replaces_data=replaces_data)
+
+    source, target = [await ensure(member, records.new_database(7)) for _ in range(2)]
+    await sql(source, "CREATE TABLE t AS SELECT generate_series(1, 1000)")
+    await PROVIDER.set_copy_marker(target, COPY_STARTED)
+    assert await PROVIDER.is_empty(target)
+    await PROVIDER.copy(source, target, replaces_data=False)
+    await sql(target, "ALTER TABLE t RENAME TO old")
+    with (tmp_path / "dump").open("wb") as file:
+        await PROVIDER.dump(source, file.fileno())
+    dump = (tmp_path / "dump").read_bytes()
+    with pytest.raises(Conflict, match="not empty"):
+        await load(dump, replaces_data=False)
+    for content, reason in ((b"SELECT 1;", "not a dump"), (dump[:100], "cannot be read"), (dump[:-100], "is damaged")):
+        with pytest.raises(Invalid, match=reason):
+            await load(content, replaces_data=True)
+    assert await sql(target, "SELECT count(*) FROM old") == "1000"
+    await load(dump, replaces_data=True)
+    assert await sql(target, "SELECT count(*), to_regclass('old') FROM t") == "1000|"
+    assert await PROVIDER.copy_marker(target) == COPY_STARTED
+
+
+async def test_restore_dumps_all_rows_with_only_the_rights_of_the_owner(member: LocalMember, tmp_path: Path) -> None:
+    database, other = records.new_database(7), records.new_database(7)
+    source, target = await ensure(member, database), await ensure(member, other)
+    await sql(
+        source,
+        f"""CREATE TABLE t AS SELECT 'marker' AS body;
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
+        ALTER DATABASE {database.name} CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE {database.name} FROM current_role;
+        CREATE SCHEMA "a b"; CREATE TABLE "a b".u (id serial); SELECT lo_create(7); CREATE EXTENSION citext;
+        REVOKE ALL ON t, "a b".u, "a b".u_id_seq FROM current_role; REVOKE ALL ON SCHEMA "a b" FROM current_role;
+        REVOKE ALL ON LARGE OBJECT 7 FROM current_role;
+        SET ROLE NONE; CREATE TABLE of_login AS SELECT 1; REVOKE ALL ON of_login FROM current_role""",
+    )
+    await ensure(member, replace(database, logins=(records.new_login(database.name),)))
+    env = await owner_env(client.socket_env(member.run_dir, member.ports[0]), database.name)
+    for statement in ("TABLE pg_authid", "SELECT pg_read_file('PG_VERSION')", f"SET ROLE {other.name}"):
+        with pytest.raises(EngineFailed, match="permission denied"):
+            await client.query(env, f"RESET ROLE; {statement}")
+    with (tmp_path / "dump").open("w+b", buffering=0) as file:
+        await client.dump(env, file.fileno(), is_for_load=True)
+        file.seek(0)
+        await PROVIDER.load(target, file.fileno(), replaces_data=True)
+    assert await sql(target, "ALTER TABLE t DISABLE ROW LEVEL SECURITY; SELECT * FROM t, of_login") == "marker|1"

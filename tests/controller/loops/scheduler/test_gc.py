@@ -1,0 +1,237 @@
+"""Tests for the garbage collection of deleted apps, old releases and unused slugs."""
+
+from __future__ import annotations
+
+import asyncio
+
+import asyncssh
+import pytest
+from msgspec.structs import replace
+
+from controller import tables
+from controller.loops.scheduler import gc
+from controller.loops.trash import AppTrash
+from controller.model.apps import App, NewApp
+from controller.model.builds import BUILD_COMMAND
+from controller.model.deployments import NewDeployment
+from controller.model.errors import AppHasVolumes, ArtifactNotFound
+from controller.model.formations import Scale
+from controller.model.jobs import NewJob
+from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
+from controller.model.ssh_keys import NewSshKey
+from controller.server.daemon import ControllerDaemon
+from controller.state.fleet.ports import PortReservations
+from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
+from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, new_release, running_controller
+from tests.controller.fake_host import DIGEST, FakeHost
+from tests.controller.state.fleet.test_hosts import leader_term, report_jobs, tracking, unsynced_state, web_job
+from tests.controller.state.test_store import APP, DEPLOYMENT, OTHER_APP, RELEASE, VOLUME
+from tests.support.memory_store import MemoryDiscovery
+from tests.support.records import list_of
+from tests.support.waiting import async_wait_until
+
+
+async def app_with_volume(client: FullControllerClient, host: FakeHost, name: str = "example") -> App:
+    """Create an app with a build cache and a running web job that mounts a volume."""
+    app = await client.create_app(NewApp(name=name))
+    process = ProcessType(args=("serve",), volumes=(VolumeMount(name="data", path="/data"),))
+    release = await new_release(client, app, processes={"web": process})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await client.scale(app.id, Scale(processes={"web": 1}))
+    cache = VolumeMount(name="build-cache", path="/cache", size_bytes=64 * MIB)
+    build = await client.run_job(app.id, NewJob(args=BUILD_COMMAND, is_detached=True, volumes=(cache,)))
+    await client.stop_job(app.id, build.id)
+    await async_wait_until(
+        "the web job is up", lambda: [job for job in host.up_jobs() if job.spec.labels["app"] == app.id]
+    )
+    return app
+
+
+async def test_volumes_and_caches_have_a_size_and_are_deleted_with_their_app(
+    client: FullControllerClient, host: FakeHost
+) -> None:
+    for name in ("example", "other"):
+        await app_with_volume(client, host, name)
+    other_volumes = {name for name in host.volumes if name.startswith("other.")}
+    sizes = {volume.name.partition("+")[0]: volume.size_bytes for spec in host.starts for volume in spec.volumes}
+    assert sizes["example.data"] == DEFAULT_VOLUME_BYTES
+    assert sizes["example.build-cache"] == 64 * MIB
+    assert [volume.name for volume in await client.volumes("example")] == ["data"]
+    with pytest.raises(AppHasVolumes, match="volumes with data: data"):
+        await client.delete_app("example", purges=True)
+    assert (await client.delete_app("example", with_volumes=True, purges=True)).volume_count == 1
+    assert len(other_volumes) == 2
+    await async_wait_until("the app's volumes are deleted", lambda: host.volumes == other_volumes)
+
+
+async def test_next_controller_finishes_an_interrupted_cleanup(discovery: MemoryDiscovery, host: FakeHost) -> None:
+    async with running_controller(discovery) as first:
+        async with FullControllerClient(f"http://127.0.0.1:{first.port}", KEY) as client:
+            app = await app_with_volume(client, host)
+            host.has_stuck_volumes = True
+            await client.delete_app("example", with_volumes=True, purges=True)
+            await async_wait_until("the app's job has ended", lambda: not host.running_jobs())
+            await asyncio.sleep(3 * gc.GC_INTERVAL_S)
+            assert len(host.volumes) == 2
+    host.has_stuck_volumes = False
+    async with running_controller(discovery, "successor") as second:
+        await async_wait_until("the next controller removes the volumes", lambda: not host.volumes, 30)
+        await async_wait_until("the app's tombstone is removed", lambda: app.id not in second.desired.deleted_apps)
+        assert second.desired.volumes == {}
+
+
+async def test_key_restricted_to_a_deleted_app_gains_no_other_access(client: FullControllerClient) -> None:
+    example, other = [await client.create_app(NewApp(name=name)) for name in ("example", "other")]
+    for apps in ((example.id,), (example.id, other.id), ()):
+        public_key = asyncssh.generate_private_key("ssh-ed25519").export_public_key().decode()
+        await client.add_key(NewSshKey(public_key=public_key, apps=apps))
+    await client.delete_app("example", purges=True)
+
+    async def are_keys_updated() -> bool:
+        return [key.apps for key in await client.keys() if key.apps] == [(other.id,)]
+
+    await async_wait_until("one key is deleted and the app is removed from another", are_keys_updated)
+    assert len(await client.keys()) == 2
+
+
+async def test_unused_slugs_are_deleted(client: FullControllerClient, controller: ControllerDaemon) -> None:
+    app = await client.create_app(NewApp(name="example"))
+    layers = (LayerRef(digest=DIGEST, size_bytes=1),)
+    used_slug, unused_slug = [await client.create_artifact(NewArtifact(kind="slug", layers=layers)) for _ in range(2)]
+    image = await client.create_artifact(NewArtifact(kind="image", layers=layers))
+    await client.create_release(app.id, NewRelease(artifact_ids=(used_slug.id,)))
+    assert await controller.store.delete_unused_slugs(()) == 0  # too new
+    assert await controller.store.delete_unused_slugs({used_slug.id, unused_slug.id, image.id}) == 1
+    assert {artifact.id for artifact in await client.artifacts()} == {used_slug.id, image.id}
+    with pytest.raises(ArtifactNotFound):
+        await client.create_release(app.id, NewRelease(artifact_ids=(unused_slug.id,)))
+    await client.delete_app("example", purges=True)
+    assert await controller.store.delete_unused_slugs({used_slug.id, unused_slug.id, image.id}) == 1
+    assert {artifact.id for artifact in await client.artifacts()} == {image.id}
+
+
+@pytest.mark.parametrize(
+    ("active_releases", "max_inactive", "expected"),
+    [
+        ((6,), 2, [1, 2]),  # v6 runs slug d. The newest inactive slugs are c (v5 and v4) and b (v3).
+        ((6, 1), 2, [2]),
+        ((6, 2), 0, [1, 3, 4, 5]),
+        ((6,), 10, []),
+    ],
+)
+def test_newest_inactive_slugs_are_kept_for_rollbacks(
+    active_releases: tuple[int, ...], max_inactive: int, expected: list[int]
+) -> None:
+    slugs = {1: "a", 2: "a2", 3: "b", 4: "c", 5: "c", 6: "d", 7: "image"}
+    releases = [
+        Release(id=f"r{number}", app_id="x", number=number, artifact_ids=("stack", slugs[number]))
+        for number in sorted(slugs, reverse=True)
+    ]
+    stale_releases = gc.stale_releases(
+        releases, {"a", "a2", "b", "c", "d"}, {f"r{number}" for number in active_releases}, max_inactive
+    )
+    assert sorted(release.number for release in stale_releases) == expected
+
+
+async def test_old_releases_are_deleted_with_their_slugs(
+    client: FullControllerClient, controller: ControllerDaemon
+) -> None:
+    app = await client.create_app(NewApp(name="example", meta={"gc.max_inactive_slug_releases": "1"}))
+    layers = (LayerRef(digest=DIGEST, size_bytes=1),)
+    for _ in range(4):
+        slug = await client.create_artifact(NewArtifact(kind="slug", layers=layers))
+        release = await client.create_release(app.id, NewRelease(artifact_ids=(slug.id,)))
+    await client.set_release("example", release.id)
+    await async_wait_until(
+        "the controller sees the release", lambda: controller.desired.apps[app.id].release_id == release.id
+    )
+    collector = gc.ReleaseCollector(controller.store, controller.desired)
+    await collector.sweep()
+    await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+    await collector.sweep()
+    assert [release.number for release in await client.releases("example")] == [4, 3]
+    assert len(await client.artifacts()) == 2
+
+
+@pytest.mark.parametrize(("state", "is_finished"), [("ready", False), ("missing", True)])
+async def test_cleanup_waits_for_jobs_and_nodes_and_spares_other_data(
+    store: ControllerStore, host: FakeHost, state: str, is_finished: bool
+) -> None:
+    old, copy, successor = (f"shop.data+{digit * 16}" for digit in "234")
+    volume = replace(VOLUME, move=VolumeMove(host_id="one", id="3" * 16), obsolete_copies={old: "one"})
+    await store.create_app(APP)
+    await store.swap_volumes((None, volume), (None, replace(VOLUME, name="logs", host_id="two", state=state)))
+    await store.delete_app(APP)
+    others = {successor, f"{APP.id}2.local", "gitreceive"}
+    host.volumes = others | {volume.name_on_host, old, copy, f"{APP.id}.local"}
+    await report_jobs(host, web_job("last"))
+    async with leader_term(store, host) as term:
+        collector = gc.GarbageCollector(store, term.desired, term.hosts, PortReservations(store.raw))
+        collector.start(term.supervisor, term.informers)
+        await asyncio.sleep(3 * gc.GC_INTERVAL_S)
+        assert len(host.volumes) == 7
+        host.end("last")
+        await asyncio.sleep(2 * gc.GC_INTERVAL_S)
+    assert host.volumes == others
+    assert (await store.raw.get(tables.TOMBSTONES.key(APP.id)) is None) == is_finished
+
+
+async def test_logs_are_removed_only_for_purged_apps_even_if_the_watch_lags(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    for app in (APP, OTHER_APP):
+        await store.create_app(app)
+    await AppTrash(store).delete(OTHER_APP.id, "ann")
+    jobs = [web_job(id, {"app": id}, status="done") for id in (APP.id, OTHER_APP.id, "purged")]
+    manual_job = replace(jobs[0], spec=replace(jobs[0].spec, id="manual", labels={"app": "purged"}))
+    await report_jobs(host, web_job("running", {"app": "purged"}), manual_job, *jobs)
+    async with tracking(store, host) as (_, hosts):
+        collector = gc.GarbageCollector(store, await unsynced_state(store), hosts, PortReservations(store.raw))
+        for app_id in (APP.id, OTHER_APP.id, "purged"):
+            await collector.collect_purged_app(app_id)
+    assert host.jobs.keys() == {APP.id, OTHER_APP.id, "running", "manual"}
+
+
+async def test_sweep_keeps_active_and_new_releases_and_the_rollback_target(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    async def push(id: str, error: str = "") -> None:
+        await store.create_artifact(Artifact(id=id, kind="slug", layers=()))
+        await store.create_release(replace(RELEASE, id=id, artifact_ids=(id,)))
+        await store.add_events([outcome_put(APP.id, id, error)])
+
+    await store.create_app(replace(APP, release_id="current", meta={gc.META_INACTIVE_SLUGS: "0"}))
+    for id in ("old", "scaled", "previous", "rejected", "current"):
+        await push(id, "crashed" if id == "rejected" else "")
+    await store.set_formation(APP.id, "scaled", lambda _: {"web": 1})
+    await store.set_formation(APP.id, "old", lambda _: {})
+    async with tracking(store, host) as (desired, _):
+        collector = gc.ReleaseCollector(store, desired)
+        await collector.sweep()
+        await asyncio.sleep(gc.SLUG_MIN_AGE_S + 1)
+        await push("new")
+        await store.create_artifact(Artifact(id="uploaded", kind="slug", layers=()))
+        await collector.sweep()
+    assert {item.id for item in await list_of(store.raw, tables.ARTIFACTS.prefix, Artifact)} == {
+        "scaled",
+        "previous",
+        "current",
+        "new",
+        "uploaded",
+    }
+
+
+async def test_only_old_finished_deployments_are_removed(store: ControllerStore, host: FakeHost) -> None:
+    finished = replace(DEPLOYMENT, status="complete", finished_at=1)
+    history = [replace(finished, id=f"old{number}", created_at=100 + number) for number in range(70)]
+    others = [DEPLOYMENT, replace(finished, id="foreign", app_id=OTHER_APP.id), replace(finished, id="wrong-clock")]
+    for deployment in history + others:
+        await tables.DEPLOYMENTS.put(store.raw, deployment.id, deployment)
+    async with leader_term(store, host) as term:
+        collector = gc.GarbageCollector(store, term.desired, term.hosts, PortReservations(store.raw))
+        collector.start(term.supervisor, term.informers)
+        await asyncio.sleep(1)
+    kept_ids = {deployment.id for deployment in history[-gc.DEPLOYMENTS_KEPT :] + others}
+    assert (await tables.DEPLOYMENTS.list(store.raw)).complete().keys() == kept_ids

@@ -1,0 +1,171 @@
+"""The controller publishes which ports each app can reach."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import App, AppChange, Link, NetworkPeer, NewApp, PortReservation
+from controller.model.deployments import NewDeployment
+from controller.model.formations import Scale
+from controller.model.releases import ProcessType
+from controller.model.resources import CopySource, Inventory
+from controller.server.daemon import ControllerDaemon
+from controller.state.network_access import app_client
+from controller.state.store import ControllerStore
+from discovery.wire.errors import Conflict, NotFound
+from discovery.wire.http.client import HttpClient
+from hostd import cluster_version
+from hostd.tables import APP_NETWORKS, NETWORK_POLICY
+from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, NetworkPolicy, Port
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, new_release
+from tests.controller.loops.databases.test_manager import ManagedServers
+from tests.controller.state.resources.inventories import add_appliance, add_resource
+from tests.support.waiting import async_wait_until
+
+
+def reachable_ports(policy: NetworkPolicy, app_id: str) -> set[int]:
+    ranges = (item for client in policy.clients.get(app_id, ()) for item in policy.open_ports[client])
+    return {number for first, last in ranges for number in range(first, last + 1)}
+
+
+async def enforced_policy(store: ControllerStore) -> NetworkPolicy:
+    await asyncio.sleep(2)
+    policy = await NETWORK_POLICY.get(store.raw) or NetworkPolicy()
+    return NetworkPolicy.of_apps((await APP_NETWORKS.list(store.raw)).complete()) if policy.has_app_records else policy
+
+
+async def reserve(store: ControllerStore, app_id: str, first: int, last: int, type: str = "web") -> None:
+    reservation = PortReservation(first=first, last=last, app_id=app_id, type=type)
+    await tables.PORT_RESERVATIONS.put(store.raw, str(first), reservation)
+
+
+async def add_two_teams(servers: ManagedServers) -> Inventory:
+    """Add the apps `shop` and `cart` of one team and `x` of another. `shop` has the database `db`."""
+    await servers.store.raw.delete(tables.BUCKET.key())
+    for name, team in (("shop", "a"), ("cart", "a"), ("x", "b")):
+        await servers.store.create_app(App(id=name, name=name, team_id=team))
+    await reserve(servers.store, "x", 60000, 60000)
+    await servers.inventory.update(lambda current: add_resource(current, add_appliance(current)))
+    await asyncio.sleep(8)
+    return await servers.inventory.read()
+
+
+async def test_database_is_open_only_to_its_teams_and_reaches_only_its_peers_backups_and_sources(
+    servers: ManagedServers,
+) -> None:
+    backups, database = (await add_two_teams(servers)).appliances.values()
+    policy = await enforced_policy(servers.store)
+    assert reachable_ports(policy, "shop") == reachable_ports(policy, "cart") == {database.port}
+    assert (reachable_ports(policy, "x"), reachable_ports(policy, backups.id)) == ({60000}, set())
+    assert policy.open_ports[BACKUP_CLIENT] == ((backups.port, backups.port),)
+    ((first, last),) = servers.jobs(database)["member-1"].spec.ports[0].ranges
+    assert reachable_ports(policy, database.id) == {database.port, backups.port, *range(first, last + 1)}
+
+    fork = await servers.add("fork")
+    for source in (CopySource(resource="db"), None):
+        await servers.inventory.update(
+            partial(add_resource, appliance=fork, name="fork", attachments={}, source=source)
+        )
+        assert (database.port in reachable_ports(await enforced_policy(servers.store), fork.id)) == bool(source)
+
+
+async def test_rules_survive_the_new_cluster_version_and_each_unreadable_input(servers: ManagedServers) -> None:
+    backups, database = (await add_two_teams(servers)).appliances.values()
+    store, policy = servers.store.raw, await enforced_policy(servers.store)
+    await cluster_version.advance(store, 2)
+    assert await enforced_policy(servers.store) == policy
+    assert await NETWORK_POLICY.get(store) == NetworkPolicy(is_enabled=True, has_app_records=True)
+    for key in (
+        *map(tables.APPS.key, ("x", database.id, backups.id)),
+        *map(tables.APPLIANCES.key, (database.name, backups.name)),
+        *map(tables.RESOURCES.key, ("db", database.repository)),
+        tables.RESOURCE_ENV.key("shop"),
+        tables.PORT_RESERVATIONS.key("60000"),
+        APP_NETWORKS.key("x"),
+        NETWORK_POLICY.key(),
+    ):
+        stored = await store.get(key)
+        assert stored
+        await servers.leader.aclose()
+        await store.put(key, b"{")
+        await APP_NETWORKS.delete(store, "cart")  # Its return shows that the new leader has done its work.
+        await servers.start_leader()
+        assert await enforced_policy(servers.store) == policy, key
+        await store.put(key, stored.value)
+
+
+async def test_new_app_with_the_id_of_an_allowed_app_is_not_allowed(
+    controller: ControllerDaemon, store: ControllerStore
+) -> None:
+    allowed = App(id="client", name="client", created_at=1.5)
+    await store.create_app(App(id="shop", name="shop", team_id="a", allowed_clients=(app_client(allowed),)))
+    await reserve(store, "shop", 60000, 60000)
+    for client, ports in ((allowed, {60000}), (replace(allowed, created_at=2.5), set())):
+        await tables.APPS.put(store.raw, "client", client)
+        assert reachable_ports(await enforced_policy(store), "client") == ports
+
+
+@pytest.mark.parametrize("version", [1, 2])
+async def test_policy_follows_teams_and_rules(
+    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, version: int
+) -> None:
+    await cluster_version.advance(store.raw, version)
+    shop, blog = [await client.create_app(NewApp(name=name)) for name in ("shop", "blog")]
+    web = ProcessType(args=("serve",), ports=(Port(), Port(number=5000), Port(number=5001, is_public=True)))
+    release = await new_release(client, shop, processes={"web": web})
+    await client.create_deployment(shop.id, NewDeployment(release_id=release.id))
+    await client.scale(shop.id, Scale(processes={"web": 1}))
+    assert await store.raw.get(NETWORK_POLICY.key()) is None
+    ports = {5000, *range(57000, 57008)}
+
+    async def expect(app: App, expected: set[int]) -> None:
+        async def matches() -> bool:
+            policy = await enforced_policy(store)
+            return policy.fixed_ports == ((5000, 5000),) and reachable_ports(policy, app.id) == expected
+
+        await async_wait_until(f"{app.name} reaches {expected}", matches)
+
+    await store.change_app(shop.id, lambda app: replace(app, team_id="red"))
+    await expect(shop, ports)
+    await expect(blog, set())
+    link, peer = (
+        AppChange(links=(Link(hostname="a", port=80, service="shop-web"),)),
+        NetworkPeer(kind="app", name="blog"),
+    )
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
+        with pytest.raises(Conflict) as refusal:
+            await http.request("POST", "/apps/blog", body=link)
+        assert "flynn -a shop network allow blog" in refusal.value.hint
+        await http.request("POST", "/apps/shop/network/allow", body=peer)
+        await http.request("POST", "/apps/blog", body=link)
+        await expect(blog, ports)
+        await http.request("POST", "/apps/shop/network/revoke", body=peer)
+        await expect(blog, set())
+        with pytest.raises(NotFound, match="no rule"):
+            await http.request("POST", "/apps/shop/network/revoke", body=peer)
+    assert (await store.app("shop")).allowed_clients is msgspec.UNSET
+    await store.change_app(blog.id, lambda app: replace(app, team_id="red"))
+    await expect(blog, ports)
+
+
+async def test_only_system_apps_are_platform_clients_and_gaps_between_ports_stay_closed(
+    controller: ControllerDaemon, store: ControllerStore
+) -> None:
+    await store.create_app(App(id="shop", name="shop", team_id="a"))
+    await store.create_app(App(id="router", name="router", meta={"system": "true"}))
+    for first, last, id in ((1, 4, "shop"), (2, 2, "shop"), (5, 5, "router"), (6, 6, "shop")):
+        await reserve(store, id, first, last)
+    await reserve(store, "deleted", 7, 7, type="")
+    policy = await enforced_policy(store)
+    assert (reachable_ports(policy, "shop"), policy.fixed_ports) == ({1, 2, 3, 4, 6}, ((7, 7),))
+    assert policy.clients["router"] == (PLATFORM_CLIENT,)
+    await store.change_app("shop", lambda app: replace(app, team_id=msgspec.UNSET))
+    assert await enforced_policy(store) == NetworkPolicy()
+    assert not (await APP_NETWORKS.list(store.raw)).readable

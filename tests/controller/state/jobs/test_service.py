@@ -1,0 +1,127 @@
+"""The placement of one-off jobs, and the jobs that verify a registry login."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import App
+from controller.model.builds import BUILD_COMMAND, BUILD_MEMORY_META_KEY
+from controller.model.cluster import StoredRegistry
+from controller.model.errors import AppJobNotFound, AppProtected, UnknownProcessType
+from controller.model.jobs import NewJob
+from controller.model.releases import Artifact, ProcessType
+from controller.server.pulls import check_login
+from controller.state.fleet.observed import HostInfo
+from controller.state.jobs.service import AppJobs
+from controller.state.store import ControllerStore
+from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from hostd.types import ImageDefaults, VolumeMount
+from tests.controller.fake_host import LAYERS, FakeHost
+from tests.controller.state.fleet.test_hosts import report_jobs, tracking, web_job
+from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
+from tests.support.waiting import async_wait_until
+
+
+async def app_with_code(store: ControllerStore, name: str = "shop", **fields: Any) -> App:
+    app = await store.create_app(replace(APP, name=name, release_id="r1"))
+    await store.create_artifact(Artifact(id="a", kind="image", layers=LAYERS, config=ImageDefaults(cmd=("a",))))
+    await store.create_release(replace(RELEASE, artifact_ids=("a",), **fields))
+    return app
+
+
+async def test_job_inherits_shared_volumes_and_resources_unless_it_opts_out(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    mounts = VolumeMount(name="a", path="/a"), VolumeMount(name="b", path="/b", is_exclusive=True)
+    app = await app_with_code(store, processes={"web": ProcessType(volumes=store.qualify_volumes(APP.id, mounts))})
+    await store.raw.put(tables.RESOURCE_ENV.key(app.id), b'{"DB_URL": "secret"}')
+    async with tracking(store, host) as (_, hosts):
+        for new, paths in (
+            (NewJob(args=("a",)), ["/a"]),
+            (NewJob(args=(), process_type="web"), ["/a", "/b"]),
+            (NewJob(args=(), artifact_ids=("a",), inherits_env=False), []),
+        ):
+            _, spec = await AppJobs(store, hosts).place(app, new)
+            assert [mount.path for mount in spec.volumes if mount.name in host.volumes] == paths
+            assert ("DB_URL" in spec.env) == new.inherits_env
+        for owner, type, error in (
+            (app, "", Invalid),
+            (app, "x", UnknownProcessType),
+            (replace(app, meta={"system": "true"}), "web", AppProtected),
+        ):
+            with pytest.raises(error):
+                await AppJobs(store, hosts).place(owner, NewJob(args=(), process_type=type))
+
+
+async def test_build_leaves_its_cache_only_for_a_better_node(store: ControllerStore, host: FakeHost) -> None:
+    app = replace(await app_with_code(store), meta={BUILD_MEMORY_META_KEY: str(2**30)})
+    build = NewJob(args=BUILD_COMMAND, volumes=(VolumeMount(name="build-cache", path="/cache"),))
+    other_host, large = FakeHost("two", host.run_dir / "two", host.discoverd), HostInfo(memory_bytes=2**30)
+    async with other_host.serve(), other_host.register(), tracking(store, host) as (_, hosts):
+        jobs = AppJobs(store, hosts)
+        for one, two, expected in (
+            (large, large, "one"),
+            (dataclasses.replace(large, is_draining=True), large, "two"),
+            (large, large, "two"),
+            (large, dataclasses.replace(large, is_unhealthy=True), "one"),
+            (HostInfo(memory_bytes=2**29), large, "two"),
+        ):
+            hosts.fleet.set_host("one", one)
+            hosts.fleet.set_host("two", two)
+            assert (await jobs.place(app, build))[0] == expected
+        jobs.check_build_memory(2**30)
+        with pytest.raises(Invalid):
+            jobs.check_build_memory(2**30 + 1)
+
+
+async def test_unreported_job_can_be_stopped_by_its_own_app_only(store: ControllerStore, host: FakeHost) -> None:
+    async with tracking(store, host) as (_, hosts):
+        host.jobs["a"] = web_job("a")
+        with pytest.raises(AppJobNotFound):
+            await AppJobs(store, hosts).stop(OTHER_APP, "a")
+        await AppJobs(store, hosts).stop(APP, "a")
+    assert host.stops == ["a"]
+
+
+async def test_jobs_of_a_down_node_are_listed_as_ended_for_their_own_app(
+    store: ControllerStore, host: FakeHost
+) -> None:
+    other_host = FakeHost("two", host.run_dir / "two", host.discoverd)
+    async with other_host.serve(), tracking(store, host) as (_, hosts):
+        async with other_host.register():
+            await report_jobs(
+                other_host, web_job("a", created_at=1), web_job("b", status="done"), web_job("c", {"app": "x"})
+            )
+        await asyncio.sleep(1)
+        assert await AppJobs(store, hosts).list_jobs(APP, include_ended=False) == []
+        assert [job.state for job in await AppJobs(store, hosts).list_jobs(APP, include_ended=True)] == ["down", "lost"]
+
+
+@pytest.mark.parametrize(
+    ("exit_status", "lines", "error"),
+    [(0, [], None), (1, [" ! denied", "retry"], Invalid), (1, [], Unavailable), (None, [], DeadlineExceeded)],
+)
+async def test_registry_login_is_valid_only_if_its_job_succeeds(
+    store: ControllerStore, host: FakeHost, exit_status: int | None, lines: list[str], error: type[Exception] | None
+) -> None:
+    async def end_job() -> None:
+        (job,) = await async_wait_until("the job runs", host.up_jobs)
+        for line in lines:
+            host.write_log(job.spec.id, line)
+        if exit_status is not None:
+            host.end(job.spec.id, exit_status=exit_status)
+
+    await app_with_code(store, "gitreceive", env={"BUILD_ARTIFACT": "a"})
+    registry = StoredRegistry(host="a.test", username="ann", password="secret")
+    async with tracking(store, host) as (_, hosts):
+        with pytest.raises(error, match="^denied" if lines else registry.host) if error else nullcontext():
+            await asyncio.gather(check_login(store, hosts, AppJobs(store, hosts), registry), end_job())
+    (spec,) = host.starts
+    assert (spec.env["PULL_LOGIN"], "secret" in spec.secrets[0].content, host.up_jobs()) == ("a.test", True, [])

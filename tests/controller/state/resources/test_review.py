@@ -1,0 +1,121 @@
+"""The resources of review apps, against a real controller. No database server runs."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from buildpack.errors import PushRefused
+from buildpack.receive.review_resources import wait_for_resources
+from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.resources import CopySource, Inventory, NewResource
+from controller.server.daemon import ControllerDaemon
+from controller.state.resources.inventory import InventoryStore
+from controller.state.resources.service import ResourceService
+from controller.state.store import ControllerStore
+from discovery.wire.errors import Conflict
+from discovery.wire.http.client import HttpClient
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import KEY, new_release
+
+
+@pytest.fixture
+async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) -> App:
+    async def accept(*_: object) -> None:
+        """Accept a copy's source although its server does not run."""
+
+    monkeypatch.setattr(ResourceService, "_check_source", accept)
+    meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
+    app = await client.create_app(NewApp(name="shop", meta=meta))
+    async with HttpClient(client.address, key=KEY) as http:
+        for new in (
+            NewResource(provider="postgres", is_dedicated=True),
+            NewResource(provider="redis", variable="CACHE_URL"),
+        ):
+            await http.request("POST", "/apps/shop/resources", body=new)
+    return app
+
+
+async def test_review_app_gets_its_own_resources_once(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    for _ in range(2):
+        app = await client.ensure_review_app(parent.id, "fix")
+    env, parent_env = await store.resource_env(app.id), await store.resource_env(parent.id)
+    assert env.keys() == parent_env.keys()
+    assert all(env[name] != parent_env[name] for name in ("DATABASE_URL", "CACHE_URL", "PGPASSWORD"))
+    inventory = await InventoryStore(store.raw).read()
+    postgres, redis = (inventory.resources[item.name] for item in await client.review_resources(app.id))
+    assert (postgres.source, redis.source) == (CopySource(resource="shop-postgres"), None)
+    assert inventory.appliances[postgres.appliance].is_shared
+    await client.create_deployment(parent.id, NewDeployment(release_id=(await new_release(client, parent)).id))
+    assert await client.review_resources(parent.id) == []
+
+
+async def test_push_is_refused_after_a_failed_copy_and_the_next_push_retries(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def fail_copy(inventory: Inventory) -> None:
+        name = "shop-review-fix-postgres"
+        inventory.resources[name] = replace(inventory.resources[name], copy_error="disk full")
+
+    async def report(_: str) -> None:
+        """Discard the progress."""
+
+    app = await client.ensure_review_app(parent.id, "fix")
+    await InventoryStore(store.raw).update(fail_copy)
+    with pytest.raises(PushRefused, match="disk full"):
+        await wait_for_resources(client, app, report)
+    await client.ensure_review_app(parent.id, "fix")
+    resources = await client.review_resources(app.id)
+    assert [item.variable for item in resources] == ["DATABASE_URL", "CACHE_URL"]
+    assert "disk full" not in resources[0].message
+
+
+async def test_copy_reuses_a_variable_only_for_the_same_unfinished_copy(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def finish_copy(inventory: Inventory) -> None:
+        inventory.resources["shop-postgres-2"] = replace(inventory.resources["shop-postgres-2"], source=None)
+
+    source = CopySource(resource="shop-postgres", is_from_backup=True, target_at=1)
+    new = NewResource(provider="postgres", variable="COPY_URL", is_dedicated=True, source=source)
+    async with HttpClient(client.address, key=KEY) as http:
+        for _ in range(2):
+            await http.request("POST", "/apps/shop/resources", body=new)
+        for other in (replace(new, variable="DATABASE_URL"), replace(new, source=replace(source, target_at=2))):
+            with pytest.raises(Conflict, match="is set by resource"):
+                await http.request("POST", "/apps/shop/resources", body=other)
+        await InventoryStore(store.raw).update(finish_copy)
+        with pytest.raises(Conflict, match="is set by resource shop-postgres-2"):
+            await http.request("POST", "/apps/shop/resources", body=new)
+
+
+async def test_only_a_resource_of_the_parent_is_copied(
+    client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    await store.change_app(parent.id, lambda app: replace(app, meta=app.meta | {REVIEW_COPY_META_KEY: "other-redis"}))
+    with pytest.raises(Conflict, match="no longer attached"):
+        await client.ensure_review_app(parent.id, "fix")
+
+
+async def test_push_keeps_the_review_apps_data_and_the_databases_that_the_operator_chose(
+    controller: ControllerDaemon, client: FullControllerClient, store: ControllerStore, parent: App
+) -> None:
+    def fail_foreign_copy(inventory: Inventory) -> None:
+        name = "shop-review-fix-postgres"
+        inventory.resources[name] = replace(inventory.resources[name], copy_error="disk full", review_app_id="")
+
+    await store.change_app(parent.id, lambda app: replace(app, meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    app = await client.ensure_review_app(parent.id, "fix")
+    release = await new_release(client, app, env={"CHOSEN_URL": "redis://elsewhere"})
+    await client.create_deployment(app.id, NewDeployment(release_id=release.id))
+    await controller.backend.resources.add(parent, NewResource(provider="redis", variable="CHOSEN_URL"))
+    await InventoryStore(store.raw).update(fail_foreign_copy)
+    env = await store.resource_env(app.id)
+    await client.ensure_review_app(parent.id, "fix")
+    assert await store.resource_env(app.id) == env
+    await controller.backend.resources.detach(app, "shop-review-fix-redis")
+    assert [item.variable for item in await client.review_resources(app.id)] == ["DATABASE_URL"]
+    assert len(await client.review_resources(parent.id)) == 3  # It is not deployed yet.

@@ -1,0 +1,128 @@
+"""Naming, limits and templates of review apps."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.errors import AppProtected
+from controller.model.names import parse_app_name
+from controller.model.releases import ProcessType, Release
+from controller.model.routes import NewRoute, RouteChange
+from controller.state.provisioning import AppProvisioner
+from controller.state.review_apps import REVIEW_APPS_MAX, ReviewApps, candidate_names, initial_release
+from controller.state.store import ControllerStore
+from discovery.client import Store
+from discovery.wire.errors import Conflict
+from hostd.types import Port, SecretFile, VolumeMount
+from router.routes import Routes
+from router.settings import basic_auth_digest
+from tests.controller.client import FullControllerClient
+from tests.controller.conftest import new_release
+from tests.controller.state.test_store import APP, OTHER_APP, RELEASE
+
+
+@pytest.mark.parametrize("parent", ["a", "a" * 32, "a" * 40])
+@pytest.mark.parametrize("branch", ["Fix/It--now_", "日本", "x" * 200])
+def test_every_branch_maps_to_valid_app_names(parent: str, branch: str) -> None:
+    for name in candidate_names(App(id="1", name=parent), branch):
+        assert parse_app_name(name) != parent
+
+
+async def test_review_app_never_reuses_another_app(client: FullControllerClient) -> None:
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    other_app = await client.create_app(NewApp(name="shop-review-a-b"))
+    review_apps = [await client.ensure_review_app(parent.id, branch) for branch in ("a-b", "a/b", "a-b")]
+    assert review_apps[0] == review_apps[2]
+    assert len({other_app.id, review_apps[0].id, review_apps[1].id}) == 3
+    await client.delete_app(parent.id)
+    assert await client.apps() == [other_app]
+
+
+async def test_review_apps_must_be_enabled_and_are_limited_in_number(client: FullControllerClient) -> None:
+    with pytest.raises(Conflict, match="not enabled"):
+        await client.ensure_review_app((await client.create_app(NewApp(name="plain"))).id, "fix")
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    for number in (*range(REVIEW_APPS_MAX), 0):
+        await client.ensure_review_app(parent.id, str(number))
+    with pytest.raises(Conflict, match="already"):
+        await client.ensure_review_app(parent.id, "more")
+
+
+async def test_template_env_is_copied_and_system_app_template_is_refused(
+    client: FullControllerClient, store: ControllerStore
+) -> None:
+    template = await client.create_app(NewApp(name="staging"))
+    release = await new_release(client, template, env={"KEY": "for tests"})
+    await client.create_deployment(template.id, NewDeployment(release_id=release.id))
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: template.id}))
+    first = await client.current_release((await client.ensure_review_app(parent.id, "one")).id)
+    assert (first.env, first.artifact_ids) == ({"KEY": "for tests"}, ())
+    await store.change_app(template.id, lambda app: replace(app, meta={"system": "true"}))
+    with pytest.raises(AppProtected):
+        await client.ensure_review_app(parent.id, "two")
+
+
+@pytest.mark.parametrize("has_default_route", [True, False])
+async def test_review_app_inherits_users_and_allowed_networks(
+    client: FullControllerClient, raw_store: Store, has_default_route: bool
+) -> None:
+    routes, password, networks = Routes(raw_store), "x" * 16, ("192.0.2.0/24",)
+    parent = await client.create_app(NewApp(name="shop", meta={REVIEW_TEMPLATE_META_KEY: ""}))
+    (source,) = await routes.list(parent.id)
+    if not has_default_route:
+        await routes.remove(source.id)
+        source = await client.add_route("shop", NewRoute(domain="a.test"))
+    await client.change_route("shop", source.id, RouteChange(basic_auth={"ann": password}, allowed_networks=networks))
+    review = await client.ensure_review_app(parent.id, "fix")
+    (route,) = await routes.list(review.id)
+    await client.change_route(review.id, route.id, RouteChange(basic_auth={"bob": password}))
+    route = await routes.get(route.id)
+    assert route.allowed_networks == networks
+    assert [login.digest for login in route.basic_auth] == [
+        basic_auth_digest(route.login_salt, name, password) for name in ("ann", "bob")
+    ]
+
+
+@pytest.mark.parametrize("is_template", [True, False])
+def test_mounted_files_are_copied_only_from_a_template(is_template: bool) -> None:
+    web = ProcessType(files=(SecretFile(path="/run/secrets/password", content="marker"),))
+    parent = Release(app_id="1", number=1, artifact_ids=(), processes={"web": web})
+    release = initial_release(App(id="2", name="review"), parent, copy_env=is_template)
+    assert bool(release.processes["web"].files) == is_template
+
+
+def test_review_app_gets_its_own_volumes_and_port_and_no_secret_variables() -> None:
+    web = ProcessType(
+        env={"KEY": "secret"},
+        initial_count=3,
+        volumes=(VolumeMount(name=f"{APP.id}.data", path="/d"),),
+        ports=(Port(number=81, service="shop-web"), Port(number=82)),
+    )
+    parent = replace(RELEASE, env={"KEY": "secret", "PORT": "81"}, processes={"web": web})
+    release = initial_release(App(id="2", name="review"), parent, copy_env=False)
+    assert release.env == {"PORT": "81"}
+    assert release.processes["web"] == ProcessType(
+        volumes=(VolumeMount(name="2.data", path="/d"),), ports=(Port(service="review-web"),)
+    )
+
+
+async def test_review_app_stays_in_the_team_of_its_parent_and_is_set_up_once(store: ControllerStore) -> None:
+    parent = await store.create_app(
+        replace(APP, team_id="t", release_id="r1", deploy_timeout_s=7, meta={REVIEW_TEMPLATE_META_KEY: ""})
+    )
+    await store.create_release(replace(RELEASE, env={"KEY": "secret"}))
+    await store.create_app(OTHER_APP)
+    reviews = ReviewApps(store, AppProvisioner(store, Routes(store.raw), "").create_app)
+    for _ in range(2):
+        review = await reviews.ensure(parent, "fix")
+    assert (review.team_id, review.deploy_timeout_s, [item.env for item in await store.releases(review.id)]) == (
+        "t",
+        7,
+        [{}],
+    )
+    for template_id, reason in ((OTHER_APP.id, "another team"), ("x", "deleted")):
+        with pytest.raises(Conflict, match=reason):
+            await reviews.ensure(replace(parent, meta={REVIEW_TEMPLATE_META_KEY: template_id}), "other")
