@@ -74,6 +74,19 @@ COMMANDS = {
     "audit": "controller.cli.audit:audit",
     "deployment": "controller.cli.deployment:group",
 }
+HELP_SECTIONS = {
+    "Get started": ("login", "create", "deploy", "open", "log", "env", "ps"),
+    "Apps": ("apps", "info", "dashboard", "compose", "apply", "export", "rename", "delete", "trash"),
+    "Releases and sources": ("release", "deployment", "review", "webhook", "registry", "remote", "repository"),
+    "Processes": ("scale", "restart", "kill", "limit", "healthcheck", "autoscale", "sleep", "cron"),
+    "Develop and debug": ("run", "exec", "cp"),
+    "Databases and storage": ("resource", "pg", "mysql", "redis", "volume"),
+    "Domains and networking": ("route", "cert", "maintenance", "port", "link", "network"),
+    "Monitoring": ("problems", "metrics", "alert", "drain", "access-log", "node"),
+    "Users and access": ("user", "team", "token", "key", "audit"),
+    "This client": ("cluster", "logout", "completion", "version", "help"),
+}
+"""The headings of `flynn --help`. Every command appears under exactly one."""
 COMMAND_ALIASES = {
     "server": "cluster",
     "logs": "log",
@@ -99,6 +112,17 @@ _SELECTION_OPTIONS = ("-a", "--app", "--cluster")
 
 class FlynnGroup(CliGroup):
     """The root group. It also accepts Flynn's original spellings with dashes, such as `route-add-http`."""
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by task."""
+        name_width = max(map(len, self.list_commands(ctx)))
+        summary_width = formatter.width - name_width - 6  # The margins of click's own list.
+        for heading, names in HELP_SECTIONS.items():
+            commands = {name.ljust(name_width): self.get_command(ctx, name) for name in names}
+            with formatter.section(heading):
+                formatter.write_dl(
+                    [(name, command.get_short_help_str(summary_width)) for name, command in commands.items() if command]
+                )
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -117,6 +117,13 @@ def test_overview_names_every_command(unconfigured_flynn: FlynnRunner) -> None:
         assert all(f"\n  {name.split()[0]} " in text for name in LEAF_COMMANDS)
 
 
+def test_every_command_is_in_one_section_of_the_help(unconfigured_flynn: FlynnRunner) -> None:
+    listed_names = [name for names in cli.HELP_SECTIONS.values() for name in names]
+    assert sorted(listed_names) == sorted(cli.flynn.list_commands(click.Context(cli.flynn))), "update HELP_SECTIONS"
+    text = unconfigured_flynn.ok("--help")
+    assert text.index("Get started:\n  login ") < text.index("Apps:\n  apps ")
+
+
 def test_group_help_lists_its_commands(unconfigured_flynn: FlynnRunner) -> None:
     text = unconfigured_flynn.ok("route", "--help")
     assert all(f"\n  {name} " in text for name in ("list", "add", "update", "remove"))
