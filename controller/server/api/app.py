@@ -11,6 +11,7 @@ import msgspec
 from starlette.responses import PlainTextResponse, Response
 
 from controller.model.auth import PrincipalKind
+from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
 from controller.model.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
 from controller.server.api import auditing, push_access, revocation, suspension, tenancy
 from controller.server.api.endpoints import (
@@ -67,13 +68,13 @@ BODY_MAX_BYTES = 1024 * 1024
 _meta_endpoints = EndpointGroup()
 
 
-@_meta_endpoints.add("GET", "/ping", Permission.PUBLIC)
+@_meta_endpoints.add(PING)
 async def ping(request: ApiRequest[None]) -> Response:
     """Check that the controller is running."""
     return PlainTextResponse("ok\n")
 
 
-@_meta_endpoints.add("GET", "/openapi.json", Permission.PUBLIC)
+@_meta_endpoints.add(GET_OPENAPI_DOCUMENT)
 async def get_openapi_document(request: ApiRequest[None]) -> Response:
     """Get the OpenAPI document."""
     return Response(_openapi_document(), media_type="application/json")

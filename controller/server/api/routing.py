@@ -1,9 +1,9 @@
-"""Declare the endpoints of the controller's API.
+"""Register the handlers of the endpoints that `controller.model.endpoints` defines.
 
-A handler is an async function that takes an `ApiRequest[BodyType]`. Its annotations define the request and response
-schemas, and the first line of its docstring is the summary in the OpenAPI document:
+mypy checks a handler's annotations against the definition. The first line of its docstring is the summary in the
+OpenAPI document, and its name is the action in the audit log:
 
-    @endpoints.add("POST", "/apps", Permission.APP_CREATE)
+    @endpoints.add(CREATE_APP)
     async def create_app(request: ApiRequest[NewApp]) -> App: ...
 
 A handler runs only after the request was authenticated, decoded and authorized.
@@ -11,11 +11,11 @@ A handler runs only after the request was authenticated, decoded and authorized.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from types import NoneType
-from typing import Any, Generic, Literal, TypeVar, get_args, get_type_hints
+from typing import Any, Generic, Literal, overload
 
 import msgspec
 from starlette.responses import Response
@@ -29,6 +29,15 @@ from controller.loops.webhooks.builds import BuildClient
 from controller.loops.webhooks.webhooks import WebhookService
 from controller.model.apps import App
 from controller.model.auth import Principal, Team
+from controller.model.endpoints.base import (
+    BodyT,
+    EndpointDefinition,
+    JsonEndpoint,
+    ResultT,
+    SegmentsT,
+    StreamEndpoint,
+    WebSocketEndpoint,
+)
 from controller.model.errors import BudgetExceeded
 from controller.model.permissions import AccessTarget, Permission, is_allowed
 from controller.server.api.changes import ChangeFeed
@@ -52,13 +61,10 @@ from controller.state.review_apps import ReviewApps
 from controller.state.store import ControllerStore, app_not_found
 from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
-from discovery.wire.http.server import RequestContext
+from discovery.wire.http.server import RequestContext, SentResponse, send_events
 from hostd.problems import job_task_conditions
 from hostd.types import MIB
 from router.routes import Routes
-
-BodyT = TypeVar("BodyT")
-REDACT_QUERY = {"redact": "hide secret values, even if the caller may read them"}
 
 
 class ApiBackend:
@@ -109,6 +115,10 @@ class ApiBackend:
         self.volumes = AppVolumes(store, hosts)
         self.volume_backups = VolumeBackupService(store)
         self.webhooks = WebhookService(store, routes, self.provisioner)
+
+
+class SentEvents(SentResponse, Generic[ResultT]):
+    """What the handler of a stream returns. It carries the type of the events, so that mypy can check it."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -191,14 +201,20 @@ class ApiRequest(Generic[BodyT]):
         self.audit.discloses_secrets |= is_disclosed
         return is_disclosed
 
+    async def send_events(self, events: AsyncIterator[ResultT]) -> SentEvents[ResultT]:
+        """Respond with Server-Sent Events, until `events` ends or the client disconnects."""
+        await send_events(self.http, events)
+        return SentEvents()
 
-ApiHandler = Callable[[ApiRequest[Any]], Awaitable[object]]
-HandlerT = TypeVar("HandlerT", bound=ApiHandler)
+
+TypedHandler = Callable[[ApiRequest[BodyT]], Awaitable[ResultT]]
+HandlerDecorator = Callable[[TypedHandler[BodyT, ResultT]], TypedHandler[BodyT, ResultT]]
+ApiHandler = TypedHandler[Any, object]
 
 
 @dataclass(frozen=True, kw_only=True)
 class ApiEndpoint:
-    """One operation of the API, and the permission that it requires."""
+    """An endpoint together with its handler."""
 
     method: str
     path: str
@@ -214,34 +230,31 @@ class ApiEndpoint:
 class EndpointGroup(list[ApiEndpoint]):
     """The endpoints of one resource."""
 
+    @overload
+    def add(self, definition: WebSocketEndpoint[*SegmentsT]) -> HandlerDecorator[None, Response]: ...
+    @overload
     def add(
-        self,
-        method: str,
-        path: str,
-        permission: Permission,
-        *,
-        query: dict[str, str] | None = None,
-        event_type: type[msgspec.Struct] | None = None,
-        is_websocket: bool = False,
-    ) -> Callable[[HandlerT], HandlerT]:
-        """Return a decorator that registers a handler.
+        self, definition: StreamEndpoint[BodyT, ResultT, *SegmentsT]
+    ) -> HandlerDecorator[BodyT, SentEvents[ResultT]]: ...
+    @overload
+    def add(self, definition: JsonEndpoint[BodyT, bytes, *SegmentsT]) -> HandlerDecorator[BodyT, Response]: ...  # type: ignore[overload-overlap]
+    @overload
+    def add(self, definition: JsonEndpoint[BodyT, ResultT, *SegmentsT]) -> HandlerDecorator[BodyT, ResultT]: ...
 
-        `query` maps query parameters to their descriptions. `event_type` declares a stream of Server-Sent Events.
-        """
+    def add(self, definition: EndpointDefinition[*tuple[Any, ...]]) -> HandlerDecorator[Any, Any]:
+        """Return a decorator that registers the handler of an endpoint."""
 
-        def register(handler: HandlerT) -> HandlerT:
-            hints = get_type_hints(handler)
-            (body_type,) = get_args(hints["request"])
+        def register(handler: ApiHandler) -> ApiHandler:
             endpoint = ApiEndpoint(
-                method=method,
-                path=path,
-                permission=permission,
+                method=definition.method,
+                path=definition.path.template,
+                permission=definition.permission,
                 handler=handler,
                 summary=(handler.__doc__ or "").partition("\n")[0].removesuffix("."),
-                kind="websocket" if is_websocket else "sse" if event_type else "json",
-                query=query or {},
-                body_type=None if body_type is NoneType else body_type,
-                response_type=event_type if hints["return"] in (NoneType, Response) else hints["return"],
+                kind=definition.kind,
+                query=dict(definition.query),
+                body_type=definition.body_type,
+                response_type=None if definition.result_type in (NoneType, bytes) else definition.result_type,
             )
             self.append(endpoint)
             return handler

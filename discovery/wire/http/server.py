@@ -224,14 +224,14 @@ def decode_request(raw: bytes, body_type: type[T]) -> T:
         raise Invalid(f"request body: {error}", hint="see /openapi.json for the fields") from error
 
 
-class _SentResponse(Response):
+class SentResponse(Response):
     """A placeholder for a response that has already been sent."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         return None
 
 
-RESPONSE_SENT = _SentResponse()
+RESPONSE_SENT = SentResponse()
 
 
 class _EndpointApp:

@@ -1,4 +1,4 @@
-"""Endpoints for apps."""
+"""Handlers for apps."""
 
 from __future__ import annotations
 
@@ -18,8 +18,18 @@ from controller.model.apps import (
 )
 from controller.model.auth import RoleChoice, Team
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, AppRename, Deployment
+from controller.model.endpoints.apps import (
+    CREATE_APP,
+    GET_APP,
+    LIST_APP_STATUSES,
+    LIST_APPS,
+    RENAME_APP,
+    RESET_REPOSITORY,
+    SET_UP_APP,
+    UPDATE_APP,
+)
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission, has_role
-from controller.server.api.endpoints.edge.routes import URLS_QUERY, urls_of
+from controller.server.api.endpoints.edge.routes import urls_of
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.changes.appconfig import setup
 from controller.server.status import app_statuses
@@ -30,13 +40,13 @@ from discovery.wire.errors import Conflict, Invalid
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps", Permission.APP_LIST)
+@endpoints.add(LIST_APPS)
 async def list_apps(request: ApiRequest[None]) -> list[App]:
     """List apps, sorted by name."""
     return await request.visible_apps()
 
 
-@endpoints.add("GET", "/app-statuses", Permission.APP_LIST, query=URLS_QUERY | {"host_names": "include all host names"})
+@endpoints.add(LIST_APP_STATUSES)
 async def list_app_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     """List apps with their state and URL, sorted by name."""
     await request.backend.jobs.wait_for_hosts()
@@ -62,7 +72,7 @@ async def _all_statuses(request: ApiRequest[None]) -> list[AppStatus]:
     return [replace(status, host_names=tuple(sorted(host_names.get(status.id, ())))) for status in statuses]
 
 
-@endpoints.add("POST", "/apps", Permission.APP_CREATE)
+@endpoints.add(CREATE_APP)
 async def create_app(request: ApiRequest[NewApp]) -> App:
     """Create an app."""
     team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
@@ -91,13 +101,13 @@ async def _default_team(request: ApiRequest[NewApp]) -> Team | None:
     return teams[0]
 
 
-@endpoints.add("GET", "/apps/{app}", Permission.APP_READ)
+@endpoints.add(GET_APP)
 async def get_app(request: ApiRequest[None]) -> App:
     """Get an app by name or ID."""
     return request.app
 
 
-@endpoints.add("POST", "/apps/{app}", Permission.APP_UPDATE)
+@endpoints.add(UPDATE_APP)
 async def update_app(request: ApiRequest[AppChange]) -> App:
     """Update an app's metadata, deploy timeout or links."""
     change = request.body
@@ -131,21 +141,21 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
     return await request.backend.store.change_app(request.app.id, apply_change)
 
 
-@endpoints.add("PUT", "/apps/{app}/setup", Permission.APP_SET_UP)
+@endpoints.add(SET_UP_APP)
 async def set_up_app(request: ApiRequest[AppSetup]) -> AppSetupResult:
     """Add the variables, resources and counts of an app.json to an app that has not been deployed."""
     request.check_stored_bytes()
     return await setup.set_up_app(request.backend.store, request.backend.resources, request.app, request.body)
 
 
-@endpoints.add("POST", "/apps/{app}/rename", Permission.APP_RENAME)
+@endpoints.add(RENAME_APP)
 async def rename_app(request: ApiRequest[AppRename]) -> Deployment:
     """Start the deployment that renames an app."""
     request.check_stored_bytes()
     return await begin_rename(request.backend.store, request.app, request.body.name)
 
 
-@endpoints.add("DELETE", "/apps/{app}/repository", Permission.REPOSITORY_RESET)
+@endpoints.add(RESET_REPOSITORY)
 async def reset_repository(request: ApiRequest[None]) -> None:
     """Empty an app's git repository."""
     await request.backend.store.reset_repository(request.app)

@@ -1,4 +1,4 @@
-"""Endpoints for artifacts (images and slugs), and for the registries that images are copied from."""
+"""Handlers for artifacts (images and slugs), and for the registries that images are copied from."""
 
 from __future__ import annotations
 
@@ -9,7 +9,15 @@ from msgspec.structs import replace
 from controller import tables
 from controller.model.builds import ImageRegistry, RegistryChange
 from controller.model.cluster import StoredRegistry
-from controller.model.permissions import Permission
+from controller.model.endpoints.artifacts import (
+    CHANGE_REGISTRY,
+    CREATE_ARTIFACT,
+    GET_ARTIFACT,
+    GET_IMAGE_DEFAULTS,
+    GET_REGISTRY,
+    LIST_ARTIFACTS,
+    LIST_REGISTRIES,
+)
 from controller.model.releases import Artifact, NewArtifact
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.pulls import check_login
@@ -20,26 +28,26 @@ from hostd.types import ImageDefaults
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/artifacts", Permission.ARTIFACT_LIST)
+@endpoints.add(LIST_ARTIFACTS)
 async def list_artifacts(request: ApiRequest[None]) -> list[Artifact]:
     """List images and slugs."""
     # git-receive deletes the blobs that this list does not refer to, so it must never skip a record.
     return list((await tables.ARTIFACTS.list(request.backend.store.raw)).complete().values())
 
 
-@endpoints.add("POST", "/artifacts", Permission.ARTIFACT_CREATE)
+@endpoints.add(CREATE_ARTIFACT)
 async def create_artifact(request: ApiRequest[NewArtifact]) -> Artifact:
     """Register an image or a slug."""
     return await request.backend.store.create_artifact(validation.validate_artifact(request.body, clock.now_s()))
 
 
-@endpoints.add("GET", "/artifacts/{artifact}", Permission.ARTIFACT_READ)
+@endpoints.add(GET_ARTIFACT)
 async def get_artifact(request: ApiRequest[None]) -> Artifact:
     """Get an artifact."""
     return await request.backend.store.artifact(request.http.path["artifact"])
 
 
-@endpoints.add("GET", "/apps/{app}/image", Permission.RELEASE_READ)
+@endpoints.add(GET_IMAGE_DEFAULTS)
 async def get_image_defaults(request: ApiRequest[None]) -> ImageDefaults:
     """Get the settings of an app's current image, without its variables and labels, which may hold secrets."""
     app, store = request.app, request.backend.store
@@ -48,20 +56,20 @@ async def get_image_defaults(request: ApiRequest[None]) -> ImageDefaults:
     return replace((await store.artifact(artifact_ids[-1])).config, env={}, labels={})
 
 
-@endpoints.add("GET", "/registries", Permission.REGISTRY_READ)
+@endpoints.add(LIST_REGISTRIES)
 async def list_registries(request: ApiRequest[None]) -> list[ImageRegistry]:
     """List the image registries that have settings."""
     stored = await registries.read_registries(request.backend.store)
     return [stored[host].without_password() for host in sorted(stored)]
 
 
-@endpoints.add("GET", "/registries/{host}", Permission.REGISTRY_READ)
+@endpoints.add(GET_REGISTRY)
 async def get_registry(request: ApiRequest[None]) -> ImageRegistry:
     """Get the settings of an image registry."""
     return (await _requested_registry(request)).without_password()
 
 
-@endpoints.add("POST", "/registries/{host}", Permission.REGISTRY_WRITE)
+@endpoints.add(CHANGE_REGISTRY)
 async def change_registry(request: ApiRequest[RegistryChange]) -> ImageRegistry:
     """Change the login, the mirror or the TLS settings of an image registry."""
     backend, registry = request.backend, await _requested_registry(request)

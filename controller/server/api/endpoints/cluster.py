@@ -1,10 +1,10 @@
-"""Endpoints that describe the cluster."""
+"""Handlers that describe the cluster."""
 
 from __future__ import annotations
 
 from controller import tables
 from controller.model.cluster import ClusterInfo, DashboardInfo
-from controller.model.permissions import Permission
+from controller.model.endpoints.cluster import GET_CLUSTER, GET_DASHBOARD
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.dashboard import dashboard_origins
 from controller.state.domains import external_address
@@ -17,7 +17,7 @@ _GIT_HOST_KEY_STEP = "gitreceive-key"
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/cluster", Permission.CLUSTER_READ)
+@endpoints.add(GET_CLUSTER)
 async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
     """Get the version, domain and addresses of the cluster."""
     backend = request.backend
@@ -35,7 +35,7 @@ async def get_cluster(request: ApiRequest[None]) -> ClusterInfo:
     )
 
 
-@endpoints.add("GET", "/dashboard", Permission.PUBLIC, query={"address": "the node address that the client uses"})
+@endpoints.add(GET_DASHBOARD)
 async def get_dashboard(request: ApiRequest[None]) -> DashboardInfo:
     """Get the origins at which the dashboard is served."""
     return DashboardInfo(origins=await dashboard_origins(request.backend.store, request.http.query.get("address", "")))

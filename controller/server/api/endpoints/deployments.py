@@ -1,34 +1,38 @@
-"""Endpoints for deployments."""
+"""Handlers for deployments."""
 
 from __future__ import annotations
 
 import dataclasses
 
 from msgspec.structs import replace
-from starlette.responses import Response
 
 from controller.loops.rollouts import rollout
 from controller.loops.rollouts.restart import begin_restart
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment, NewRestart
+from controller.model.endpoints.deployments import (
+    CREATE_DEPLOYMENT,
+    GET_DEPLOYMENT,
+    LIST_DEPLOYMENTS,
+    RESTART_JOBS,
+    WATCH_DEPLOYMENT,
+)
 from controller.model.formations import Formation, Scale
-from controller.model.permissions import Permission
 from controller.server.api.endpoints.releases import prepare_release
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.state import validation
 from controller.state.admission.usage import AppFootprint
 from discovery.wire.errors import Invalid
-from discovery.wire.http.server import send_events
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/deployments", Permission.DEPLOYMENT_READ)
+@endpoints.add(LIST_DEPLOYMENTS)
 async def list_deployments(request: ApiRequest[None]) -> list[Deployment]:
     """List an app's deployments, newest first."""
     return await request.backend.deployments.list_deployments(request.app.id)
 
 
-@endpoints.add("POST", "/apps/{app}/deployments", Permission.DEPLOYMENT_CREATE)
+@endpoints.add(CREATE_DEPLOYMENT)
 async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
     """Deploy a release."""
     backend, app, new = request.backend, request.app, request.body
@@ -58,20 +62,20 @@ async def create_deployment(request: ApiRequest[NewDeployment]) -> Deployment:
         return await rollout.begin(backend.store, app, release, new)
 
 
-@endpoints.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)
+@endpoints.add(RESTART_JOBS)
 async def restart_jobs(request: ApiRequest[NewRestart]) -> Deployment:
     """Replace an app's jobs one at a time, without a new release."""
     await request.backend.jobs.wait_for_hosts()
     return await begin_restart(request.backend.store, request.backend.hosts, request.app, request.body.target)
 
 
-@endpoints.add("GET", "/deployments/{deployment}", Permission.DEPLOYMENT_READ)
+@endpoints.add(GET_DEPLOYMENT)
 async def get_deployment(request: ApiRequest[None]) -> Deployment:
     """Get a deployment."""
     return await request.backend.deployments.get(request.http.path["deployment"])
 
 
-@endpoints.add("GET", "/deployments/{deployment}/events", Permission.DEPLOYMENT_WATCH, event_type=DeploymentEvent)
-async def watch_deployment(request: ApiRequest[None]) -> Response:
+@endpoints.add(WATCH_DEPLOYMENT)
+async def watch_deployment(request: ApiRequest[None]) -> SentEvents[DeploymentEvent]:
     """Stream the events of a deployment until it finishes."""
-    return await send_events(request.http, request.backend.deployments.watch_events(request.http.path["deployment"]))
+    return await request.send_events(request.backend.deployments.watch_events(request.http.path["deployment"]))

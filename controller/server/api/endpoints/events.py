@@ -1,34 +1,27 @@
-"""Endpoints for the event streams."""
+"""Handlers for the event streams."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
-from starlette.responses import Response
-
 from controller.model.apps import App
+from controller.model.endpoints.events import STREAM_APP_CHANGES, STREAM_CHANGES, STREAM_EVENTS
 from controller.model.events import ChangeNotice, Event
 from controller.model.permissions import Permission, is_allowed
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.api.targets import app_by_id
 from controller.server.auth.authenticator import SNAPSHOT_AGE_MAX_S, token_principal
-from discovery.wire.http.server import send_events
-
-_EVENTS_QUERY = {
-    "app": "show only this app's events",
-    "since": "replay the events after this ID; 0 replays all stored events",
-}
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/events", Permission.APP_LIST, query=_EVENTS_QUERY, event_type=Event)
-async def stream_events(request: ApiRequest[None]) -> Response:
+@endpoints.add(STREAM_EVENTS)
+async def stream_events(request: ApiRequest[None]) -> SentEvents[Event]:
     """Stream the stored events after `since`, then a `current` marker, then new events."""
     app_id = request.target_app.id if request.target_app else ""
     since = request.http.query_int("since", -1, low=-1)
     events = request.backend.store.events(app_id=app_id, since=None if since < 0 else since)
-    return await send_events(request.http, _visible_events(request, events) if request.principal.token_id else events)
+    return await request.send_events(_visible_events(request, events) if request.principal.token_id else events)
 
 
 async def _visible_events(request: ApiRequest[None], events: AsyncIterator[Event]) -> AsyncIterator[Event]:
@@ -45,13 +38,13 @@ async def _visible_events(request: ApiRequest[None], events: AsyncIterator[Event
             yield event
 
 
-@endpoints.add("GET", "/changes", Permission.APP_LIST, event_type=ChangeNotice)
-async def stream_changes(request: ApiRequest[None]) -> Response:
+@endpoints.add(STREAM_CHANGES)
+async def stream_changes(request: ApiRequest[None]) -> SentEvents[ChangeNotice]:
     """Stream a notice without details whenever the cluster's state changes."""
-    return await send_events(request.http, request.backend.changes.notices(""))
+    return await request.send_events(request.backend.changes.notices(""))
 
 
-@endpoints.add("GET", "/apps/{app}/changes", Permission.EVENT_READ, event_type=ChangeNotice)
-async def stream_app_changes(request: ApiRequest[None]) -> Response:
+@endpoints.add(STREAM_APP_CHANGES)
+async def stream_app_changes(request: ApiRequest[None]) -> SentEvents[ChangeNotice]:
     """Stream a notice without details whenever an app's state may have changed."""
-    return await send_events(request.http, request.backend.changes.notices(request.app.id))
+    return await request.send_events(request.backend.changes.notices(request.app.id))

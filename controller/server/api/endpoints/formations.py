@@ -1,13 +1,13 @@
-"""Endpoints for formations: the desired number of jobs of each process type."""
+"""Handlers for formations: the desired number of jobs of each process type."""
 
 from __future__ import annotations
 
 from collections import Counter
 
 from controller.loops.autoscaling.records import AutoscaleRules
+from controller.model.endpoints.formations import GET_WAITING_REASONS, LIST_FORMATIONS, SCALE_APP
 from controller.model.formations import Formation, Scale
 from controller.model.names import is_web
-from controller.model.permissions import Permission
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state import ownership, validation
@@ -16,13 +16,13 @@ from hostd.tables import SUSPENSIONS
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/formations", Permission.FORMATION_READ)
+@endpoints.add(LIST_FORMATIONS)
 async def list_formations(request: ApiRequest[None]) -> list[Formation]:
     """List an app's formations."""
     return await request.backend.store.formations(request.app.id)
 
 
-@endpoints.add("PUT", "/apps/{app}/scale", Permission.FORMATION_SCALE)
+@endpoints.add(SCALE_APP)
 async def scale_app(request: ApiRequest[Scale]) -> Formation:
     """Set the number of jobs of each process type."""
     store, app, scale = request.backend.store, request.app, request.body
@@ -46,7 +46,7 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
     return formation
 
 
-@endpoints.add("GET", "/apps/{app}/waiting-reasons", Permission.FORMATION_READ)
+@endpoints.add(GET_WAITING_REASONS)
 async def get_waiting_reasons(request: ApiRequest[None]) -> dict[str, str]:
     """Get the reasons why jobs cannot be placed on a node, by process type."""
     store, app = request.backend.store, request.app

@@ -1,32 +1,29 @@
-"""Endpoints for the jobs of an app."""
+"""Handlers for the jobs of an app."""
 
 from __future__ import annotations
 
 from starlette.responses import Response
 
 from controller.model.builds import DEPLOY_JOB_TIMEOUT_S
+from controller.model.endpoints.jobs import ATTACH_JOB, EXEC_IN_JOB, GET_JOB, LIST_JOBS, RUN_JOB, STOP_JOB, WATCH_JOB
 from controller.model.jobs import AppJob, NewJob
-from controller.model.permissions import Permission
 from controller.server.api.push_access import PUSH_JOB_PURPOSES
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.execs import relay_exec
 from controller.server.pulls import registry_files
 from controller.state.fleet.translate import app_job_of
-from discovery.wire.http.server import RESPONSE_SENT, open_websocket, send_events
-
-_ATTACH_QUERY = {"logs": "first replay the output that the job has written so far"}
-_EXEC_QUERY = {"profile": "load the environment that the app's buildpack prepared"}
+from discovery.wire.http.server import RESPONSE_SENT, open_websocket
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/jobs", Permission.JOB_LIST, query={"all": "include jobs that have ended"})
+@endpoints.add(LIST_JOBS)
 async def list_jobs(request: ApiRequest[None]) -> list[AppJob]:
     """List an app's jobs, oldest first."""
     return await request.backend.jobs.list_jobs(request.app, include_ended=request.http.query_flag("all"))
 
 
-@endpoints.add("POST", "/apps/{app}/jobs", Permission.JOB_RUN)
+@endpoints.add(RUN_JOB)
 async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     """Start a one-off job."""
     files = await registry_files(request.backend.store, request.body)
@@ -34,19 +31,19 @@ async def run_job(request: ApiRequest[NewJob]) -> AppJob:
     return await request.backend.jobs.run(request.app, request.body, files, timeout_s=timeout_s)
 
 
-@endpoints.add("GET", "/apps/{app}/jobs/{job}", Permission.JOB_READ)
+@endpoints.add(GET_JOB)
 async def get_job(request: ApiRequest[None]) -> AppJob:
     """Get a job."""
     return app_job_of(await request.backend.jobs.find(request.app, request.http.path["job"]))
 
 
-@endpoints.add("DELETE", "/apps/{app}/jobs/{job}", Permission.JOB_STOP)
+@endpoints.add(STOP_JOB)
 async def stop_job(request: ApiRequest[None]) -> None:
     """Stop a job."""
     await request.backend.jobs.stop(request.app, request.http.path["job"])
 
 
-@endpoints.add("GET", "/apps/{app}/jobs/{job}/attach", Permission.JOB_ATTACH, query=_ATTACH_QUERY, is_websocket=True)
+@endpoints.add(ATTACH_JOB)
 async def attach_job(request: ApiRequest[None]) -> Response:
     """Attach to a job. `discovery.wire.attach.frames` defines the protocol."""
     job = await request.backend.jobs.find(request.app, request.http.path["job"])
@@ -55,7 +52,7 @@ async def attach_job(request: ApiRequest[None]) -> Response:
     return RESPONSE_SENT
 
 
-@endpoints.add("GET", "/apps/{app}/jobs/{job}/exec", Permission.JOB_EXEC, query=_EXEC_QUERY, is_websocket=True)
+@endpoints.add(EXEC_IN_JOB)
 async def exec_in_job(request: ApiRequest[None]) -> Response:
     """Run a command inside a job and attach to it. The first message is a `hostd.types.ExecSpec`, as text."""
     backend, loads_profile = request.backend, request.http.query_flag("profile")
@@ -65,9 +62,9 @@ async def exec_in_job(request: ApiRequest[None]) -> Response:
     return RESPONSE_SENT
 
 
-@endpoints.add("GET", "/apps/{app}/jobs/{job}/wait", Permission.JOB_WATCH, event_type=AppJob)
-async def watch_job(request: ApiRequest[None]) -> Response:
+@endpoints.add(WATCH_JOB)
+async def watch_job(request: ApiRequest[None]) -> SentEvents[AppJob]:
     """Stream the state of a job until it ends."""
     jobs, job_id = request.backend.jobs, request.http.path["job"]
     await jobs.find(request.app, job_id)  # Report an unknown job with status 404, before the stream starts.
-    return await send_events(request.http, jobs.wait(request.app, job_id))
+    return await request.send_events(jobs.wait(request.app, job_id))

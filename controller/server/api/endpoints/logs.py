@@ -1,25 +1,16 @@
-"""Endpoint for the log of an app."""
+"""Handler for the log of an app."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AbstractContextManager, aclosing, asynccontextmanager, nullcontext
 
-from starlette.responses import Response
-
-from controller.model.permissions import Permission
+from controller.model.endpoints.logs import LINES_QUERY, STREAM_LOG
 from controller.server import logs
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from discovery.wire.errors import Invalid
-from discovery.wire.http.server import send_events
 from hostd.types import LogLine, LogSearch
 
-LINES_QUERY = {"follow": "keep streaming new lines", "lines": "start with at most this many of the most recent lines"}
-_LOG_QUERY = LINES_QUERY | {
-    "type": "show only this process type",
-    "job": "show only this job",
-    "search": "show one page of stored lines: a `hostd.types.LogSearch`, as JSON",
-}
 _JOBS_PER_SLOT = 50
 _SLOTS_PER_LOG_MAX = 8
 _SLOTS_PER_SEARCH = 4  # A page can take 16 MB.
@@ -27,8 +18,8 @@ _SLOTS_PER_SEARCH = 4  # A page can take 16 MB.
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/log", Permission.LOG_READ, query=_LOG_QUERY, event_type=LogLine)
-async def stream_log(request: ApiRequest[None]) -> Response:
+@endpoints.add(STREAM_LOG)
+async def stream_log(request: ApiRequest[None]) -> SentEvents[LogLine]:
     """Stream an app's log."""
     http, max_lines = request.http, _max_lines(request)
     if "search" in http.query and http.query.keys() & {"job", *LINES_QUERY}:
@@ -40,7 +31,7 @@ async def stream_log(request: ApiRequest[None]) -> Response:
             lines = client.log(
                 job.spec.id, follow=http.query_flag("follow"), lines=max_lines, buffer_bytes=buffer_bytes
             )
-            return await send_events(http, lines)
+            return await request.send_events(lines)
     labels = {"app": request.app.id}
     if "type" in http.query:
         labels["type"] = http.query["type"]
@@ -48,9 +39,9 @@ async def stream_log(request: ApiRequest[None]) -> Response:
         search = LogSearch.from_json(http.query["search"])
         with _log_buffer(request, _SLOTS_PER_SEARCH):
             pages = logs.search_page(request.backend.hosts, labels, search)
-            return await send_events(http, (line async for page in pages for line in page))
+            return await request.send_events(line async for page in pages for line in page)
     async with open_log(request, labels) as lines:
-        return await send_events(http, lines)
+        return await request.send_events(lines)
 
 
 @asynccontextmanager

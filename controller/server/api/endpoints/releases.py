@@ -1,4 +1,4 @@
-"""Endpoints for the releases of an app."""
+"""Handlers for the releases of an app."""
 
 from __future__ import annotations
 
@@ -10,29 +10,34 @@ from msgspec.structs import replace
 from controller.model import redaction, release_history
 from controller.model.apps import App
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.releases import (
+    CREATE_RELEASE,
+    GET_CURRENT_RELEASE,
+    GET_RELEASE,
+    LIST_RELEASES,
+    SET_CURRENT_RELEASE,
+)
 from controller.model.errors import NoRelease, ReleaseOutdated
 from controller.model.permissions import Permission
 from controller.model.releases import STAGED_ON_META_KEY, NewRelease, Release, ReleaseRef
-from controller.server.api.routing import REDACT_QUERY, ApiBackend, ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import ownership, validation
 from controller.state.admission.usage import AppFootprint
 from controller.state.store import ControllerStore, new_id
 from discovery import clock
 from discovery.wire.errors import Conflict
 
-_CURRENT_QUERY = REDACT_QUERY | {"staged": "the ID of a release that is staged on the current one, to get instead"}
-
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/releases", Permission.RELEASE_READ, query=REDACT_QUERY)
+@endpoints.add(LIST_RELEASES)
 async def list_releases(request: ApiRequest[None]) -> list[Release]:
     """List an app's releases, newest first."""
     releases = await request.backend.store.history(request.app.id, skips_unreadable=True)
     return [_for_caller(request, release) for release in releases]
 
 
-@endpoints.add("POST", "/apps/{app}/releases", Permission.RELEASE_CREATE, query=REDACT_QUERY)
+@endpoints.add(CREATE_RELEASE)
 async def create_release(request: ApiRequest[NewRelease]) -> Release:
     """Create a release without deploying it."""
     store, app = request.backend.store, request.app
@@ -55,14 +60,14 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     return _for_caller(request, await store.create_release(replace(release, reason=reason)))
 
 
-@endpoints.add("GET", "/apps/{app}/releases/{release}", Permission.RELEASE_READ, query=REDACT_QUERY)
+@endpoints.add(GET_RELEASE)
 async def get_release(request: ApiRequest[None]) -> Release:
     """Get a release by ID or by number (`vN`)."""
     release = await request.backend.store.release(request.app.id, request.http.path["release"])
     return _for_caller(request, release)
 
 
-@endpoints.add("GET", "/apps/{app}/release", Permission.RELEASE_READ_CURRENT, query=_CURRENT_QUERY)
+@endpoints.add(GET_CURRENT_RELEASE)
 async def get_current_release(request: ApiRequest[None]) -> Release:
     """Get an app's current release."""
     if staged_id := request.http.query.get("staged"):
@@ -73,7 +78,7 @@ async def get_current_release(request: ApiRequest[None]) -> Release:
     return _for_caller(request, await current_release(request.backend.store, request.app))
 
 
-@endpoints.add("PUT", "/apps/{app}/release", Permission.RELEASE_SET_CURRENT, query=REDACT_QUERY)
+@endpoints.add(SET_CURRENT_RELEASE)
 async def set_current_release(request: ApiRequest[ReleaseRef]) -> Release:
     """Set an app's current release without deploying it."""
     release = await prepare_release(request)

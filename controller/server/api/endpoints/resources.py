@@ -1,4 +1,4 @@
-"""Endpoints for resources and their providers."""
+"""Handlers for resources and their providers."""
 
 from __future__ import annotations
 
@@ -7,6 +7,28 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import find_provider
+from controller.model.endpoints.resources import (
+    ADD_LOGIN,
+    ADD_RESOURCE,
+    ATTACH_RESOURCE,
+    DETACH_RESOURCE,
+    GET_BACKUPS,
+    GET_PROVIDER_IMAGE,
+    GET_RESOURCE,
+    GET_RESOURCE_ENV,
+    LIST_APP_RESOURCES,
+    LIST_BACKUP_KEYS,
+    LIST_RESOURCES,
+    LIST_SERVER_JOBS,
+    PROMOTE_LAST_MEMBER,
+    PURGE_RESOURCE,
+    REQUEST_BACKUP,
+    REQUEST_VERIFICATION,
+    RESIZE_RESOURCE,
+    REVOKE_OLD_LOGIN,
+    RUN_RESOURCE_JOB,
+    UPDATE_PROVIDER_IMAGE,
+)
 from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
 from controller.model.releases import HIDDEN_VALUE
@@ -20,7 +42,7 @@ from controller.model.resources import (
     NewResourceJob,
     ResourceInfo,
 )
-from controller.server.api.routing import REDACT_QUERY, ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.api.targets import resource_owners
 from controller.server.api.tenancy import is_root_transfer
 from discovery.wire.errors import Forbidden
@@ -28,26 +50,26 @@ from discovery.wire.errors import Forbidden
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/resources", Permission.RESOURCE_LIST)
+@endpoints.add(LIST_APP_RESOURCES)
 async def list_app_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
     """List an app's resources, including removed ones that can still be recovered."""
     return [await _for_caller(request, info) for info in await request.backend.resources.list_resources(request.app)]
 
 
-@endpoints.add("GET", "/apps/{app}/resource-env", Permission.RESOURCE_ENV_READ, query=REDACT_QUERY)
+@endpoints.add(GET_RESOURCE_ENV)
 async def get_resource_env(request: ApiRequest[None]) -> dict[str, str]:
     """Get the variables that an app's resources set."""
     env = await request.backend.store.resource_env(request.app.id)
     return env if env and request.disclose_secrets() else dict.fromkeys(env, HIDDEN_VALUE)
 
 
-@endpoints.add("POST", "/apps/{app}/resources", Permission.RESOURCE_CREATE)
+@endpoints.add(ADD_RESOURCE)
 async def add_resource(request: ApiRequest[NewResource]) -> ResourceInfo:
     """Create a resource for an app."""
     return await _for_caller(request, await request.backend.resources.add(request.app, request.body))
 
 
-@endpoints.add("PUT", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+@endpoints.add(ATTACH_RESOURCE)
 async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     """Attach a resource to an app, or recover a removed one."""
     return await _for_caller(
@@ -55,7 +77,7 @@ async def attach_resource(request: ApiRequest[NewAttachment]) -> ResourceInfo:
     )
 
 
-@endpoints.add("DELETE", "/apps/{app}/resources/{resource}", Permission.RESOURCE_ATTACH)
+@endpoints.add(DETACH_RESOURCE)
 async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
     """Detach a resource from an app. A resource that no app uses is deleted after seven days."""
     return await _for_caller(
@@ -63,7 +85,7 @@ async def detach_resource(request: ApiRequest[None]) -> ResourceInfo:
     )
 
 
-@endpoints.add("POST", "/apps/{app}/resources/{resource}/jobs", Permission.RESOURCE_CONNECT)
+@endpoints.add(RUN_RESOURCE_JOB)
 async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     """Start a database client as a one-off job."""
     return await request.backend.resources.start_job(
@@ -71,7 +93,7 @@ async def run_resource_job(request: ApiRequest[NewResourceJob]) -> AppJob:
     )
 
 
-@endpoints.add("GET", "/resources", Permission.RESOURCE_READ_ALL)
+@endpoints.add(LIST_RESOURCES)
 async def list_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
     """List the resources of all apps that the caller may see."""
     backend, names = request.backend, set()
@@ -81,26 +103,26 @@ async def list_resources(request: ApiRequest[None]) -> list[ResourceInfo]:
     return [await _for_caller(request, info) for info in await backend.resources.list_resources() if info.name in names]
 
 
-@endpoints.add("GET", "/resources/{resource}", Permission.RESOURCE_LIST)
+@endpoints.add(GET_RESOURCE)
 async def get_resource(request: ApiRequest[None]) -> ResourceInfo:
     """Get a resource."""
     return await _for_caller(request, await request.backend.resources.get(request.http.path["resource"]))
 
 
-@endpoints.add("GET", "/resources/{resource}/jobs", Permission.RESOURCE_LIST)
+@endpoints.add(LIST_SERVER_JOBS)
 async def list_server_jobs(request: ApiRequest[None]) -> list[AppJob]:
     """List the jobs of the members of a resource's server."""
     server = await request.backend.store.app((await get_resource(request)).appliance)
     return [job for job in await request.backend.jobs.list_jobs(server, include_ended=False) if job.type]
 
 
-@endpoints.add("DELETE", "/resources/{resource}", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(PURGE_RESOURCE)
 async def purge_resource(request: ApiRequest[None]) -> None:
     """Delete a removed resource now."""
     await request.backend.resources.purge(request.http.path["resource"])
 
 
-@endpoints.add("POST", "/resources/{resource}/limits", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(RESIZE_RESOURCE)
 async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     """Change the memory limit or the volume size of a resource's server."""
     await _check_server_access(request)
@@ -109,57 +131,57 @@ async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     )
 
 
-@endpoints.add("POST", "/resources/{resource}/promotions", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(PROMOTE_LAST_MEMBER)
 async def promote_last_member(request: ApiRequest[None]) -> ResourceInfo:
     """Make the last member of a resource's server the primary, although it may lack the newest commits."""
     await _check_server_access(request)
     return await _for_caller(request, await request.backend.resources.promote(request.http.path["resource"]))
 
 
-@endpoints.add("POST", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(ADD_LOGIN)
 async def add_login(request: ApiRequest[None]) -> ResourceInfo:
     """Add a second login and give it to the resource's apps."""
     return await _for_caller(request, await request.backend.resources.add_login(request.http.path["resource"]))
 
 
-@endpoints.add("DELETE", "/resources/{resource}/logins", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(REVOKE_OLD_LOGIN)
 async def revoke_old_login(request: ApiRequest[None]) -> ResourceInfo:
     """Revoke the older login and end its sessions."""
     return await _for_caller(request, await request.backend.resources.revoke_old_login(request.http.path["resource"]))
 
 
-@endpoints.add("GET", "/resources/{resource}/backups", Permission.RESOURCE_LIST)
+@endpoints.add(GET_BACKUPS)
 async def get_backups(request: ApiRequest[None]) -> BackupReport:
     """Get the backups of a resource's server."""
     return await request.backend.resources.backups(request.http.path["resource"])
 
 
-@endpoints.add("POST", "/resources/{resource}/backups", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(REQUEST_BACKUP)
 async def request_backup(request: ApiRequest[None]) -> BackupReport:
     """Request a full backup."""
     return await request.backend.resources.request_backup(request.http.path["resource"])
 
 
-@endpoints.add("POST", "/resources/{resource}/verifications", Permission.RESOURCE_ADMINISTER)
+@endpoints.add(REQUEST_VERIFICATION)
 async def request_verification(request: ApiRequest[None]) -> BackupReport:
     """Request a test restore of the newest backup."""
     return await request.backend.resources.request_verification(request.http.path["resource"])
 
 
-@endpoints.add("GET", "/backup-keys", Permission.BACKUP_KEY_READ)
+@endpoints.add(LIST_BACKUP_KEYS)
 async def list_backup_keys(request: ApiRequest[None]) -> list[BackupKey]:
     """List the locations and passphrases of the database and volume backups in S3."""
     request.audit.discloses_secrets = True
     return await request.backend.resources.backup_keys()
 
 
-@endpoints.add("GET", "/providers/{provider}/image", Permission.PROVIDER_READ)
+@endpoints.add(GET_PROVIDER_IMAGE)
 async def get_provider_image(request: ApiRequest[None]) -> ImageStatus:
     """Get the build state of a provider's image."""
     return await request.backend.resources.inventory.image(find_provider(request.http.path["provider"]).image)
 
 
-@endpoints.add("POST", "/providers/{provider}/image", Permission.PROVIDER_UPDATE)
+@endpoints.add(UPDATE_PROVIDER_IMAGE)
 async def update_provider_image(request: ApiRequest[None]) -> ImageStatus:
     """Rebuild a provider's image with the newest packages, and then restart its servers."""
     return await request.backend.resources.request_image_update(request.http.path["provider"])

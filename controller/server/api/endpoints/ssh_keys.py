@@ -1,10 +1,11 @@
-"""Endpoints for the SSH public keys that may push and clone."""
+"""Handlers for the SSH public keys that may push and clone."""
 
 from __future__ import annotations
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.model.endpoints.ssh_keys import ADD_KEY, GET_KEY, GET_REPOSITORY_ACCESS, LIST_KEYS, REMOVE_KEY
 from controller.model.permissions import ANONYMOUS, Permission, is_allowed
 from controller.model.ssh_keys import GitPermissions, NewSshKey, SshKey
 from controller.server.api.routing import ApiRequest, EndpointGroup
@@ -19,13 +20,13 @@ KEYS_PER_USER_MAX = 20
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/keys", Permission.SSH_KEY_LIST)
+@endpoints.add(LIST_KEYS)
 async def list_keys(request: ApiRequest[None]) -> list[SshKey]:
     """List the caller's SSH keys, or all keys for a caller who manages users."""
     return [key for key in await request.backend.store.ssh_keys() if _can_manage(request, key)]
 
 
-@endpoints.add("POST", "/keys", Permission.SSH_KEY_WRITE)
+@endpoints.add(ADD_KEY)
 async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
     """Register an SSH public key for the caller. The cluster key's SSH keys have no owner."""
     store = request.backend.store
@@ -37,13 +38,13 @@ async def add_key(request: ApiRequest[NewSshKey]) -> SshKey:
     return await store.add_ssh_key(replace(key, apps=tuple(dict.fromkeys(app_ids))))
 
 
-@endpoints.add("GET", "/keys/{fingerprint}", Permission.SSH_KEY_READ)
+@endpoints.add(GET_KEY)
 async def get_key(request: ApiRequest[None]) -> SshKey:
     """Get an SSH key by its MD5 or SHA256 fingerprint."""
     return await request.backend.store.ssh_key(request.http.path["fingerprint"])
 
 
-@endpoints.add("DELETE", "/keys/{fingerprint}", Permission.SSH_KEY_WRITE)
+@endpoints.add(REMOVE_KEY)
 async def remove_key(request: ApiRequest[None]) -> None:
     """Remove an SSH key."""
     store, fingerprint = request.backend.store, request.http.path["fingerprint"]
@@ -52,7 +53,7 @@ async def remove_key(request: ApiRequest[None]) -> None:
     await store.remove_ssh_key(fingerprint)
 
 
-@endpoints.add("GET", "/keys/{fingerprint}/access/{app_id}", Permission.SSH_KEY_READ)
+@endpoints.add(GET_REPOSITORY_ACCESS)
 async def get_repository_access(request: ApiRequest[None]) -> GitPermissions:
     """Get what the roles of an SSH key's owner allow in an app's repository."""
     key = await get_key(request)

@@ -1,8 +1,18 @@
-"""Endpoints for the persistent volumes of an app."""
+"""Handlers for the persistent volumes of an app."""
 
 from __future__ import annotations
 
-from controller.model.permissions import Permission
+from controller.model.endpoints.volumes import (
+    DISABLE_VOLUME_BACKUPS,
+    ENABLE_VOLUME_BACKUPS,
+    LIST_VOLUME_BACKUPS,
+    LIST_VOLUMES,
+    MOVE_VOLUME,
+    REQUEST_VOLUME_BACKUP,
+    REQUEST_VOLUME_RESTORE,
+    REQUEST_VOLUME_VERIFICATION,
+    RESET_VOLUME,
+)
 from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport
 from controller.model.volumes import AppVolume, MoveVolume
 from controller.server.api.routing import ApiRequest, EndpointGroup
@@ -10,58 +20,58 @@ from controller.server.api.routing import ApiRequest, EndpointGroup
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/volumes", Permission.VOLUME_READ)
+@endpoints.add(LIST_VOLUMES)
 async def list_volumes(request: ApiRequest[None]) -> list[AppVolume]:
     """List an app's volumes."""
     await request.backend.jobs.wait_for_hosts()
     return await request.backend.volumes.list_volumes(request.app)
 
 
-@endpoints.add("POST", "/apps/{app}/volumes/{volume}/reset", Permission.VOLUME_WRITE)
+@endpoints.add(RESET_VOLUME)
 async def reset_volume(request: ApiRequest[None]) -> None:
     """Replace a volume with an empty one."""
     await request.backend.jobs.wait_for_hosts()
     await request.backend.volumes.reset(request.app, request.http.path["volume"])
 
 
-@endpoints.add("PUT", "/apps/{app}/volumes/{volume}/node", Permission.VOLUME_MOVE)
+@endpoints.add(MOVE_VOLUME)
 async def move_volume(request: ApiRequest[MoveVolume]) -> list[AppVolume]:
     """Start moving a volume to another node."""
     await request.backend.jobs.wait_for_hosts()
     return await request.backend.volumes.move(request.app, request.http.path["volume"], request.body.host_id)
 
 
-@endpoints.add("GET", "/apps/{app}/volume-backups", Permission.VOLUME_READ)
+@endpoints.add(LIST_VOLUME_BACKUPS)
 async def list_volume_backups(request: ApiRequest[None]) -> list[VolumeBackupReport]:
     """List the backups of an app's volumes, and the operations that are pending."""
     return await request.backend.volume_backups.reports(request.app)
 
 
-@endpoints.add("PUT", "/apps/{app}/volumes/{volume}/backup-policy", Permission.VOLUME_WRITE)
+@endpoints.add(ENABLE_VOLUME_BACKUPS)
 async def enable_volume_backups(request: ApiRequest[NewVolumeBackupPolicy]) -> None:
     """Enable the backups of a volume, or change their settings."""
     await request.backend.volume_backups.enable(request.app, request.http.path["volume"], request.body)
 
 
-@endpoints.add("DELETE", "/apps/{app}/volumes/{volume}/backup-policy", Permission.VOLUME_WRITE)
+@endpoints.add(DISABLE_VOLUME_BACKUPS)
 async def disable_volume_backups(request: ApiRequest[None]) -> None:
     """Disable the backups of a volume, and discard the existing ones."""
     await request.backend.volume_backups.disable(request.app, request.http.path["volume"])
 
 
-@endpoints.add("POST", "/apps/{app}/volumes/{volume}/backups", Permission.VOLUME_WRITE)
+@endpoints.add(REQUEST_VOLUME_BACKUP)
 async def request_volume_backup(request: ApiRequest[None]) -> None:
     """Request a backup of a volume."""
     await request.backend.volume_backups.request(request.app, request.http.path["volume"], "backup")
 
 
-@endpoints.add("POST", "/apps/{app}/volumes/{volume}/verifications", Permission.VOLUME_WRITE)
+@endpoints.add(REQUEST_VOLUME_VERIFICATION)
 async def request_volume_verification(request: ApiRequest[None]) -> None:
     """Request a test restore of a volume's newest backup."""
     await request.backend.volume_backups.request(request.app, request.http.path["volume"], "verify")
 
 
-@endpoints.add("POST", "/apps/{app}/volumes/{volume}/restores", Permission.VOLUME_WRITE)
+@endpoints.add(REQUEST_VOLUME_RESTORE)
 async def request_volume_restore(request: ApiRequest[NewVolumeRestore]) -> None:
     """Request that a volume be replaced with one of its backups."""
     await request.backend.volume_backups.restore(request.app, request.http.path["volume"], request.body)

@@ -14,6 +14,7 @@ import pytest
 
 from controller.model.apps import AppChange, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath, WebSocketEndpoint
 from controller.model.errors import (
     AppExists,
     AppJobNotFound,
@@ -34,7 +35,7 @@ from controller.model.permissions import Permission
 from controller.model.releases import NewRelease, ProcessType
 from controller.model.routes import NewRoute
 from controller.model.ssh_keys import NewSshKey
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.server.daemon import ControllerDaemon
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
@@ -487,10 +488,10 @@ async def test_new_client_sees_the_deployed_release(
         assert (await other_client.app("example")).release_id == release.id
 
 
-def test_endpoint_is_described_by_its_handler_and_options() -> None:
-    endpoints = EndpointGroup()
+def test_endpoint_is_described_by_its_handler_and_definition() -> None:
+    endpoints, path, query = EndpointGroup(), UrlPath[()]("/apps"), {"force": "skip checks"}
 
-    @endpoints.add("POST", "/apps", Permission.APP_CREATE, query={"force": "skip checks"})
+    @endpoints.add(JsonEndpoint("POST", path, Permission.APP_CREATE, body=NewApp, response=str, query=query))
     async def create(request: ApiRequest[NewApp]) -> str:
         """Create an app.
 
@@ -498,9 +499,10 @@ def test_endpoint_is_described_by_its_handler_and_options() -> None:
         """
         return ""
 
-    @endpoints.add("GET", "/socket", Permission.APP_READ, is_websocket=True)
-    @endpoints.add("GET", "/events", Permission.APP_READ, event_type=NewApp)
-    async def stream(request: ApiRequest[None]) -> None: ...
+    @endpoints.add(WebSocketEndpoint(path, Permission.APP_READ))
+    @endpoints.add(StreamEndpoint("GET", path, Permission.APP_READ, event=NewApp))
+    async def stream(request: ApiRequest[None]) -> SentEvents[NewApp]:
+        return SentEvents()
 
     assert [(item.kind, item.summary, item.query, item.body_type, item.response_type) for item in endpoints] == [
         ("json", "Create an app", {"force": "skip checks"}, NewApp, str),

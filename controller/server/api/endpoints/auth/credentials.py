@@ -1,4 +1,4 @@
-"""Endpoints for a user's credentials and sessions. Changing a credential needs a recent sign-in."""
+"""Handlers for a user's credentials and sessions. Changing a credential needs a recent sign-in."""
 
 from __future__ import annotations
 
@@ -6,8 +6,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from controller.model.endpoints.credentials import (
+    ADD_SECOND_FACTOR,
+    APPROVE_CLI_LOGIN,
+    CHANGE_PASSWORD,
+    CREATE_SETUP_LINK,
+    END_OTHER_SESSIONS,
+    GET_CREDENTIALS,
+    OFFER_SECOND_FACTOR,
+    REMOVE_SECOND_FACTOR,
+    REPLACE_RECOVERY_CODES,
+    REVIEW_CLI_LOGIN,
+)
 from controller.model.errors import RecentSigninRequired
-from controller.model.permissions import Permission
 from controller.model.signin import (
     CliLoginCode,
     CliLoginSource,
@@ -46,7 +57,7 @@ async def _changeable_credentials(request: ApiRequest[Any]) -> UserCredentials:
     return credentials
 
 
-@endpoints.add("GET", "/me/credentials", Permission.OWN)
+@endpoints.add(GET_CREDENTIALS)
 async def get_credentials(request: ApiRequest[None]) -> CredentialSummary:
     """Describe the caller's credentials, without secrets."""
     accounts = request.backend.signin.accounts
@@ -62,7 +73,7 @@ async def get_credentials(request: ApiRequest[None]) -> CredentialSummary:
     )
 
 
-@endpoints.add("POST", "/me/password", Permission.OWN)
+@endpoints.add(CHANGE_PASSWORD)
 async def change_password(request: ApiRequest[PasswordChange]) -> None:
     """Change the caller's password, and end the caller's other sessions."""
     await _changeable_credentials(request)
@@ -74,7 +85,7 @@ async def change_password(request: ApiRequest[PasswordChange]) -> None:
     await signin.accounts.end_sessions(user.id, kept_id=request.principal.token_id)
 
 
-@endpoints.add("POST", "/me/factors/offer", Permission.OWN)
+@endpoints.add(OFFER_SECOND_FACTOR)
 async def offer_second_factor(request: ApiRequest[None]) -> FactorOffer:
     """Get an offer for a new second factor."""
     credentials, signin = await _changeable_credentials(request), request.backend.signin
@@ -82,7 +93,7 @@ async def offer_second_factor(request: ApiRequest[None]) -> FactorOffer:
     return await signin.enrollment.offer(credentials, user.name, (await admit(request)).origins)
 
 
-@endpoints.add("POST", "/me/factors", Permission.OWN)
+@endpoints.add(ADD_SECOND_FACTOR)
 async def add_second_factor(request: ApiRequest[NewFactor]) -> None:
     """Add a passkey, or add or replace the authenticator app."""
     credentials, signin = await _changeable_credentials(request), request.backend.signin
@@ -90,14 +101,14 @@ async def add_second_factor(request: ApiRequest[NewFactor]) -> None:
     await signin.accounts.replace(credentials, add_factor(credentials))
 
 
-@endpoints.add("DELETE", "/me/factors/{factor}", Permission.OWN)
+@endpoints.add(REMOVE_SECOND_FACTOR)
 async def remove_second_factor(request: ApiRequest[None]) -> None:
     """Remove `totp` or a passkey, unless it is the only second factor."""
     credentials = await _changeable_credentials(request)
     await request.backend.signin.accounts.replace(credentials, without_factor(credentials, request.http.path["factor"]))
 
 
-@endpoints.add("POST", "/me/recovery-codes", Permission.OWN)
+@endpoints.add(REPLACE_RECOVERY_CODES)
 async def replace_recovery_codes(request: ApiRequest[None]) -> RecoveryCodes:
     """Replace the caller's recovery codes."""
     credentials = await _changeable_credentials(request)
@@ -106,7 +117,7 @@ async def replace_recovery_codes(request: ApiRequest[None]) -> RecoveryCodes:
     return RecoveryCodes(codes=codes)
 
 
-@endpoints.add("POST", "/me/cli-logins/review", Permission.OWN)
+@endpoints.add(REVIEW_CLI_LOGIN)
 async def review_cli_login(request: ApiRequest[CliLoginCode]) -> CliLoginSource:
     """Get the computer and address of a waiting `flynn login`."""
     await _require_recent_signin(request)
@@ -114,7 +125,7 @@ async def review_cli_login(request: ApiRequest[CliLoginCode]) -> CliLoginSource:
     return await cli_login.source_of(request.backend.store.raw, request.body.code)
 
 
-@endpoints.add("POST", "/me/cli-logins", Permission.OWN)
+@endpoints.add(APPROVE_CLI_LOGIN)
 async def approve_cli_login(request: ApiRequest[CliLoginCode]) -> None:
     """Approve a waiting `flynn login`."""
     await _require_recent_signin(request)
@@ -122,13 +133,13 @@ async def approve_cli_login(request: ApiRequest[CliLoginCode]) -> None:
     await cli_login.approve(request.backend.store.raw, request.body.code, request.principal.token_id)
 
 
-@endpoints.add("DELETE", "/me/sessions", Permission.OWN)
+@endpoints.add(END_OTHER_SESSIONS)
 async def end_other_sessions(request: ApiRequest[None]) -> None:
     """End the caller's other sessions."""
     await request.backend.signin.accounts.end_sessions(request.principal.user_id, kept_id=request.principal.token_id)
 
 
-@endpoints.add("POST", "/users/{user}/link", Permission.USER_WRITE)
+@endpoints.add(CREATE_SETUP_LINK)
 async def create_setup_link(request: ApiRequest[None]) -> SetupLink:
     """Create an invitation or reset link, which replaces the user's previous link."""
     accounts = request.backend.signin.accounts

@@ -1,10 +1,18 @@
-"""Endpoints for the caller's identity and tokens."""
+"""Handlers for the caller's identity and tokens."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from controller.model.auth import TOKEN_TTL_MAX_S, AccessToken, CallerInfo, NewToken, TokenInfo
+from controller.model.endpoints.tokens import (
+    CHECK_CALLER_PERMISSION,
+    CREATE_TOKEN,
+    GET_CALLER,
+    LIST_TOKENS,
+    REVOKE_TOKEN,
+    SIGN_OUT,
+)
 from controller.model.permissions import ROOT_GRANT, Permission, check_permission
 from controller.server.api.endpoints.auth.users import ScopeNames, resolve_grant
 from controller.server.api.routing import ApiRequest, EndpointGroup
@@ -13,12 +21,10 @@ from controller.server.auth.authenticator import SNAPSHOT_AGE_MAX_S
 from controller.server.auth.directory import ROOT_NAME, DirectorySnapshot, check_name
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
-_PERMISSION_QUERY = {"name": "the permission", "target_id": "the ID of an app or team, or empty for the cluster"}
-
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/me", Permission.CALLER_READ)
+@endpoints.add(GET_CALLER)
 async def get_caller(request: ApiRequest[None]) -> CallerInfo:
     """Get the caller's name, roles and permissions."""
     principal, snapshot = request.principal, await request.backend.directory.read(SNAPSHOT_AGE_MAX_S)
@@ -32,7 +38,7 @@ async def get_caller(request: ApiRequest[None]) -> CallerInfo:
     )
 
 
-@endpoints.add("GET", "/me/permission", Permission.CALLER_READ, query=_PERMISSION_QUERY)
+@endpoints.add(CHECK_CALLER_PERMISSION)
 async def check_caller_permission(request: ApiRequest[None]) -> None:
     """Check one permission of the caller. A refusal is recorded in the audit log."""
     backend, query, audit = request.backend, request.http.query, request.audit
@@ -48,7 +54,7 @@ async def check_caller_permission(request: ApiRequest[None]) -> None:
         raise Forbidden(f"{request.principal.name} lacks the permission {permission}", hint="ask an administrator")
 
 
-@endpoints.add("DELETE", "/me/token", Permission.CALLER_READ)
+@endpoints.add(SIGN_OUT)
 async def sign_out(request: ApiRequest[None]) -> None:
     """Revoke the token or session of this request."""
     if not request.principal.token_id:
@@ -56,7 +62,7 @@ async def sign_out(request: ApiRequest[None]) -> None:
     await request.backend.directory.revoke_tokens(lambda token: token.id == request.principal.token_id)
 
 
-@endpoints.add("GET", "/tokens", Permission.TOKEN_MANAGE, query={"all": "include those of all users"})
+@endpoints.add(LIST_TOKENS)
 async def list_tokens(request: ApiRequest[None]) -> list[TokenInfo]:
     """List the caller's valid tokens and sessions, oldest first."""
     if includes_all := request.http.query_flag("all"):
@@ -67,7 +73,7 @@ async def list_tokens(request: ApiRequest[None]) -> list[TokenInfo]:
     return [_describe(token, snapshot, names) for token in tokens]
 
 
-@endpoints.add("POST", "/tokens", Permission.TOKEN_MANAGE)
+@endpoints.add(CREATE_TOKEN)
 async def create_token(request: ApiRequest[NewToken]) -> TokenInfo:
     """Create an API token with part of the caller's access. Only this response contains its secret."""
     new, directory = request.body, request.backend.directory
@@ -82,7 +88,7 @@ async def create_token(request: ApiRequest[NewToken]) -> TokenInfo:
     return replace(_describe(token, snapshot, await ScopeNames.load(request, snapshot, [limit])), secret=secret)
 
 
-@endpoints.add("DELETE", "/tokens/{token_id}", Permission.TOKEN_MANAGE)
+@endpoints.add(REVOKE_TOKEN)
 async def revoke_token(request: ApiRequest[None]) -> None:
     """Revoke a token, or end a session."""
     token_id, directory = request.http.path["token_id"], request.backend.directory

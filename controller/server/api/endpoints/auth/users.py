@@ -1,4 +1,4 @@
-"""Endpoints for users and teams, and for the roles on the cluster, a team or an app."""
+"""Handlers for users and teams, and for the roles on the cluster, a team or an app."""
 
 from __future__ import annotations
 
@@ -9,6 +9,24 @@ from typing import Any
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY, App
 from controller.model.auth import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
+from controller.model.endpoints.users import (
+    ADD_USER,
+    CREATE_TEAM,
+    DELETE_TEAM,
+    GRANT_APP_ROLE,
+    GRANT_CLUSTER_ROLE,
+    GRANT_TEAM_ROLE,
+    LIST_APP_MEMBERS,
+    LIST_CLUSTER_MEMBERS,
+    LIST_TEAM_MEMBERS,
+    LIST_TEAMS,
+    LIST_USERS,
+    MOVE_APP,
+    REMOVE_USER,
+    REVOKE_APP_ROLE,
+    REVOKE_CLUSTER_ROLE,
+    REVOKE_TEAM_ROLE,
+)
 from controller.model.permissions import AccessTarget, Permission, check_permission, covers, has_role
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.auth.directory import DirectorySnapshot
@@ -85,14 +103,14 @@ async def _describe(request: ApiRequest[Any], grants_by_user: dict[User, list[Ro
     ]
 
 
-@endpoints.add("GET", "/users", Permission.USER_READ)
+@endpoints.add(LIST_USERS)
 async def list_users(request: ApiRequest[None]) -> list[UserInfo]:
     """List all users with their roles."""
     users = (await request.backend.directory.read()).users.values()
     return await _describe(request, {user: list(user.grants) for user in users})
 
 
-@endpoints.add("POST", "/users", Permission.USER_WRITE)
+@endpoints.add(ADD_USER)
 async def add_user(request: ApiRequest[NewUser]) -> UserInfo:
     """Add a user."""
     grants = [await resolve_grant(request, request.body.grant)] if request.body.grant else []
@@ -101,7 +119,7 @@ async def add_user(request: ApiRequest[NewUser]) -> UserInfo:
     return (await _describe(request, {user: grants}))[0]
 
 
-@endpoints.add("DELETE", "/users/{user}", Permission.USER_WRITE)
+@endpoints.add(REMOVE_USER)
 async def remove_user(request: ApiRequest[None]) -> None:
     """Remove a user with all roles, sessions, tokens and SSH keys."""
     user = (await request.backend.directory.read()).user(request.http.path["user"])
@@ -110,20 +128,20 @@ async def remove_user(request: ApiRequest[None]) -> None:
     await request.backend.directory.remove_user(user)
 
 
-@endpoints.add("GET", "/teams", Permission.APP_LIST)
+@endpoints.add(LIST_TEAMS)
 async def list_teams(request: ApiRequest[None]) -> list[Team]:
     """List the teams that the caller may see."""
     teams = (await request.backend.directory.read()).teams.values()
     return sorted((team for team in teams if request.can(Permission.APP_READ, team)), key=lambda team: team.name)
 
 
-@endpoints.add("POST", "/teams", Permission.TEAM_WRITE)
+@endpoints.add(CREATE_TEAM)
 async def create_team(request: ApiRequest[NewTeam]) -> Team:
     """Create a team."""
     return await request.backend.directory.add_team(request.body.name)
 
 
-@endpoints.add("DELETE", "/teams/{team}", Permission.TEAM_WRITE)
+@endpoints.add(DELETE_TEAM)
 async def delete_team(request: ApiRequest[None]) -> None:
     """Delete a team that has no apps."""
     assert isinstance(request.target, Team)
@@ -131,7 +149,7 @@ async def delete_team(request: ApiRequest[None]) -> None:
     await tables.QUOTAS.delete(request.backend.store.raw, request.target.id)
 
 
-@endpoints.add("PUT", "/apps/{app}/team", Permission.APP_MOVE)
+@endpoints.add(MOVE_APP)
 async def move_app(request: ApiRequest[AppMove]) -> App:
     """Move an app and its review apps to another team. The caller must administer both teams."""
     app, directory = request.app, request.backend.directory
@@ -146,9 +164,9 @@ async def move_app(request: ApiRequest[AppMove]) -> App:
     return (await request.backend.store.app_with_revision(app.id))[0]
 
 
-@endpoints.add("GET", "/cluster/members", Permission.MEMBER_READ)
-@endpoints.add("GET", "/teams/{team}/members", Permission.MEMBER_READ)
-@endpoints.add("GET", "/apps/{app}/members", Permission.MEMBER_READ)
+@endpoints.add(LIST_CLUSTER_MEMBERS)
+@endpoints.add(LIST_TEAM_MEMBERS)
+@endpoints.add(LIST_APP_MEMBERS)
 async def list_members(request: ApiRequest[None]) -> list[UserInfo]:
     """List the users who have a role here, including the roles that they have on a wider scope."""
     users = (await request.backend.directory.read()).users.values()
@@ -156,17 +174,17 @@ async def list_members(request: ApiRequest[None]) -> list[UserInfo]:
     return await _describe(request, {user: grants for user, grants in grants_by_user.items() if grants})
 
 
-@endpoints.add("PUT", "/cluster/members/{user}", Permission.MEMBER_WRITE)
-@endpoints.add("PUT", "/teams/{team}/members/{user}", Permission.MEMBER_WRITE)
-@endpoints.add("PUT", "/apps/{app}/members/{user}", Permission.MEMBER_WRITE)
+@endpoints.add(GRANT_CLUSTER_ROLE)
+@endpoints.add(GRANT_TEAM_ROLE)
+@endpoints.add(GRANT_APP_ROLE)
 async def grant_role(request: ApiRequest[RoleChoice]) -> None:
     """Set a user's role here. The caller cannot grant more than the caller has."""
     await _replace_grant(request, _delegated_grant(request, request.body, request.target))
 
 
-@endpoints.add("DELETE", "/cluster/members/{user}", Permission.MEMBER_WRITE)
-@endpoints.add("DELETE", "/teams/{team}/members/{user}", Permission.MEMBER_WRITE)
-@endpoints.add("DELETE", "/apps/{app}/members/{user}", Permission.MEMBER_WRITE)
+@endpoints.add(REVOKE_CLUSTER_ROLE)
+@endpoints.add(REVOKE_TEAM_ROLE)
+@endpoints.add(REVOKE_APP_ROLE)
 async def revoke_role(request: ApiRequest[None]) -> None:
     """Remove a user's role here. Roles on other scopes remain."""
     await _replace_grant(request, None)

@@ -1,4 +1,4 @@
-"""Endpoints that build and deploy code without `git push`. Closing the response cancels the build."""
+"""Handlers that build and deploy code without `git push`. Closing the response cancels the build."""
 
 from __future__ import annotations
 
@@ -7,33 +7,25 @@ from contextlib import aclosing
 from typing import Any
 
 import msgspec
-from starlette.responses import Response
 
 from controller.model.builds import BuildEvent, NewBuild, UploadInfo
-from controller.model.permissions import Permission
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.model.endpoints.builds import CREATE_BUILD, UPLOAD_BUILD
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.fields import convert_query
-from discovery.wire.http.server import iter_body, send_events
-
-_UPLOAD_QUERY = {
-    "commit": "the commit that the files come from",
-    "digest": "a SHA-256 digest of the files in hex, to record in the release",
-    "has_dockerfile": "false if the archive has no Dockerfile, so that the build needs no mounts",
-    "staged_release_id": "a release whose configuration is deployed together with the code",
-}
+from discovery.wire.http.server import iter_body
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("POST", "/apps/{app}/builds", Permission.BUILD_CREATE, event_type=BuildEvent)
-async def create_build(request: ApiRequest[NewBuild]) -> Response:
+@endpoints.add(CREATE_BUILD)
+async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
     """Deploy an image, or build and deploy a branch of a git repository."""
     return await _relay(request, request.backend.builds.build(request.app, request.body, request.principal.name))
 
 
-@endpoints.add("POST", "/apps/{app}/builds/upload", Permission.BUILD_CREATE, query=_UPLOAD_QUERY, event_type=BuildEvent)
-async def upload_build(request: ApiRequest[None]) -> Response:
+@endpoints.add(UPLOAD_BUILD)
+async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
     http = request.http
     try:
@@ -45,7 +37,7 @@ async def upload_build(request: ApiRequest[None]) -> Response:
     )
 
 
-async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, None]) -> Response:
+async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, None]) -> SentEvents[BuildEvent]:
     """Start the response only with the first event, so that a refused request gets an error status."""
 
     async def all_events(first: BuildEvent) -> AsyncIterator[BuildEvent]:
@@ -62,4 +54,4 @@ async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, No
             raise
 
     async with aclosing(events):
-        return await send_events(request.http, all_events(await anext(events)))
+        return await request.send_events(all_events(await anext(events)))

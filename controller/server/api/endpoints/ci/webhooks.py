@@ -1,4 +1,4 @@
-"""Endpoints for webhooks. No response contains the repository's token."""
+"""Handlers for webhooks. No response contains the repository's token."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
 from controller.model.builds import GitBranch
 from controller.model.ci import Delivery, DeliveryLog, Webhook, WebhookInfo
-from controller.model.permissions import Permission
+from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state import domains
 from discovery.wire.http.server import read_body
@@ -19,13 +19,13 @@ from hostd.client import NodeRecords
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/webhook", Permission.WEBHOOK_READ)
+@endpoints.add(GET_WEBHOOK)
 async def get_webhook(request: ApiRequest[None]) -> WebhookInfo:
     """Get an app's webhook and its recent deliveries."""
     return await _describe(request.backend, request.app, await request.backend.webhooks.get(request.app.id))
 
 
-@endpoints.add("PUT", "/apps/{app}/webhook", Permission.WEBHOOK_WRITE)
+@endpoints.add(PUT_WEBHOOK)
 async def put_webhook(request: ApiRequest[GitBranch]) -> WebhookInfo:
     """Add or update an app's webhook, and get its secret."""
     webhook = await request.backend.webhooks.put(request.app, request.body)
@@ -33,19 +33,19 @@ async def put_webhook(request: ApiRequest[GitBranch]) -> WebhookInfo:
     return replace(await _describe(request.backend, request.app, webhook), secret=webhook.secret)
 
 
-@endpoints.add("DELETE", "/apps/{app}/webhook", Permission.WEBHOOK_WRITE)
+@endpoints.add(REMOVE_WEBHOOK)
 async def remove_webhook(request: ApiRequest[None]) -> None:
     """Remove an app's webhook."""
     await request.backend.webhooks.remove(request.app)
 
 
-@endpoints.add("GET", "/apps/{app}/webhook/deliveries/{number}", Permission.WEBHOOK_READ)
+@endpoints.add(GET_DELIVERY)
 async def get_delivery(request: ApiRequest[None]) -> DeliveryLog:
     """Get a delivery and its build output."""
     return await request.backend.webhooks.delivery_log(request.app.id, request.http.path["number"])
 
 
-@endpoints.add("POST", "/webhooks/{app_id}", Permission.PUBLIC)
+@endpoints.add(RECEIVE_DELIVERY)
 async def receive_delivery(request: ApiRequest[None]) -> Delivery:
     """Queue an event from GitHub, GitLab or Forgejo, which is authenticated by the webhook's secret."""
     backend, http, audit = request.backend, request.http, request.audit

@@ -1,19 +1,17 @@
-"""Endpoints for an app's access log."""
+"""Handlers for an app's access log."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
-from starlette.responses import Response
 
+from controller.model.endpoints.access_log import GET_ACCESS_LOG_SETTING, SET_ACCESS_LOG_SETTING, STREAM_ACCESS_LOG
 from controller.model.logs import AccessLogSetting
-from controller.model.permissions import Permission
-from controller.server.api.endpoints.logs import LINES_QUERY, open_log
-from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.api.endpoints.logs import open_log
+from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import event_put
-from discovery.wire.http.server import send_events
 from hostd.types import LogLine
 from router.settings import access_log_prefix, read_policy, update_policy
 
@@ -23,13 +21,13 @@ _STDOUT = 1
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/access-log", Permission.ROUTE_READ)
+@endpoints.add(GET_ACCESS_LOG_SETTING)
 async def get_access_log_setting(request: ApiRequest[None]) -> AccessLogSetting:
     """Get whether the routers log an app's requests."""
     return AccessLogSetting(is_enabled=(await read_policy(request.backend.store.raw, request.app.id)).has_access_log)
 
 
-@endpoints.add("PUT", "/apps/{app}/access-log", Permission.ROUTE_WRITE)
+@endpoints.add(SET_ACCESS_LOG_SETTING)
 async def set_access_log_setting(request: ApiRequest[AccessLogSetting]) -> AccessLogSetting:
     """Turn an app's access log on or off."""
     store, app, setting = request.backend.store, request.app, request.body
@@ -38,12 +36,12 @@ async def set_access_log_setting(request: ApiRequest[AccessLogSetting]) -> Acces
     return setting
 
 
-@endpoints.add("GET", "/apps/{app}/access-log/lines", Permission.ACCESS_LOG_READ, query=LINES_QUERY, event_type=LogLine)
-async def stream_access_log(request: ApiRequest[None]) -> Response:
+@endpoints.add(STREAM_ACCESS_LOG)
+async def stream_access_log(request: ApiRequest[None]) -> SentEvents[LogLine]:
     """Stream an app's access log from the routers of all nodes. The label `node` names each line's node."""
     router, prefix = await request.backend.store.app(ROUTER_APP), access_log_prefix(request.app.id)
     async with open_log(request, {"app": router.id}, prefix=prefix) as lines:
-        return await send_events(request.http, _own_lines(lines, prefix, request.backend.hosts))
+        return await request.send_events(_own_lines(lines, prefix, request.backend.hosts))
 
 
 async def _own_lines(lines: AsyncIterator[LogLine], prefix: str, hosts: HostTracker) -> AsyncIterator[LogLine]:

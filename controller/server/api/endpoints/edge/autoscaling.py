@@ -1,4 +1,4 @@
-"""Endpoints for the autoscaling rules of an app."""
+"""Handlers for the autoscaling rules of an app."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from controller import tables
 from controller.loops.autoscaling.loop import pause_reason
 from controller.loops.autoscaling.records import AutoscaleRules, validate_rule
 from controller.loops.autoscaling.sampling import AutoscaledType, LoadSampler
+from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES, REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
 from controller.model.errors import DeploymentInProgress, ReleaseOutdated
 from controller.model.formations import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
-from controller.model.permissions import Permission
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.admission.usage import AppFootprint
@@ -24,7 +24,7 @@ CPU_MEASUREMENT_S = 1.0
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/autoscaling", Permission.FORMATION_READ)
+@endpoints.add(LIST_AUTOSCALE_RULES)
 async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatus]:
     """List an app's autoscaling rules, each with the current load and the latest changes."""
     store, app = request.backend.store, request.app
@@ -62,7 +62,7 @@ async def list_autoscale_rules(request: ApiRequest[None]) -> list[AutoscaleStatu
     ]
 
 
-@endpoints.add("PUT", "/apps/{app}/autoscaling/{type}", Permission.FORMATION_AUTOSCALE)
+@endpoints.add(SET_AUTOSCALE_RULE)
 async def set_autoscale_rule(request: ApiRequest[NewAutoscaleRule]) -> AutoscaleRule:
     """Autoscale a process type. One that is scaled to 0 is started."""
     store, app, type = request.backend.store, request.app, request.http.path["type"]
@@ -80,7 +80,7 @@ async def set_autoscale_rule(request: ApiRequest[NewAutoscaleRule]) -> Autoscale
     return rule
 
 
-@endpoints.add("DELETE", "/apps/{app}/autoscaling/{type}", Permission.FORMATION_AUTOSCALE)
+@endpoints.add(REMOVE_AUTOSCALE_RULE)
 async def remove_autoscale_rule(request: ApiRequest[None]) -> None:
     """Stop autoscaling a process type. It keeps its number of jobs."""
     await AutoscaleRules(request.backend.store).remove(request.app, request.http.path["type"])

@@ -1,11 +1,19 @@
-"""Endpoints for certificates. Responses and events never contain a private key."""
+"""Handlers for certificates. Responses and events never contain a private key."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
 from controller.loops.certificates.cluster_ca import ensure_ca
-from controller.model.permissions import Permission
+from controller.model.endpoints.certificates import (
+    ADD_CERTIFICATE,
+    ADD_SHARED_CERTIFICATE,
+    GET_CA_CERTIFICATE,
+    LIST_ALL_CERTIFICATES,
+    LIST_CERTIFICATES,
+    REMOVE_CERTIFICATE,
+    REMOVE_SHARED_CERTIFICATE,
+)
 from controller.model.routes import CaCertificate, CertificateInfo, NewCertificate
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.store import event_put
@@ -13,13 +21,13 @@ from controller.state.store import event_put
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/certificates", Permission.ROUTE_READ)
+@endpoints.add(LIST_CERTIFICATES)
 async def list_certificates(request: ApiRequest[None]) -> list[CertificateInfo]:
     """List the certificate of each of an app's host names."""
     return await request.backend.certificates.describe([request.app])
 
 
-@endpoints.add("POST", "/apps/{app}/certificates", Permission.ROUTE_WRITE)
+@endpoints.add(ADD_CERTIFICATE)
 async def add_certificate(request: ApiRequest[NewCertificate]) -> list[CertificateInfo]:
     """Add or replace the certificate of an app's host names."""
     request.check_stored_bytes(is_recovery=True)
@@ -28,7 +36,7 @@ async def add_certificate(request: ApiRequest[NewCertificate]) -> list[Certifica
     return [info for info in await request.backend.certificates.describe([request.app]) if info.name in names]
 
 
-@endpoints.add("DELETE", "/apps/{app}/certificates/{name}", Permission.ROUTE_WRITE)
+@endpoints.add(REMOVE_CERTIFICATE)
 async def remove_certificate(request: ApiRequest[None]) -> None:
     """Remove the certificate that an app has added for a host name."""
     name = request.http.path["name"].lower()
@@ -36,13 +44,13 @@ async def remove_certificate(request: ApiRequest[None]) -> None:
     await _record_event(request, "certificate_deleted", request.app.id, [name])
 
 
-@endpoints.add("GET", "/certificates", Permission.ROUTE_LIST_ALL)
+@endpoints.add(LIST_ALL_CERTIFICATES)
 async def list_all_certificates(request: ApiRequest[None]) -> list[CertificateInfo]:
     """List the certificates of all apps that the caller may see, and of the cluster's domains."""
     return await request.backend.certificates.describe(await request.visible_apps(), includes_shared=True)
 
 
-@endpoints.add("POST", "/certificates", Permission.SHARED_CERTIFICATE_WRITE)
+@endpoints.add(ADD_SHARED_CERTIFICATE)
 async def add_shared_certificate(request: ApiRequest[NewCertificate]) -> list[CertificateInfo]:
     """Add or replace a wildcard certificate for the cluster's domain, which all apps share."""
     names = await request.backend.certificates.add(None, request.body)
@@ -51,7 +59,7 @@ async def add_shared_certificate(request: ApiRequest[NewCertificate]) -> list[Ce
     return [info for info in infos if info.name in names]
 
 
-@endpoints.add("DELETE", "/certificates/{name}", Permission.SHARED_CERTIFICATE_WRITE)
+@endpoints.add(REMOVE_SHARED_CERTIFICATE)
 async def remove_shared_certificate(request: ApiRequest[None]) -> None:
     """Remove a shared certificate."""
     name = request.http.path["name"].lower()
@@ -59,7 +67,7 @@ async def remove_shared_certificate(request: ApiRequest[None]) -> None:
     await _record_event(request, "certificate_deleted", "", [name])
 
 
-@endpoints.add("GET", "/cluster/ca", Permission.CLUSTER_READ)
+@endpoints.add(GET_CA_CERTIFICATE)
 async def get_ca_certificate(request: ApiRequest[None]) -> CaCertificate:
     """Get the certificate of the cluster CA."""
     ca = await ensure_ca(request.backend.store.raw)

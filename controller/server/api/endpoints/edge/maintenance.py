@@ -1,10 +1,10 @@
-"""Endpoints for an app's maintenance mode."""
+"""Handlers for an app's maintenance mode."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
-from controller.model.permissions import Permission
+from controller.model.endpoints.maintenance import GET_MAINTENANCE, SET_MAINTENANCE
 from controller.model.routes import Maintenance
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.store import event_put
@@ -13,14 +13,14 @@ from router.settings import read_policy, update_policy
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/maintenance", Permission.ROUTE_READ)
+@endpoints.add(GET_MAINTENANCE)
 async def get_maintenance(request: ApiRequest[None]) -> Maintenance:
     """Get whether an app is in maintenance mode."""
     policy = await read_policy(request.backend.store.raw, request.app.id)
     return Maintenance(is_enabled=policy.is_in_maintenance)
 
 
-@endpoints.add("PUT", "/apps/{app}/maintenance", Permission.MAINTENANCE_WRITE)
+@endpoints.add(SET_MAINTENANCE)
 async def set_maintenance(request: ApiRequest[Maintenance]) -> Maintenance:
     """Turn an app's maintenance mode on or off."""
     store, app, maintenance = request.backend.store, request.app, request.body

@@ -1,4 +1,4 @@
-"""Endpoints that let other teams' apps connect to an app's ports."""
+"""Handlers that let other teams' apps connect to an app's ports."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from controller.model.apps import App, NetworkAccess, NetworkPeer
-from controller.model.permissions import Permission
+from controller.model.endpoints.network import ALLOW_NETWORK_PEER, GET_NETWORK_ACCESS, REVOKE_NETWORK_PEER
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.network_access import app_client, team_client
 from discovery.wire.errors import Conflict, NotFound
@@ -16,13 +16,13 @@ ALLOWED_CLIENTS_MAX = 100
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/network", Permission.NETWORK_READ)
+@endpoints.add(GET_NETWORK_ACCESS)
 async def get_network_access(request: ApiRequest[None]) -> NetworkAccess:
     """List the apps and teams that can connect to an app's ports."""
     return _describe(request.app, await _peers_by_client(request))
 
 
-@endpoints.add("POST", "/apps/{app}/network/allow", Permission.NETWORK_WRITE)
+@endpoints.add(ALLOW_NETWORK_PEER)
 async def allow_network_peer(request: ApiRequest[NetworkPeer]) -> NetworkAccess:
     """Let an app, or all apps of a team, connect to an app's ports."""
     peers = await _peers_by_client(request)
@@ -40,7 +40,7 @@ async def allow_network_peer(request: ApiRequest[NetworkPeer]) -> NetworkAccess:
     return _describe(await request.backend.store.change_app(request.app.id, allow), peers)
 
 
-@endpoints.add("POST", "/apps/{app}/network/revoke", Permission.NETWORK_WRITE)
+@endpoints.add(REVOKE_NETWORK_PEER)
 async def revoke_network_peer(request: ApiRequest[NetworkPeer]) -> NetworkAccess:
     """Remove an app or a team from those that an app allows. This also ends their open connections."""
     peers = await _peers_by_client(request)

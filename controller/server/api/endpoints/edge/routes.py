@@ -1,4 +1,4 @@
-"""Endpoints for HTTP, TCP and UDP routes. Responses and events never contain a route's secrets."""
+"""Handlers for HTTP, TCP and UDP routes. Responses and events never contain a route's secrets."""
 
 from __future__ import annotations
 
@@ -8,6 +8,15 @@ from typing import TypeVar
 from msgspec.structs import asdict, replace
 
 from controller.model.apps import App
+from controller.model.endpoints.routes import (
+    ADD_ROUTE,
+    LIST_ALL_ROUTES,
+    LIST_ROUTES,
+    LIST_URLS,
+    PROBE_APP,
+    REMOVE_ROUTE,
+    UPDATE_ROUTE,
+)
 from controller.model.permissions import Permission
 from controller.model.routes import AppProbe, NewCertificate, NewRoute, RouteChange, RouteUrl
 from controller.server import probe
@@ -24,12 +33,11 @@ from router.types import CertificateRecord, Route, RouteStatus
 
 RouteT = TypeVar("RouteT", bound=Route)
 
-URLS_QUERY = {"address": "the IP address at which the client reaches the cluster"}
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/routes", Permission.ROUTE_LIST_ALL)
+@endpoints.add(LIST_ALL_ROUTES)
 async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
     """List the routes of all apps that the caller may see."""
     apps = {app.id: app for app in await request.backend.store.apps()}
@@ -37,13 +45,13 @@ async def list_all_routes(request: ApiRequest[None]) -> list[RouteStatus]:
     return [_redact(route) for route in routes if request.can(Permission.ROUTE_READ, apps.get(route.owner))]
 
 
-@endpoints.add("GET", "/apps/{app}/routes", Permission.ROUTE_READ)
+@endpoints.add(LIST_ROUTES)
 async def list_routes(request: ApiRequest[None]) -> list[RouteStatus]:
     """List an app's routes."""
     return [_redact(route) for route in await request.backend.routes.statuses(request.app.id)]
 
 
-@endpoints.add("GET", "/apps/{app}/urls", Permission.APP_READ, query=URLS_QUERY)
+@endpoints.add(LIST_URLS)
 async def list_urls(request: ApiRequest[None]) -> list[RouteUrl]:
     """List the URLs of an app's HTTP routes, starting with the one that is most likely to open."""
     return await urls_of(request, await request.backend.routes.list(request.app.id))
@@ -58,7 +66,7 @@ async def urls_of(request: ApiRequest[None], routes: list[Route]) -> list[RouteU
     return await domains.route_urls(store, routes, settings, address)
 
 
-@endpoints.add("GET", "/apps/{app}/probe", Permission.DEPLOYMENT_WATCH)
+@endpoints.add(PROBE_APP)
 async def probe_app(request: ApiRequest[None]) -> AppProbe:
     """Check that an app's processes are up, and request its URL."""
     backend, app = request.backend, request.app
@@ -76,7 +84,7 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
     )
 
 
-@endpoints.add("POST", "/apps/{app}/routes", Permission.ROUTE_WRITE)
+@endpoints.add(ADD_ROUTE)
 async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
     request.check_stored_bytes(is_listed=True)
@@ -101,7 +109,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
     return _redact(route)
 
 
-@endpoints.add("POST", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+@endpoints.add(UPDATE_ROUTE)
 async def update_route(request: ApiRequest[RouteChange]) -> Route:
     """Update a route."""
     backend, change = request.backend, request.body
@@ -132,7 +140,7 @@ async def update_route(request: ApiRequest[RouteChange]) -> Route:
     return _redact(route)
 
 
-@endpoints.add("DELETE", "/apps/{app}/routes/{route}", Permission.ROUTE_WRITE)
+@endpoints.add(REMOVE_ROUTE)
 async def remove_route(request: ApiRequest[None]) -> None:
     """Remove a route."""
     route = await _find_route(request.backend, request.app, request.http.path["route"])

@@ -1,13 +1,13 @@
-"""Endpoints for the sleep of idle apps."""
+"""Handlers for the sleep of idle apps."""
 
 from __future__ import annotations
 
 from msgspec.structs import replace
 
 from controller.model.apps import App
+from controller.model.endpoints.sleep import GET_SLEEP, SET_SLEEP
 from controller.model.formations import SLEEP_AFTER_MAX_S, SleepSettings, SleepStatus
 from controller.model.names import is_web
-from controller.model.permissions import Permission
 from controller.server.api.routing import ApiBackend, ApiRequest, EndpointGroup
 from controller.state.ownership import linked_app_ids
 from controller.state.store import event_put
@@ -22,13 +22,13 @@ WAKE_TIMEOUT_S = 8.0
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/sleep", Permission.FORMATION_READ)
+@endpoints.add(GET_SLEEP)
 async def get_sleep(request: ApiRequest[None]) -> SleepStatus:
     """Get whether an app sleeps when it is idle, and whether it is asleep."""
     return await _status(request.backend, request.app)
 
 
-@endpoints.add("PUT", "/apps/{app}/sleep", Permission.ROUTE_WRITE)
+@endpoints.add(SET_SLEEP)
 async def set_sleep(request: ApiRequest[SleepSettings]) -> SleepStatus:
     """Enable or disable sleep for an app."""
     backend, app, after_s = request.backend, request.app, request.body.after_s

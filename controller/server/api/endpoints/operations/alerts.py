@@ -1,16 +1,24 @@
-"""Endpoints for the current problems and the alert channels."""
+"""Handlers for the current problems and the alert channels."""
 
 from __future__ import annotations
 
 from controller.loops.alerts.monitor import current_problems
 from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.endpoints.alerts import (
+    ADD_ALERT_CHANNEL,
+    LIST_ALERT_CHANNELS,
+    LIST_APP_PROBLEMS,
+    LIST_PROBLEMS,
+    REMOVE_ALERT_CHANNEL,
+    SEND_TEST_ALERT,
+)
 from controller.model.permissions import Permission
 from controller.server.api.routing import ApiRequest, EndpointGroup
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/problems", Permission.APP_LIST)
+@endpoints.add(LIST_PROBLEMS)
 async def list_problems(request: ApiRequest[None]) -> list[Problem]:
     """List the current problems that the caller may see, the critical ones first."""
     problems = await current_problems(request.backend.store, request.backend.failing_tasks())
@@ -20,31 +28,31 @@ async def list_problems(request: ApiRequest[None]) -> list[Problem]:
     return [problem for problem in problems if problem.app_id in app_ids]
 
 
-@endpoints.add("GET", "/apps/{app}/problems", Permission.EVENT_READ)
+@endpoints.add(LIST_APP_PROBLEMS)
 async def list_app_problems(request: ApiRequest[None]) -> list[Problem]:
     """List an app's current problems, the critical ones first."""
     return [problem for problem in await current_problems(request.backend.store) if problem.app_id == request.app.id]
 
 
-@endpoints.add("GET", "/alert-channels", Permission.ALERT_READ)
+@endpoints.add(LIST_ALERT_CHANNELS)
 async def list_alert_channels(request: ApiRequest[None]) -> list[AlertChannelInfo]:
     """List the alert channels, without their secrets."""
     return await request.backend.alert_channels.describe_all()
 
 
-@endpoints.add("POST", "/alert-channels", Permission.ALERT_WRITE)
+@endpoints.add(ADD_ALERT_CHANNEL)
 async def add_alert_channel(request: ApiRequest[NewAlertChannel]) -> AlertChannelInfo:
     """Send a test message to a new alert channel, and add the channel if it accepts the message."""
     return await request.backend.alert_channels.add(request.body)
 
 
-@endpoints.add("POST", "/alert-channels/{name}/test", Permission.ALERT_WRITE)
+@endpoints.add(SEND_TEST_ALERT)
 async def send_test_alert(request: ApiRequest[None]) -> None:
     """Send a test message to an alert channel."""
     await request.backend.alert_channels.test(request.http.path["name"])
 
 
-@endpoints.add("DELETE", "/alert-channels/{name}", Permission.ALERT_WRITE)
+@endpoints.add(REMOVE_ALERT_CHANNEL)
 async def remove_alert_channel(request: ApiRequest[None]) -> None:
     """Remove an alert channel and its undelivered messages."""
     await request.backend.alert_channels.remove(request.http.path["name"])

@@ -1,4 +1,4 @@
-"""Endpoints for the audit log."""
+"""Handlers for the audit log."""
 
 from __future__ import annotations
 
@@ -13,29 +13,19 @@ from controller.model.apps import App
 from controller.model.audit import ANONYMOUS_ACTOR, PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
 from controller.model.auth import RoleChoice
 from controller.model.builds import GitAccess
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES, REPORT_GIT_ACCESS
 from controller.model.errors import AppNotFound, SshKeyNotFound
-from controller.model.permissions import Permission, has_role
+from controller.model.permissions import has_role
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.audit import storage
 from discovery.wire.errors import Invalid
 from discovery.wire.http.forwarded import normalize_address
 
-_QUERY = {
-    "app_name": "the name or ID of an app, which may have been renamed or deleted",
-    "actor": "the name of a user or key",
-    "action": "a part of the action's name",
-    "outcome": "ok, started, refused, failed or interrupted",
-    "address": "the client's IP address",
-    "since": "the earliest Unix time",
-    "before": "a Unix time, or the `next_cursor` of the previous page",
-    "limit": f"the number of entries, up to {PAGE_ENTRIES_MAX}",
-}
-
 endpoints = EndpointGroup()
 
 
 class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The parameters that `_QUERY` describes."""
+    """The parameters that `LIST_AUDIT_ENTRIES` describes."""
 
     app_name: str = ""
     actor: str = ""
@@ -47,7 +37,7 @@ class AuditQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_ENTRIES_MAX)] = 100
 
 
-@endpoints.add("GET", "/audit", Permission.AUDIT_READ, query=_QUERY)
+@endpoints.add(LIST_AUDIT_ENTRIES)
 async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     """List the audit entries that the caller administers, newest first."""
     backend, parameters = request.backend, {name: value for name, value in request.http.query.items() if value}
@@ -79,7 +69,7 @@ async def list_audit_entries(request: ApiRequest[None]) -> AuditPage:
     return await storage.read_page(backend.store.raw, matches, query.limit, since=query.since, before=query.before)
 
 
-@endpoints.add("POST", "/audit/git", Permission.AUDIT_REPORT)
+@endpoints.add(REPORT_GIT_ACCESS)
 async def report_git_access(request: ApiRequest[GitAccess]) -> None:
     """Record what an SSH client did in git-receive."""
     store, audit, access = request.backend.store, request.audit, request.body

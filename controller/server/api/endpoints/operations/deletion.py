@@ -1,4 +1,4 @@
-"""Endpoints that delete, restore and purge apps."""
+"""Handlers that delete, restore and purge apps."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import dataclasses
 
 from controller import tables
 from controller.model.apps import REVIEW_PARENT_META_KEY, App, AppDeleted, AppRestored, DeletedApp, NewAppRestore
+from controller.model.endpoints.deletion import DELETE_APP, LIST_DELETED_APPS, PURGE_APP, RESTORE_APP
 from controller.model.errors import AppHasVolumes, BudgetExceeded, LimitExceeded
 from controller.model.permissions import Permission, check_permission
 from controller.model.releases import PLACEHOLDER_PROCESS
@@ -16,17 +17,11 @@ from discovery.types import Delete
 from hostd.errors import InvalidSpec
 
 TEMPORARY_AGE_MAX_S = 3600.0
-_DELETE_QUERY = {
-    "volumes": "also delete the app's volumes; required if any of them holds data",
-    "purge": "delete the app and its data permanently, which needs an admin",
-    "temporary": "purge the app if it is under an hour old, has no data and has only fetched an image",
-}
-_RESTORE_QUERY = {"stopped": "scale all process types to 0 first"}
 
 endpoints = EndpointGroup()
 
 
-@endpoints.add("DELETE", "/apps/{app}", Permission.APP_DELETE, query=_DELETE_QUERY)
+@endpoints.add(DELETE_APP)
 async def delete_app(request: ApiRequest[None]) -> AppDeleted:
     """Delete an app. Unless it is a review app, it can be restored for seven days."""
     backend, app, has_flag = request.backend, request.app, request.http.query_flag
@@ -66,14 +61,14 @@ async def _is_temporary(backend: ApiBackend, app: App) -> bool:
     )
 
 
-@endpoints.add("GET", "/deleted-apps", Permission.APP_LIST)
+@endpoints.add(LIST_DELETED_APPS)
 async def list_deleted_apps(request: ApiRequest[None]) -> list[DeletedApp]:
     """List the deleted apps that can be restored, newest first."""
     deleted_apps = await request.backend.store.trashed_apps()
     return [deleted for deleted in deleted_apps if request.can(Permission.APP_READ, deleted.app)]
 
 
-@endpoints.add("POST", "/deleted-apps/{deleted_app}/restore", Permission.APP_RESTORE, query=_RESTORE_QUERY)
+@endpoints.add(RESTORE_APP)
 async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
     """Restore a deleted app by its ID."""
     new, old_name = request.body, request.app.name
@@ -93,7 +88,7 @@ async def restore_app(request: ApiRequest[NewAppRestore]) -> AppRestored:
         raise
 
 
-@endpoints.add("DELETE", "/deleted-apps/{deleted_app}", Permission.APP_PURGE)
+@endpoints.add(PURGE_APP)
 async def purge_app(request: ApiRequest[None]) -> None:
     """Permanently delete a deleted app by its ID, with the resources that no other app uses."""
     await _purge(request.backend, request.app)

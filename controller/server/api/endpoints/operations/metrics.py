@@ -1,4 +1,4 @@
-"""Endpoints for current usage, its history, and Prometheus."""
+"""Handlers for current usage, its history, and Prometheus."""
 
 from __future__ import annotations
 
@@ -7,31 +7,30 @@ import asyncio
 from starlette.responses import Response
 
 from controller.loops.alerts.monitor import current_problems
-from controller.model.metrics import DEFAULT_RANGE, RANGES_S, ClusterUsage, MetricSeries
+from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS, GET_USAGE, SCRAPE_METRICS
+from controller.model.metrics import DEFAULT_RANGE, ClusterUsage, MetricSeries
 from controller.model.permissions import Permission
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.metrics.service import merge
 from hostd.types import NODE_SERIES
 
-_RANGE_QUERY = {"range": f"one of {', '.join(RANGES_S)}; the default is {DEFAULT_RANGE}"}
-
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/apps/{app}/metrics", Permission.FORMATION_READ, query=_RANGE_QUERY)
+@endpoints.add(GET_APP_METRICS)
 async def get_app_metrics(request: ApiRequest[None]) -> MetricSeries:
     """Get the history of an app's traffic, CPU and memory, with its deployments."""
     return await request.backend.metrics.app_series(request.app, request.http.query.get("range", DEFAULT_RANGE))
 
 
-@endpoints.add("GET", "/nodes/{node}/metrics", Permission.NODE_READ, query=_RANGE_QUERY)
+@endpoints.add(GET_NODE_METRICS)
 async def get_node_metrics(request: ApiRequest[None]) -> MetricSeries:
     """Get the history of a node's traffic, CPU and memory."""
     range_name = request.http.query.get("range", DEFAULT_RANGE)
     return await request.backend.metrics.node_series(request.http.path["node"], range_name)
 
 
-@endpoints.add("GET", "/usage", Permission.APP_LIST)
+@endpoints.add(GET_USAGE)
 async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
     """Get the current traffic, CPU and memory of the apps and nodes that the caller can see."""
     snapshot = await request.backend.metrics.snapshot()
@@ -45,7 +44,7 @@ async def get_usage(request: ApiRequest[None]) -> ClusterUsage:
     )
 
 
-@endpoints.add("GET", "/metrics", Permission.APP_LIST)
+@endpoints.add(SCRAPE_METRICS)
 async def scrape_metrics(request: ApiRequest[None]) -> Response:
     """Get Prometheus metrics of the apps and nodes that the caller can see."""
     # Only a scraped controller loads prometheus_client.

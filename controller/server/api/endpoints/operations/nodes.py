@@ -1,10 +1,10 @@
-"""Endpoints that list, drain and add nodes."""
+"""Handlers that list, drain and add nodes."""
 
 from __future__ import annotations
 
 from controller.loops.alerts.nodes import describe_nodes, reachable_host, set_draining
 from controller.model.alerts import JoinCommand, NodeList
-from controller.model.permissions import Permission
+from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from discovery.wire.errors import Conflict
 
@@ -14,13 +14,13 @@ JOIN_TOKEN_TTL_S = 30 * 60
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/nodes", Permission.NODE_READ)
+@endpoints.add(LIST_NODES)
 async def list_nodes(request: ApiRequest[None]) -> NodeList:
     """List the nodes with their conditions and jobs."""
     return await describe_nodes(request.backend.store, request.backend.hosts)
 
 
-@endpoints.add("PUT", "/nodes/{node}/drain", Permission.NODE_DRAIN)
+@endpoints.add(DRAIN_NODE)
 async def drain_node(request: ApiRequest[None]) -> None:
     """Start moving a node's jobs elsewhere, and schedule no new ones on it."""
     node_id, hosts = request.http.path["node"], request.backend.hosts.fleet.hosts
@@ -30,13 +30,13 @@ async def drain_node(request: ApiRequest[None]) -> None:
     await set_draining(request.backend.store, node_id, True)
 
 
-@endpoints.add("DELETE", "/nodes/{node}/drain", Permission.NODE_DRAIN)
+@endpoints.add(UNDRAIN_NODE)
 async def undrain_node(request: ApiRequest[None]) -> None:
     """Allow new jobs on a drained node."""
     await set_draining(request.backend.store, request.http.path["node"], False)
 
 
-@endpoints.add("POST", "/join-tokens", Permission.NODE_JOIN)
+@endpoints.add(CREATE_JOIN_TOKEN)
 async def create_join_token(request: ApiRequest[None]) -> JoinCommand:
     """Create the command that joins one machine to the cluster within 30 minutes."""
     host = reachable_host(request.backend.hosts)

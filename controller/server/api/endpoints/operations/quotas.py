@@ -1,4 +1,4 @@
-"""Endpoints for the quotas of teams and for the maximum per job. Lowering either stops nothing."""
+"""Handlers for the quotas of teams and for the maximum per job. Lowering either stops nothing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from msgspec.structs import asdict
 
 from controller import tables
 from controller.model.auth import Team
-from controller.model.permissions import Permission
+from controller.model.endpoints.quotas import GET_JOB_MAXIMUM, GET_QUOTA, SET_JOB_MAXIMUM, SET_QUOTA
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, Quota, QuotaStatus, format_amount
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.auth.directory import team_not_found
@@ -19,7 +19,7 @@ from hostd.types import Resources
 endpoints = EndpointGroup()
 
 
-@endpoints.add("GET", "/teams/{team}/quota", Permission.MEMBER_READ)
+@endpoints.add(GET_QUOTA)
 async def get_quota(request: ApiRequest[None]) -> QuotaStatus:
     """Get a team's quota and usage."""
     assert isinstance(request.target, Team)
@@ -30,7 +30,7 @@ async def get_quota(request: ApiRequest[None]) -> QuotaStatus:
 
 
 # The path has no `{team}`, because the permission is checked against the cluster, and not against that team.
-@endpoints.add("PUT", "/quotas/{team_name}", Permission.QUOTA_WRITE)
+@endpoints.add(SET_QUOTA)
 async def set_quota(request: ApiRequest[Quota]) -> None:
     """Replace a team's quota. An empty one removes it."""
     store, team = request.backend.store.raw, await request.find_team(request.http.path["team_name"])
@@ -49,13 +49,13 @@ async def set_quota(request: ApiRequest[Quota]) -> None:
     await transact(store, write)
 
 
-@endpoints.add("GET", "/cluster/job-maximum", Permission.APP_LIST)
+@endpoints.add(GET_JOB_MAXIMUM)
 async def get_job_maximum(request: ApiRequest[None]) -> JobMaximum:
     """Get the highest limits that a job can be given."""
     return await request.backend.admission.job_maximum()
 
 
-@endpoints.add("PUT", "/cluster/job-maximum", Permission.QUOTA_WRITE)
+@endpoints.add(SET_JOB_MAXIMUM)
 async def set_job_maximum(request: ApiRequest[JobMaximum]) -> None:
     """Replace the highest limits that a job can be given."""
     store, defaults = request.backend.store.raw, job_usage(Resources())

@@ -1,0 +1,20 @@
+"""Endpoints for the current problems and the alert channels."""
+
+from __future__ import annotations
+
+from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.endpoints.base import JsonEndpoint, UrlPath
+from controller.model.permissions import Permission
+
+LIST_PROBLEMS = JsonEndpoint("GET", UrlPath[()]("/problems"), Permission.APP_LIST, response=list[Problem])
+LIST_APP_PROBLEMS = JsonEndpoint(
+    "GET", UrlPath[str]("/apps/{app}/problems"), Permission.EVENT_READ, response=list[Problem]
+)
+LIST_ALERT_CHANNELS = JsonEndpoint(
+    "GET", UrlPath[()]("/alert-channels"), Permission.ALERT_READ, response=list[AlertChannelInfo]
+)
+ADD_ALERT_CHANNEL = JsonEndpoint(
+    "POST", UrlPath[()]("/alert-channels"), Permission.ALERT_WRITE, body=NewAlertChannel, response=AlertChannelInfo
+)
+SEND_TEST_ALERT = JsonEndpoint("POST", UrlPath[str]("/alert-channels/{name}/test"), Permission.ALERT_WRITE)
+REMOVE_ALERT_CHANNEL = JsonEndpoint("DELETE", UrlPath[str]("/alert-channels/{name}"), Permission.ALERT_WRITE)

@@ -1,0 +1,21 @@
+"""Endpoints that build and deploy code without `git push`."""
+
+from __future__ import annotations
+
+from controller.model.builds import BuildEvent, NewBuild
+from controller.model.endpoints.base import StreamEndpoint, UrlPath
+from controller.model.permissions import Permission
+
+_UPLOAD_QUERY = {
+    "commit": "the commit that the files come from",
+    "digest": "a SHA-256 digest of the files in hex, to record in the release",
+    "has_dockerfile": "false if the archive has no Dockerfile, so that the build needs no mounts",
+    "staged_release_id": "a release whose configuration is deployed together with the code",
+}
+
+CREATE_BUILD = StreamEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/builds"), Permission.BUILD_CREATE, body=NewBuild, event=BuildEvent
+)
+UPLOAD_BUILD = StreamEndpoint(
+    "POST", UrlPath[str]("/apps/{app}/builds/upload"), Permission.BUILD_CREATE, event=BuildEvent, query=_UPLOAD_QUERY
+)

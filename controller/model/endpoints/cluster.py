@@ -1,0 +1,16 @@
+"""Endpoints that describe the cluster."""
+
+from __future__ import annotations
+
+from controller.model.cluster import ClusterInfo, DashboardInfo
+from controller.model.endpoints.base import JsonEndpoint, UrlPath
+from controller.model.permissions import Permission
+
+GET_CLUSTER = JsonEndpoint("GET", UrlPath[()]("/cluster"), Permission.CLUSTER_READ, response=ClusterInfo)
+GET_DASHBOARD = JsonEndpoint(
+    "GET",
+    UrlPath[()]("/dashboard"),
+    Permission.PUBLIC,
+    response=DashboardInfo,
+    query={"address": "the node address that the client uses"},
+)

@@ -1,0 +1,39 @@
+"""Endpoints for the releases of an app."""
+
+from __future__ import annotations
+
+from controller.model.endpoints.base import REDACT_QUERY, JsonEndpoint, UrlPath
+from controller.model.permissions import Permission
+from controller.model.releases import NewRelease, Release, ReleaseRef
+
+_CURRENT_QUERY = REDACT_QUERY | {"staged": "the ID of a release that is staged on the current one, to get instead"}
+
+LIST_RELEASES = JsonEndpoint(
+    "GET", UrlPath[str]("/apps/{app}/releases"), Permission.RELEASE_READ, response=list[Release], query=REDACT_QUERY
+)
+CREATE_RELEASE = JsonEndpoint(
+    "POST",
+    UrlPath[str]("/apps/{app}/releases"),
+    Permission.RELEASE_CREATE,
+    body=NewRelease,
+    response=Release,
+    query=REDACT_QUERY,
+)
+GET_RELEASE = JsonEndpoint(
+    "GET",
+    UrlPath[str, str]("/apps/{app}/releases/{release}"),
+    Permission.RELEASE_READ,
+    response=Release,
+    query=REDACT_QUERY,
+)
+GET_CURRENT_RELEASE = JsonEndpoint(
+    "GET", UrlPath[str]("/apps/{app}/release"), Permission.RELEASE_READ_CURRENT, response=Release, query=_CURRENT_QUERY
+)
+SET_CURRENT_RELEASE = JsonEndpoint(
+    "PUT",
+    UrlPath[str]("/apps/{app}/release"),
+    Permission.RELEASE_SET_CURRENT,
+    body=ReleaseRef,
+    response=Release,
+    query=REDACT_QUERY,
+)
