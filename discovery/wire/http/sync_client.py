@@ -10,8 +10,11 @@ import hashlib
 import hmac
 import http.client
 import os
+import selectors
 import socket
 import ssl
+import threading
+import weakref
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from typing import IO, Any, TypeVar, overload
@@ -19,12 +22,18 @@ from urllib.parse import urlencode, urlsplit
 
 import msgspec
 
+from discovery import clock
 from discovery.wire.errors import DeadlineExceeded, Unauthorized, Unavailable, error_from_response
 from discovery.wire.keepalive import enable_keepalive, limit_retransmission
 
 T = TypeVar("T")
 _CHUNK_BYTES = 256 * 1024
 _READ_TIMEOUT_S = 60.0
+REUSE_WINDOW_S = 0.2
+"""How long a connection may be idle and still be reused.
+
+This covers consecutive requests. After a pause, a new handshake detects a frozen server before a request is sent.
+"""
 _TLS_HINT = "check that the certificate was issued by that host's CA and has not expired"
 
 
@@ -33,8 +42,40 @@ def certificate_pin(der: bytes) -> str:
     return base64.b64encode(hashlib.sha256(der).digest()).decode()
 
 
+class _IdleConnection:
+    """Hold at most one connection between requests. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._socket: socket.socket | None = None
+        self._deadline_s = 0.0
+
+    def replace(self, sock: socket.socket | None) -> None:
+        with self._lock:
+            if self._socket:
+                self._socket.close()
+            self._socket, self._deadline_s = sock, clock.monotonic_s() + REUSE_WINDOW_S
+
+    def take(self) -> socket.socket | None:
+        """Remove and return the connection, unless it is too old or the server has closed it."""
+        with self._lock:
+            sock, self._socket = self._socket, None
+            is_recent = clock.monotonic_s() < self._deadline_s
+        if sock is None:
+            return None
+        with selectors.DefaultSelector() as selector:
+            selector.register(sock, selectors.EVENT_READ)
+            if is_recent and not selector.select(0):
+                return sock
+        sock.close()
+        return None
+
+
 class SyncHttpClient:
-    """A client for one server that opens a new connection for each request.
+    """A client for one server.
+
+    Consecutive HTTPS requests share a connection, which saves each of them two round trips. With `tls`, they do not, so
+    that the server verifies the client's certificate for each request.
 
     Args:
         address: `http://host:port`, `https://host:port` or `unix:///path/to.sock`.
@@ -65,6 +106,8 @@ class SyncHttpClient:
         self.tls = tls
         self.prefix = prefix
         self.connect_timeout_s = timeout_s
+        self._idle = _IdleConnection()
+        weakref.finalize(self, self._idle.replace, None)
 
     def connect(self, *, limits_retransmission: bool = True) -> socket.socket:
         """Open a connection and verify the server's certificate. Raises `Unavailable` or `Unauthorized`.
@@ -85,6 +128,8 @@ class SyncHttpClient:
             raise Unavailable(
                 f"{self.address} cannot be reached: {error}", hint="check that the cluster is running"
             ) from error
+        # Nagle's algorithm would hold a request back until the end of the handshake, or its header, is acknowledged.
+        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(tcp_socket)
         if limits_retransmission:
             limit_retransmission(tcp_socket)
@@ -137,7 +182,9 @@ class SyncHttpClient:
         upload: IO[bytes] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         connection = http.client.HTTPConnection("", blocksize=_CHUNK_BYTES)
-        connection.sock = self.connect(limits_retransmission=upload is None)
+        may_reuse = upload is None and self.tls is None and self.address.startswith("https:")
+        idle_socket = self._idle.take() if may_reuse else None
+        connection.sock = idle_socket or self.connect(limits_retransmission=upload is None)
         connection.sock.settimeout(timeout_s)
         payload = None if body is None else msgspec.json.encode(body)
         headers = self.headers() | ({} if payload is None else {"Content-Type": "application/json"})
@@ -151,6 +198,9 @@ class SyncHttpClient:
                 if response.status >= 400:
                     raise error_from_response(response.status, response.read(), self.address)
                 yield response
+                if may_reuse and response.isclosed():  # The whole body has been read.
+                    self._idle.replace(connection.sock)
+                    connection.sock = None
         except TimeoutError as error:
             if error.errno:  # ETIMEDOUT from the kernel, as opposed to the socket timeout.
                 raise Unavailable(f"{self.address}: connection lost: the peer stopped responding") from error

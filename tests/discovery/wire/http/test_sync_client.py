@@ -1,15 +1,18 @@
-"""The synchronous client's handling of broken responses."""
+"""The synchronous client's reuse of connections and its handling of broken responses."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 
 import pytest
 
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unauthorized, Unavailable
-from discovery.wire.http.sync_client import SyncHttpClient
+from discovery.wire.http import sync_client
+from discovery.wire.http.sync_client import SyncHttpClient, certificate_pin
+from discovery.wire.tls.certificates import create_self_signed
 
 OK_HEAD = b"HTTP/1.1 200 OK\r\nContent-Length: 999\r\n\r\n"
 
@@ -57,3 +60,37 @@ async def test_partly_read_close_delimited_response_is_closed() -> None:
         with pytest.raises(Conflict) as _caught:  # The traceback keeps the response from being garbage collected.
             await asyncio.to_thread(lambda: list(client.events("/", int)))
         await asyncio.wait_for(disconnected.wait(), 10)
+
+
+async def test_connection_is_reused_only_while_it_is_recent_open_and_fully_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writers: list[asyncio.StreamWriter] = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        answer = b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n%d" % len(writers)
+        with suppress(asyncio.IncompleteReadError, OSError):
+            while request := await reader.readuntil(b"\r\n\r\n"):
+                writer.write(OK_HEAD + b"data: 0\n\n" if b"/events" in request else answer)
+
+    async def connection_number() -> int:
+        return await asyncio.to_thread(lambda: client.request("POST", "/", into=int))
+
+    certificate, context = create_self_signed("server"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    (tmp_path / "cert.pem").write_bytes(certificate.pem)
+    context.load_cert_chain(tmp_path / "cert.pem")
+    pin = certificate_pin(ssl.PEM_cert_to_DER_cert(certificate.certificate_pem.decode()))
+    monkeypatch.setattr(sync_client, "REUSE_WINDOW_S", 600)
+    with closing(await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context)) as server:
+        client = SyncHttpClient(f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}", pin=pin)
+        assert [await connection_number(), await connection_number()] == [1, 1]
+        writers[0].transport.abort()
+        await writers[0].wait_closed()
+        assert await connection_number() == 2
+        with closing(client.events("/events", int)) as events:
+            await asyncio.to_thread(next, events)
+        monkeypatch.setattr(sync_client, "REUSE_WINDOW_S", 0)
+        assert [await connection_number(), await connection_number()] == [3, 4]
+        for writer in writers:
+            writer.transport.abort()
