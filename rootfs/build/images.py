@@ -20,7 +20,7 @@ from time import monotonic
 
 import msgspec
 
-from rootfs.build import layer_tar, npm, python_layers, recipes, sources
+from rootfs.build import client, layer_tar, npm, python_layers, recipes, sources
 from rootfs.build.debian import DebianInstaller
 from rootfs.build.recipes import Recipe
 from rootfs.errors import ImageBuildFailed, ImageMissing, OutOfSpace
@@ -34,7 +34,7 @@ _FREE_MIN_BYTES = 4 * 1024**3
 _CACHED_LAYERS_PER_KIND = 8
 _BASE_IMAGE, _STACK_IMAGE = "base", "stack"
 _BOOT_ID_FILE = Path("/proc/sys/kernel/random/boot_id")
-_BUILD_THREAD_COUNT = 3  # Debian packages, Python code and downloads
+_BUILD_THREAD_COUNT = 4  # Debian packages, Python code, tools and the client's libraries
 
 
 def build_images(
@@ -314,6 +314,10 @@ class _ImageBuild:
     ) -> StoredLayer:
         if kind == "assets":
             return self._assets_layer()
+        if kind == "client":
+            return self._client_layer()
+        if kind == "wheelhouse":
+            return self._wheelhouse_layer()
         if kind == "tools":
             has_modules = any(wheel.has_python_modules for wheel in recipe.wheels)
             return self._tools_layer(recipe, lower_layers[0].result() if has_modules else None)
@@ -343,6 +347,27 @@ class _ImageBuild:
             return layer_tar.pack_files(npm.asset_files(self._cache.scratch), target)
 
         return self._layer("assets", f"assets-{npm.project_key(npm.ASSETS_PROJECT_DIR)}", build, can_be_outdated=False)
+
+    def _client_layer(self) -> StoredLayer:
+        key = f"client-{recipes.cache_key('client', python_layers.hash_files(client.source_files(self._code_root)))}"
+
+        def build(target: Path) -> StoredLayer:
+            return layer_tar.pack_files(client.client_files(self._code_root, self._cache.scratch), target)
+
+        return self._layer("client", key, build, can_be_outdated=False)
+
+    def _wheelhouse_layer(self) -> StoredLayer:
+        """Return the layer with the client's libraries. If they cannot be fetched, it is empty until the next build."""
+
+        def build(target: Path) -> StoredLayer:
+            self._report("wheelhouse: fetching the client's libraries")
+            return layer_tar.pack_files(client.wheelhouse_files(self._cache.scratch), target)
+
+        try:
+            return self._layer("wheelhouse", f"wheelhouse-{client.wheelhouse_key()}", build, can_be_outdated=False)
+        except ImageBuildFailed as error:
+            self._report(f"wheelhouse: warning: users will need a package index to install the client: {error}")
+            return self._layer("wheelhouse", "wheelhouse-empty", lambda target: layer_tar.pack_files([], target))
 
     def _deps_layer(self, base_layer: StoredLayer) -> StoredLayer:
         distributions = python_layers.deps()

@@ -93,7 +93,7 @@ def deps() -> list[metadata.Distribution]:
         ImageBuildFailed: A distribution is not installed.
     """
     distributions = []
-    for name in _pinned_requirements():
+    for name in pinned_requirements():
         try:
             distributions.append(metadata.distribution(name))
         except metadata.PackageNotFoundError as error:
@@ -102,9 +102,9 @@ def deps() -> list[metadata.Distribution]:
     return distributions
 
 
-def _pinned_requirements() -> dict[str, str]:
+def pinned_requirements(lock_file: Path = LOCK_FILE) -> dict[str, str]:
     """Return each distribution's entry in the lock file (version and hashes), by canonical name."""
-    matches = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", LOCK_FILE.read_text(), re.MULTILINE)
+    matches = re.finditer(r"^([A-Za-z0-9][A-Za-z0-9._-]*)==(?:.*\\\n)+.*", lock_file.read_text(), re.MULTILINE)
     return {_canonical_name(match[1]): match[0] for match in matches}
 
 
@@ -125,7 +125,7 @@ def compatible_distributions(
     version = (tree / "usr/bin/python3").readlink().name.removeprefix("python")
     if version == PYTHON_VERSION:
         return list(distributions)
-    pins = _pinned_requirements()
+    pins = pinned_requirements()
     binary_names = [
         _canonical_name(dist.name) for dist in distributions if any(file.suffix == ".so" for file in dist.files or [])
     ]
@@ -133,7 +133,7 @@ def compatible_distributions(
     (directory / "requirements.txt").write_text("\n".join(pins[name] for name in binary_names))
     # pip matches platform tags literally, so list every glibc version from 2.17 to Debian 12's.
     platforms = [f"--platform=manylinux_2_{minor}_{os.uname().machine}" for minor in range(17, 37)]
-    _pip(
+    run_pip(
         ["install", "--no-compile", f"--python-version={version}", *platforms, f"--target={directory}"],
         directory / "requirements.txt",
         f"libraries for Python {version}",
@@ -199,7 +199,7 @@ def wheel_files(wheel: Wheel, scratch: Path) -> list[LayerFile]:
     directory = Path(tempfile.mkdtemp(dir=scratch))
     requirements_file = directory / "requirements.txt"
     requirements_file.write_text(" ".join([wheel.requirement, *(f"--hash=sha256:{sha256}" for sha256 in wheel.sha256)]))
-    _pip(["download", f"--dest={directory}"], requirements_file, wheel.requirement)
+    run_pip(["download", f"--dest={directory}"], requirements_file, wheel.requirement)
     wheels = list(directory.glob("*.whl"))
     files: list[LayerFile] = []
     with zipfile.ZipFile(wheels[0]) as archive:
@@ -211,7 +211,8 @@ def wheel_files(wheel: Wheel, scratch: Path) -> list[LayerFile]:
     return [*files, *((name, link_target, 0o777) for name, link_target in wheel.links.items())]
 
 
-def _pip(command: list[str], requirements_file: Path, label: str) -> None:
+def run_pip(command: list[str], requirements_file: Path, label: str) -> None:
+    """Run a pip command on exactly the hash-locked wheels in a file. Raises `ImageBuildFailed`."""
     arguments = [*command, "-q", "--no-deps", "--only-binary=:all:", "--require-hashes", "-r", str(requirements_file)]
     result = subprocess.run(
         [sys.executable, "-m", "pip", *arguments], capture_output=True, text=True, check=False, stdin=subprocess.DEVNULL

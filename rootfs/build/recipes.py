@@ -7,7 +7,7 @@ A recipe is a TOML file with the following keys. Unknown keys are errors.
 - `is_on_demand`: the image is built on first use, on top of the parent image that the node already has.
 - `packages`: Debian packages.
 - `post_install`: a shell script that runs in the image after its packages are installed. It needs `extends`.
-- `layers`: any of `tools`, `deps`, `code` and `assets`, stacked in the listed order.
+- `layers`: any of `tools`, `deps`, `code`, `assets`, `client` and `wheelhouse`, stacked in the listed order.
 - `wheels`: the content of the `tools` layer.
 - `env`: environment variables.
 """
@@ -29,7 +29,7 @@ RECIPES_DIR = Path(__file__).parents[1] / "recipes"
 _FORMAT_VERSION = "2"  # Increment when the way layers are built changes, to invalidate cached layers.
 _DIST_PACKAGES = "usr/lib/python3/dist-packages/"
 
-ExtraLayer = Literal["tools", "deps", "code", "assets"]
+ExtraLayer = Literal["tools", "deps", "code", "assets", "client", "wheelhouse"]
 
 
 class Wheel(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

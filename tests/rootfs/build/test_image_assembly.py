@@ -206,3 +206,22 @@ def test_on_demand_image_gets_a_base_and_its_previous_version_is_preserved(
         recipe.write('\npost_install = "new"')
     assert list(build("base", "database")) == ["base", "database"]
     assert [image.layers for image in store.images() if "-" in image.name] == [old.layers]
+
+
+def test_client_libraries_that_cannot_be_fetched_are_left_to_the_next_build(
+    build: BuildImages, tools: FakeBuildTools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def has_wheel() -> bool:
+        blob = ImageStore(tmp_path / "store").read_blob(build("system")["system"].layers[-1].digest)
+        return b"opt/hostd/client/a.whl" in decompress(BytesIO(blob)).read()
+
+    (tmp_path / "recipes/system.toml").write_text('description = ""\nextends = "base"\nlayers = ["wheelhouse"]')
+    build("base")
+    monkeypatch.setattr(sys, "executable", str(tools.add("pip", "exit 1")))
+    assert not has_wheel()
+    (command,) = tools.take_commands()
+    assert "--require-hashes" in command
+    tools.add("pip", 'for option; do case $option in --dest=*) touch "${option#--dest=}/a.whl";; esac; done')
+    assert has_wheel()
+    assert has_wheel()
+    assert tools.take_commands() == []
