@@ -11,6 +11,7 @@ from controller.model.alerts import Alert, AlertChannel, NodeList, Problem
 from controller.model.apps import App, BundleChain, DeletedApp, ParkedRecord, PortReservation, RestoreJournal
 from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
+from controller.model.builds import StoredUpload
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
 from controller.model.deployments import Deployment, DeploymentEvent
@@ -304,6 +305,8 @@ PATRONI = CATALOG.add(
 # git-receive
 REPOSITORIES = CATALOG.add(Table("/buildpack/repositories/", BundleChain, owner=Owner.APP, backup=INCLUDE))
 PUSH_LOCKS = CATALOG.add(Table("/buildpack/pushes/", bytes, owner=Owner.APP, backup=OMIT, is_json=False))
+UPLOADS = CATALOG.add(Table("/controller/uploads/", StoredUpload, owner=Owner.CLUSTER, backup=OMIT))
+"""Source archives that a change can build, by `UPLOADER_ID/ID` and under a lease."""
 LFS_UPLOADS = CATALOG.add(Table("/buildpack/lfs/", int, owner=Owner.APP, backup=INCLUDE, is_derived=True))
 """By `APP_ID/DIGEST`, the size in bytes."""
 

@@ -503,7 +503,7 @@ async def running(
             ssh_server = SshFrontend(controller, settings.router_token, keys, server.handle)
             fetcher = BranchFetcher(builder, blobstore, settings.build)
             deploys = RemoteDeploys(controller, builder, fetcher, bundles, hooks.build_slots)
-            api = BuildApi(deploys, repositories, settings.api_keys, server.linger)
+            api = BuildApi(deploys, repositories, blobstore, settings.api_keys, server.linger)
             port = listener.getsockname()[1]
             ssh_clients = [client for client in clients if client.getsockname()[1] == port]
             api_clients = [client for client in clients if client not in ssh_clients]

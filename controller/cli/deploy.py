@@ -20,10 +20,12 @@ from controller.cli import archive, output
 from controller.cli.options import with_app
 from controller.cli.session import Session
 from controller.model.builds import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
+from controller.model.endpoints.builds import STORE_UPLOAD
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, Unavailable
 
 SILENCE_TIMEOUT_S = 120.0
+STORE_TIMEOUT_S = 600.0
 _INTERRUPTED_HINT = "the build is cancelled, but a rollout that has started continues; check with `flynn deployment`"
 
 
@@ -73,6 +75,20 @@ def deploy_image(session: Session, reference: str, *, staged_release_id: str = "
 def deploy_build(session: Session, build: NewBuild) -> None:
     """Deploy an image or a git branch, printing the output. Raises `ServiceError` unless the app was deployed."""
     _follow(session, session.app_path("builds"), io.BytesIO(msgspec.json.encode(build)), {})
+
+
+def upload_directory(session: Session, directory: Path) -> str:
+    """Store a directory in the cluster, and return the ID under which a change can build it. Raises `ServiceError`."""
+    with tempfile.TemporaryFile() as file:
+        info = archive.pack(archive.directory_files(directory), file)
+        print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
+        call = STORE_UPLOAD(query={"digest": info.digest, "has_dockerfile": str(info.has_dockerfile)})
+        with closing(
+            session.client.events(call.path, call.result_type, call.query, read_timeout_s=STORE_TIMEOUT_S, upload=file)
+        ) as receipts:
+            for receipt in receipts:
+                return receipt.id
+    raise Unavailable(f"the connection was lost during the upload of {directory}", hint="try again")
 
 
 def source_digest(directory: Path) -> str:

@@ -6,6 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from discovery.wire.errors import NotFound
 from discovery.wire.limits import LineStr, NameStr, TextStr
 
 DEPLOY_JOB_TIMEOUT_S = 1800.0
@@ -56,6 +57,24 @@ class UploadInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A release that is not current yet, whose configuration is deployed together with the code."""
 
 
+class StoredUpload(msgspec.Struct, frozen=True, kw_only=True):
+    """An archive in the blob store. `blob_digest` is empty until it has arrived."""
+
+    info: UploadInfo
+    blob_digest: NameStr = ""
+
+
+class UploadReceipt(msgspec.Struct, frozen=True, kw_only=True):
+    """The ID under which the uploader can build an archive for two hours."""
+
+    id: str
+
+
+def upload_not_found() -> NotFound:
+    """Return the error for an upload that has expired or belongs to another user."""
+    return NotFound("the uploaded source does not exist, or is older than two hours", hint="repeat the command")
+
+
 class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
     """A branch of a repository with an HTTP or HTTPS URL. A private one needs `token`: `TOKEN` or `USER:TOKEN`."""
 
@@ -65,10 +84,11 @@ class GitBranch(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NewBuild(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to deploy either an image or the latest commit of a branch, unless that commit is `skip_commit`."""
+    """A request to deploy an image, a stored upload, or the latest commit of a branch unless that is `skip_commit`."""
 
     image_reference: LineStr = ""
     git: GitBranch | None = None
+    upload_id: NameStr | msgspec.UnsetType = msgspec.UNSET
     skip_commit: NameStr = ""
     staged_release_id: NameStr = ""
     """See `UploadInfo`."""

@@ -69,6 +69,8 @@ class Permission(StrEnum):
     ROUTE_LIST_ALL = auto()
     SHARED_CERTIFICATE_WRITE = auto()
     """Add or remove a wildcard certificate for the cluster's domain."""
+    SOURCE_UPLOAD = auto()
+    """Send an archive or a compose project. Deploying it needs further permissions on each app."""
     SSH_KEY_LIST = auto()
     SSH_KEY_READ = auto()
     SSH_KEY_WRITE = auto()
@@ -265,6 +267,7 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
         Permission.REVIEW_APP_CREATE,
         Permission.SCHEDULE_RUN,
         Permission.SCHEDULE_WRITE,
+        Permission.SOURCE_UPLOAD,
     },
 }
 """The permissions that each role adds. Every other permission needs the admin role."""
@@ -365,12 +368,12 @@ def _holds(principal: Principal, permission: Permission, target: AccessTarget) -
     if permission in _UNSCOPED_PERMISSIONS:
         return target is None or _holds(principal, Permission.APP_READ, target)
     targets = [target]
-    if target is None and permission in (Permission.APP_CREATE, Permission.AUDIT_READ):
+    if target is None and permission in (Permission.APP_CREATE, Permission.AUDIT_READ, Permission.SOURCE_UPLOAD):
         # These handlers choose the team or filter the entries, so the role on any scope is enough to reach them.
         for grant in filter(None, (*principal.grants, principal.limit)):
             if grant.team_id:
                 targets.append(Team(id=grant.team_id, name=""))
-            elif grant.app_id and permission is Permission.AUDIT_READ:
+            elif grant.app_id and permission is not Permission.APP_CREATE:
                 targets.append(App(id=grant.app_id, name=""))
     return any(has_role(principal, _required_role(permission, target), item) for item in targets)
 
@@ -401,7 +404,7 @@ def _denial_hint(principal: Principal, permission: Permission, target: AccessTar
     if _needs_sign_in(principal, permission):
         return "only a signed-in user can do this; run `flynn login`"
     needed = _required_role(permission, target)
-    scope = "team" if permission is Permission.APP_CREATE else _scope_type(target)
+    scope = {Permission.APP_CREATE: "team", Permission.SOURCE_UPLOAD: "app"}.get(permission) or _scope_type(target)
     secrets = " and access to its secrets" if needed.can_read_secrets else ""
     step = "use a token that has it" if principal.limit else "an admin can grant it with `flynn user grant`"
     return f"this needs the {needed.role} role on the {scope}{secrets}; {step}"

@@ -10,20 +10,25 @@ import asyncio
 import errno
 import hmac
 import logging
+import secrets
 import socket
 import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from pathlib import Path
+from typing import IO
 
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
 from buildpack.receive.pipeline.types import ProgressCallback
-from buildpack.receive.remote.deploys import RemoteDeploys
+from buildpack.receive.remote.deploys import RemoteDeploys, file_chunks
 from buildpack.receive.repositories import Repositories
-from controller.blobstore.errors import InsufficientStorage
-from controller.model.builds import BuildEvent, BuildOutcome, NewBuild, UploadInfo
+from controller.blobstore.client import BlobClient
+from controller.blobstore.errors import BlobNotFound, InsufficientStorage, QuotaExceeded
+from controller.blobstore.types import Blob
+from controller.model.builds import BuildEvent, BuildOutcome, NewBuild, UploadInfo, upload_not_found
 from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import Acceptor
 from discovery.wire.connlimit import ConnectionLimit
@@ -48,10 +53,16 @@ class BuildApi:
     """Serves the API. `on_request` is called for each authenticated request."""
 
     def __init__(
-        self, deploys: RemoteDeploys, repositories: Repositories, keys: Sequence[str], on_request: Callable[[], None]
+        self,
+        deploys: RemoteDeploys,
+        repositories: Repositories,
+        blobstore: BlobClient,
+        keys: Sequence[str],
+        on_request: Callable[[], None],
     ) -> None:
         self._deploys = deploys
         self._repositories = repositories
+        self._blobstore = blobstore
         self._keys = keys
         self._on_request = on_request
         self.has_clients: Callable[[], bool] = lambda: False
@@ -65,6 +76,8 @@ class BuildApi:
             Endpoint("GET", "/ready", self._ready, "Start git-receive and keep it running"),
             Endpoint("POST", "/apps/{app}/builds", self._build, "Deploy an image or a branch", request=NewBuild),
             Endpoint("POST", "/apps/{app}/builds/upload", self._upload, "Deploy a tar archive", request=bytes),
+            Endpoint("POST", "/uploads", self._store, "Store a tar archive", Blob, request=bytes),
+            Endpoint("POST", "/apps/{app}/builds/stored/{digest}", self._build_stored, "Deploy a stored archive"),
         ]
         application = server.application("gitreceive", VERSION, endpoints, self._authorize)
         limit = ConnectionLimit(CONNECTIONS_MAX, server.FIRST_REQUEST_TIMEOUT_S)
@@ -100,22 +113,55 @@ class BuildApi:
         return await server.send_events(http, _events(deploy))
 
     async def _upload(self, http: RequestContext) -> Response:
-        """Store the whole upload first, so that a slow client holds neither a lock nor a build slot."""
-        query = dict(http.query)
-        requester = query.pop("requester")
-        info = convert_query(query, UploadInfo)
+        requester, info = _upload_parameters(http)
+        async with self._received(http) as archive:
+            deploy = partial(self._deploys.deploy_upload, http.path["app"], requester, info, archive)
+            return await server.send_events(http, _events(deploy))
+
+    async def _store(self, http: RequestContext) -> Blob:
+        async with self._received(http) as archive:
+            url, name = await self._blobstore.pick_instance(), f"upload-{secrets.token_hex(16)}"
+            await self._blobstore.put_temp(url, name, file_chunks(archive))
+        try:
+            return await self._blobstore.commit_temp(url, name, app_id=f"uploads-{http.query['owner']}")
+        except QuotaExceeded as error:
+            message = "your recent uploads together exceed the blob store's limit"
+            raise QuotaExceeded(message, hint="try again later, and list large files in .gitignore") from error
+
+    async def _build_stored(self, http: RequestContext) -> Response:
+        requester, info = _upload_parameters(http)
+
+        async def deploy(report: ProgressCallback) -> BuildOutcome:
+            self._repositories.check_space()
+            with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
+                try:  # The file has no name, so that a crash cannot leave it behind.
+                    await self._blobstore.fetch(http.path["digest"], Path(f"/proc/self/fd/{archive.fileno()}"))
+                except BlobNotFound:
+                    raise upload_not_found() from None
+                return await self._deploys.deploy_upload(http.path["app"], requester, info, archive, report)
+
+        return await server.send_events(http, _events(deploy))
+
+    @asynccontextmanager
+    async def _received(self, http: RequestContext) -> AsyncIterator[IO[bytes]]:
+        """Store the whole upload first, so that a slow client holds neither a lock nor a slot."""
         try:
             with tempfile.TemporaryFile(dir=self._repositories.directory) as archive:
                 async for chunk in server.iter_body(http):
                     self._repositories.check_space()
                     await asyncio.to_thread(archive.write, chunk)
                 archive.seek(0)
-                deploy = partial(self._deploys.deploy_upload, http.path["app"], requester, info, archive)
-                return await server.send_events(http, _events(deploy))
+                yield archive
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             raise InsufficientStorage("the disk of the git server is full", hint="free space on the host") from error
+
+
+def _upload_parameters(http: RequestContext) -> tuple[str, UploadInfo]:
+    query = dict(http.query)
+    requester = query.pop("requester")
+    return requester, convert_query(query, UploadInfo)
 
 
 async def _events(

@@ -53,7 +53,7 @@ class RemoteDeploys:
         """Deploy a tar archive, which may be compressed with gzip."""
         meta = {SOURCE_META_KEY: "upload", SOURCE_DIGEST_META_KEY: info.digest}
         async with self._admitted(app_id, requester, info.staged_release_id, report) as base:
-            content = _chunks(archive)
+            content = file_chunks(archive)
             source = replace(base, content=content, commit=info.commit, has_dockerfile=info.has_dockerfile, meta=meta)
             return await self._build_and_deploy(source, report)
 
@@ -96,7 +96,7 @@ class RemoteDeploys:
                         commit="",
                         branch="",
                         pusher=requester,
-                        content=_chunks(io.BytesIO()),
+                        content=file_chunks(io.BytesIO()),
                         repository_id=repository_id,
                         staged_release_id=staged_release_id,
                     )
@@ -120,6 +120,7 @@ class RemoteDeploys:
             yield
 
 
-async def _chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+async def file_chunks(file: IO[bytes]) -> AsyncIterator[bytes]:
+    """Yield the rest of a file."""
     while chunk := await asyncio.to_thread(file.read, CHUNK_BYTES):
         yield chunk

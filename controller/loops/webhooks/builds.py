@@ -11,6 +11,7 @@ from contextlib import aclosing, suppress
 
 import msgspec
 
+from controller.blobstore.types import Blob
 from controller.model.apps import App
 from controller.model.builds import UPLOAD_MAX_BYTES, BuildEvent, GitBranch, NewBuild, UploadInfo
 from discovery import clock
@@ -83,8 +84,26 @@ class BuildClient:
         self, app: App, info: UploadInfo, archive: AsyncIterator[bytes], requester: str
     ) -> AsyncGenerator[BuildEvent, None]:
         """Deploy a tar archive. The first event follows the end of the upload."""
-        query = {name: str(value) for name, value in msgspec.structs.asdict(info).items()} | {"requester": requester}
+        query = _upload_query(info, requester)
         return self._events(f"/apps/{app.id}/builds/upload", query, _limited(archive), UPLOAD_TIMEOUT_S)
+
+    async def store(self, owner: str, archive: AsyncIterator[bytes]) -> str:
+        """Store a tar archive in the blob store at the expense of `owner`, and return its digest."""
+        async with HttpClient(await self._start_instance(), key=self._key, peer=self._peer) as http:
+            blob = await http.request(
+                "POST",
+                "/uploads",
+                into=Blob,
+                query={"owner": owner},
+                data=_limited(archive),
+                timeout_s=UPLOAD_TIMEOUT_S,
+            )
+        return blob.digest
+
+    def build_stored(self, app: App, info: UploadInfo, digest: str, requester: str) -> AsyncGenerator[BuildEvent, None]:
+        """Deploy an archive that `store` has stored."""
+        path = f"/apps/{app.id}/builds/stored/{digest}"
+        return self._events(path, _upload_query(info, requester), b"", SILENCE_TIMEOUT_S)
 
     async def _events(
         self, path: str, query: dict[str, str], data: bytes | AsyncIterator[bytes], timeout_s: float
@@ -119,6 +138,10 @@ class BuildClient:
                     reason = error.message
             await asyncio.sleep(RETRY_DELAY_S)
         raise Unavailable(f"git-receive, which runs builds, is unavailable: {reason}", hint="run `hostd doctor`")
+
+
+def _upload_query(info: UploadInfo, requester: str) -> dict[str, str]:
+    return {name: str(value) for name, value in msgspec.structs.asdict(info).items()} | {"requester": requester}
 
 
 async def _limited(archive: AsyncIterator[bytes]) -> AsyncIterator[bytes]:

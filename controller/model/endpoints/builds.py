@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from controller.model.builds import BuildEvent, NewBuild
+from controller.model.builds import BuildEvent, NewBuild, UploadReceipt
 from controller.model.endpoints.base import StreamEndpoint, UrlPath
 from controller.model.permissions import Permission
 
-_UPLOAD_QUERY = {
+_ARCHIVE_QUERY = {
     "commit": "the commit that the files come from",
     "digest": "a SHA-256 digest of the files in hex, to record in the release",
     "has_dockerfile": "false if the archive has no Dockerfile, so that the build needs no mounts",
+}
+_UPLOAD_QUERY = _ARCHIVE_QUERY | {
     "staged_release_id": "a release whose configuration is deployed together with the code",
 }
 
@@ -18,4 +20,7 @@ CREATE_BUILD = StreamEndpoint(
 )
 UPLOAD_BUILD = StreamEndpoint(
     "POST", UrlPath[str]("/apps/{app}/builds/upload"), Permission.BUILD_CREATE, event=BuildEvent, query=_UPLOAD_QUERY
+)
+STORE_UPLOAD = StreamEndpoint(
+    "POST", UrlPath[()]("/uploads"), Permission.SOURCE_UPLOAD, event=UploadReceipt, query=_ARCHIVE_QUERY
 )

@@ -12,16 +12,22 @@ from urllib.parse import urlsplit
 import pytest
 
 from buildpack.errors import AppBuildFailed, DeploymentFailed
+from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
+from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
 from controller.cli import archive
 from controller.loops.webhooks import builds
 from controller.loops.webhooks.builds import BUILD_SERVICE, BuildClient
 from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.auth import Principal, PrincipalKind
 from controller.model.builds import BuildEvent, GitBranch, NewBuild, UploadInfo
+from controller.model.errors import BudgetExceeded
+from controller.server import uploads
 from discovery.client import Services, Store
 from discovery.types import Instance
-from discovery.wire.errors import Invalid, Unauthorized
+from discovery.wire.errors import Invalid, NotFound, Unauthorized
 from discovery.wire.http.client import HttpClient
+from hostd import cluster_version
 from tests.buildpack.conftest import TIMEOUT_S, GitTestCluster, GitTestServer
 from tests.buildpack.fakes import SLOW_BUILD_COMMAND
 from tests.buildpack.receive.test_daemon import STATIC_SITE_FILES
@@ -95,6 +101,39 @@ async def test_bad_upload_changes_nothing(
         with pytest.raises(Invalid, match=message):
             await output_of(upload(client, app, content))
     assert (server.controller.releases, server.temporary_blobs()) == ([], [])
+
+
+async def test_stored_upload_is_private_limited_and_built_until_its_blob_is_gone(
+    server: GitTestServer,
+    cluster: GitTestCluster,
+    client: BuildClient,
+    app: App,
+    site: bytes,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def add(principal: Principal, content: bytes) -> str:
+        return await uploads.add_upload(store, client, principal, info, file_chunks(io.BytesIO(content)))
+
+    monkeypatch.setattr(uploads, "UPLOADS_PER_OWNER_MAX", 1)
+    info = UploadInfo(has_dockerfile=False)
+    ann, bob = (Principal(kind=PrincipalKind.USER, name=name, user_id=name) for name in ("ann", "bob"))
+    async with Store(cluster.store_url) as store:
+        await cluster_version.advance(store, cluster_version.TOLERANT_RECORDS)
+        with pytest.raises(Invalid, match="no body"):
+            await add(ann, b"")
+        id = await add(ann, site)
+        with pytest.raises(BudgetExceeded):
+            await add(ann, site)
+        await add(bob, site)
+        with pytest.raises(NotFound):
+            await uploads.find_upload(store, bob, id)
+        stored = await uploads.find_upload(store, ann, id)
+        assert [bool(item.lease) for item in (await store.range(tables.UPLOADS.prefix)).items] == [True, True]
+    assert "Application deployed" in await output_of(client.build_stored(app, info, stored.blob_digest, "ann"))
+    with pytest.raises(NotFound, match="older than two hours"):
+        await output_of(client.build_stored(app, info, "sha256:" + "0" * 64, "ann"))
+    assert server.temporary_blobs() == []
+    assert uploads.LIFETIME_S <= UNREFERENCED_RETENTION_S
 
 
 async def test_failed_rollout_is_an_error(server: GitTestServer, client: BuildClient, app: App, site: bytes) -> None:

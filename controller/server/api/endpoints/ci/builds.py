@@ -8,9 +8,10 @@ from typing import Any
 
 import msgspec
 
-from controller.model.builds import BuildEvent, NewBuild, UploadInfo
-from controller.model.endpoints.builds import CREATE_BUILD, UPLOAD_BUILD
+from controller.model.builds import BuildEvent, NewBuild, UploadInfo, UploadReceipt
+from controller.model.endpoints.builds import CREATE_BUILD, STORE_UPLOAD, UPLOAD_BUILD
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
+from controller.server.uploads import add_upload, find_upload
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.fields import convert_query
 from discovery.wire.http.server import iter_body
@@ -20,21 +21,45 @@ endpoints = EndpointGroup()
 
 @endpoints.add(CREATE_BUILD)
 async def create_build(request: ApiRequest[NewBuild]) -> SentEvents[BuildEvent]:
-    """Deploy an image, or build and deploy a branch of a git repository."""
-    return await _relay(request, request.backend.builds.build(request.app, request.body, request.principal.name))
+    """Deploy an image, or build and deploy a stored upload or a branch of a git repository."""
+    new, builds, requester = request.body, request.backend.builds, request.principal.name
+    if not new.upload_id:
+        return await _relay(request, builds.build(request.app, new, requester))
+    if new.image_reference or new.git:
+        raise Invalid("a build of an upload cannot also have an image reference or a git branch")
+    upload = await find_upload(request.backend.store.raw, request.principal, new.upload_id)
+    info = msgspec.structs.replace(upload.info, staged_release_id=new.staged_release_id)
+    return await _relay(request, builds.build_stored(request.app, info, upload.blob_digest, requester))
 
 
 @endpoints.add(UPLOAD_BUILD)
 async def upload_build(request: ApiRequest[None]) -> SentEvents[BuildEvent]:
     """Build and deploy the request body, a tar archive that may be compressed with gzip."""
-    http = request.http
+    info, archive = _upload_info(request), iter_body(request.http)
+    return await _relay(request, request.backend.builds.upload(request.app, info, archive, request.principal.name))
+
+
+@endpoints.add(STORE_UPLOAD)
+async def store_upload(request: ApiRequest[None]) -> SentEvents[UploadReceipt]:
+    """Store the request body, a tar archive, for a later build.
+
+    The response is a stream of one event, because a slow upload must hold no seat and must end at a revocation.
+    """
+    backend, info = request.backend, msgspec.structs.replace(_upload_info(request), staged_release_id="")
+    id = await add_upload(backend.store.raw, backend.builds, request.principal, info, iter_body(request.http))
+    request.audit.outcome = "ok"
+
+    async def receipt() -> AsyncIterator[UploadReceipt]:
+        yield UploadReceipt(id=id)
+
+    return await request.send_events(receipt())
+
+
+def _upload_info(request: ApiRequest[None]) -> UploadInfo:
     try:
-        info = convert_query(http.query, UploadInfo)
+        return convert_query(request.http.query, UploadInfo)
     except msgspec.ValidationError as error:
         raise Invalid(f"query parameters: {error}", hint="see /openapi.json") from error
-    return await _relay(
-        request, request.backend.builds.upload(request.app, info, iter_body(http), request.principal.name)
-    )
 
 
 async def _relay(request: ApiRequest[Any], events: AsyncGenerator[BuildEvent, None]) -> SentEvents[BuildEvent]:
