@@ -8,9 +8,11 @@ from contextlib import asynccontextmanager, suppress
 
 from buildpack.errors import KeyNotAllowed, PushRefused
 from buildpack.receive.ssh_server import Pusher
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import GitAccess
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.ssh_keys import GET_KEY, GET_REPOSITORY_ACCESS
 from controller.model.errors import AppNotFound
 from discovery.kit.health import first_leaf
 from discovery.wire.errors import Forbidden, NotFound, Unavailable
@@ -34,7 +36,7 @@ async def authorized_app(
                 await asyncio.sleep(CHECK_INTERVAL_S)
                 with suppress(Unavailable, TimeoutError):
                     async with asyncio.timeout(CHECK_TIMEOUT_S):
-                        current = Pusher(await controller.ssh_key(pusher.key.sha256), pusher.address)
+                        current = Pusher(await controller.send(GET_KEY(pusher.key.sha256)), pusher.address)
                         await _check(controller, current, app, access, is_read=is_read)
         except (NotFound, Forbidden) as error:
             access.outcome = "refused"
@@ -42,7 +44,7 @@ async def authorized_app(
             raise PushRefused(message, hint="ask an admin of the app") from error
 
     try:
-        app = await controller.app(access.app)
+        app = await controller.send(GET_APP(access.app))
     except NotFound as error:
         pusher.check_app_access(access.app, None)
         raise _not_found(access.app) from error
@@ -60,7 +62,7 @@ async def _check(controller: ControllerClient, pusher: Pusher, app: App, access:
     """Raise `KeyNotAllowed`, or `AppNotFound` for an app that the key's owner may not see."""
     pusher.check_app_access(access.app, app)
     if pusher.key.user_id:
-        allowed = await controller.repository_access(pusher.key, app)
+        allowed = await controller.send(GET_REPOSITORY_ACCESS(pusher.key.sha256, app.id))
         if not allowed.can_fetch:
             access.outcome = "refused"  # Only the audit log distinguishes a hidden app from a missing one.
             raise _not_found(access.app)

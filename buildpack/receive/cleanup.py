@@ -15,8 +15,10 @@ from buildpack.receive.bundles import BundleStore
 from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.repositories import Repositories
 from controller.blobstore.client import BlobClient
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import BundleChain
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.artifacts import LIST_ARTIFACTS
 from controller.model.errors import AppNotFound
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Unavailable
@@ -73,7 +75,7 @@ class StorageCleanup:
 
     async def _delete_unreferenced_blobs(self, digests_by_instance: Mapping[str, set[str]]) -> None:
         referenced_digests = {
-            layer.digest for artifact in await self._controller.artifacts() for layer in artifact.layers
+            layer.digest for artifact in await self._controller.send(LIST_ARTIFACTS()) for layer in artifact.layers
         }
         for chain in (await self._bundles.all_chains()).complete().values():
             referenced_digests |= {*chain.lfs_digests, *(bundle.digest for bundle in chain.bundles)}
@@ -84,7 +86,7 @@ class StorageCleanup:
     async def _reconcile_repository(self, id: str, chain: BundleChain | None, blobs: set[str]) -> None:
         is_local = id in self._repositories.ids()
         try:
-            await self._controller.app(id)
+            await self._controller.send(GET_APP(id))
         except AppNotFound as error:
             if not error.detail.get("is_restorable"):
                 log.info("app %s was deleted; removing its repository", id)

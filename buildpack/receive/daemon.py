@@ -70,9 +70,10 @@ from buildpack.receive.repositories import (
 )
 from buildpack.receive.ssh_server import CONNECTIONS_MAX, Pusher, SshAuthenticator, SshFrontend
 from controller.blobstore.client import BlobClient
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import GitAccess
+from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.errors import AppProtected
 from controller.model.names import parse_app_name
 from discovery import clock
@@ -331,7 +332,9 @@ class GitServer:
         try:
             return await self._bundles.update(app.id)
         except RepositoryMissing:
-            stored_chain = await self._bundles.reset_if_lost(app.id, (await self._controller.cluster()).member_count)
+            stored_chain = await self._bundles.reset_if_lost(
+                app.id, (await self._controller.send(GET_CLUSTER())).member_count
+            )
             if stored_chain is None:
                 raise
         log.warning("the repository of %s is lost; this push replaces it", app.name)

@@ -27,9 +27,11 @@ from buildpack.receive.pipeline.verification import verify
 from buildpack.receive.repositories import QUARANTINE_VARIABLES, Repositories
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.ssh_server import Pusher
-from controller.client import ControllerClient
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, BundleChain
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_TEMPLATE_META_KEY, App, BundleChain, NewReviewApp
 from controller.model.builds import GitAccess
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.review_apps import ENSURE_REVIEW_APP, LIST_REVIEW_APPS
 from discovery.kit.sanitize import escape_controls
 from discovery.wire.acceptor import close_server
 from discovery.wire.errors import ServiceError
@@ -301,7 +303,7 @@ class HookServer:
         if target is None:
             chain = await self._bundles.upload(push.repository, refs, push.stored_chain.chain, quarantine)
         elif target.is_review:
-            app = await self._controller.ensure_review_app(push.app.id, target.branch)
+            app = await self._controller.send(ENSURE_REVIEW_APP(push.app.id, body=NewReviewApp(branch=target.branch)))
             await report(f"-----> Deploying branch {target.branch} to review app {app.name}")
             await report(f"       The app remains even if this push fails. To delete it: git push flynn :{target.ref}")
             await wait_for_resources(self._controller, app, report)
@@ -319,10 +321,10 @@ class HookServer:
         self, parent: App, pushed_branches: Mapping[str, str], target: PushTarget | None, report: ProgressCallback
     ) -> None:
         """Delete the review apps of deleted branches, and report those whose branch was pushed but not deployed."""
-        for app in await self._controller.review_apps(parent.id):
+        for app in await self._controller.send(LIST_REVIEW_APPS(parent.id)):
             branch = app.meta.get(REVIEW_BRANCH_META_KEY, "")
             if pushed_branches.get(branch) == _ZERO_ID:
-                await self._controller.delete_app(app.id, with_volumes=True)
+                await self._controller.send(DELETE_APP(app.id, query={"volumes": "1"}))
                 await report(f"=====> Deleted review app {app.name}")
             elif branch in pushed_branches and target and branch != target.branch:
                 await report(f"       {app.name} was not updated. To deploy it, push {branch} separately.")

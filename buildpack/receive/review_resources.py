@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from buildpack.errors import PushRefused
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
+from controller.model.endpoints.review_apps import LIST_REVIEW_RESOURCES
 from discovery import clock
 
 POLL_INTERVAL_S = 0.5
@@ -23,7 +24,7 @@ async def wait_for_resources(controller: ControllerClient, app: App, report: Cal
     deadline_s = clock.monotonic_s() + READY_TIMEOUT_S
     last_lines: dict[str, str] = {}
     while True:
-        resources = await controller.review_resources(app.id)
+        resources = await controller.send(LIST_REVIEW_RESOURCES(app.id))
         for resource in resources:
             if resource.state == "failed":
                 raise PushRefused(

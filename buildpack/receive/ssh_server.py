@@ -21,9 +21,10 @@ from buildpack.errors import KeyNotAllowed, ProxyHeaderRefused
 from buildpack.receive import proxyheader
 from buildpack.receive.activator import PING_REQUEST_PREFIX, PING_RESPONSE
 from buildpack.receive.audit import report_access
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import GitAccess
+from controller.model.endpoints.ssh_keys import GET_KEY
 from controller.model.ssh_keys import SshKey
 from discovery.wire.connlimit import ConnectionLimit
 from discovery.wire.errors import NotFound, ServiceError
@@ -120,7 +121,7 @@ class SshFrontend:
 
     async def key(self, fingerprint: str) -> SshKey:
         """Return a registered key. Raises `SshKeyNotFound`."""
-        return await self._controller.ssh_key(fingerprint)
+        return await self._controller.send(GET_KEY(fingerprint))
 
 
 class SshConnection(asyncio.Protocol):

@@ -44,6 +44,8 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.rootcommand import RootClients, print_line
+from controller.client.blocking import SyncControllerClient
+from controller.model.endpoints.cluster import GET_CLUSTER
 from controller.model.resources import Appliance, Inventory
 from controller.state.dashboard import dashboard_app
 from controller.state.resources.inventory import InventoryStore
@@ -258,7 +260,7 @@ class KeyRotation:
 
         async def request_with(key: str) -> None:
             http = SyncHttpClient(url, key=key, pin=pin, connect_to=node.address, timeout_s=10.0)
-            await asyncio.to_thread(http.request, "GET", "/cluster")
+            await asyncio.to_thread(SyncControllerClient(http).send, GET_CLUSTER())
 
         deadline_s = clock.monotonic_s() + PROPAGATION_TIMEOUT_S
         while True:

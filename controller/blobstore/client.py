@@ -22,7 +22,7 @@ import msgspec
 
 from controller.blobstore.errors import BlobMalformed, BlobNotFound, InsufficientStorage
 from controller.blobstore.types import Blob, DiskStatus, NewTicket
-from controller.client import service_of
+from controller.client.asynchronous import service_of
 from controller.model.cluster import BucketAccess
 from discovery.client import resolve
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable

@@ -5,14 +5,20 @@ from __future__ import annotations
 import getpass
 import sys
 from pathlib import Path
-from urllib.parse import quote
 
 import click
 
 from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
-from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.alerts import NewAlertChannel
+from controller.model.endpoints.alerts import (
+    ADD_ALERT_CHANNEL,
+    LIST_ALERT_CHANNELS,
+    LIST_PROBLEMS,
+    REMOVE_ALERT_CHANNEL,
+    SEND_TEST_ALERT,
+)
 from discovery.kit.cli import CliCommand, CliGroup
 
 group = CliGroup("alert", help="Send problems to e-mail addresses and webhooks.", default_command="list")
@@ -26,7 +32,7 @@ def list_problems(session: Session, is_json: bool) -> int:
 
     Exits with status 1 if there is a problem.
     """
-    problems = session.request("GET", "/problems", list[Problem])
+    problems = session.send(LIST_PROBLEMS())
     if is_json:
         output.print_json(problems)
     else:
@@ -80,7 +86,7 @@ def add(
         ca_pem=ca_file.read_text(errors="replace") if ca_file else "",
         skips_test=skips_test,
     )
-    channel = session.request("POST", "/alert-channels", AlertChannelInfo, new)
+    channel = session.send(ADD_ALERT_CHANNEL(body=new))
     if is_json:
         output.print_json(channel)
         return
@@ -99,7 +105,7 @@ def _read_secret(prompt: str) -> str:
 @with_cluster
 def list_channels(session: Session, is_json: bool) -> None:
     """List the channels, with their undelivered messages and errors."""
-    channels = session.request("GET", "/alert-channels", list[AlertChannelInfo])
+    channels = session.send(LIST_ALERT_CHANNELS())
     if is_json:
         output.print_json(channels)
     elif channels:
@@ -114,7 +120,7 @@ def list_channels(session: Session, is_json: bool) -> None:
 @with_cluster
 def send_test(session: Session, name: str) -> None:
     """Send a test message."""
-    session.request("POST", f"/alert-channels/{quote(name, safe='')}/test")
+    session.send(SEND_TEST_ALERT(name))
     print(f"Alert channel {name} accepted a test message.")
 
 
@@ -123,5 +129,5 @@ def send_test(session: Session, name: str) -> None:
 @with_cluster
 def remove(session: Session, name: str) -> None:
     """Remove a channel and its undelivered messages."""
-    session.request("DELETE", f"/alert-channels/{quote(name, safe='')}")
+    session.send(REMOVE_ALERT_CHANNEL(name))
     print(f"Removed alert channel {name}.")

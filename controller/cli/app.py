@@ -13,17 +13,21 @@ from controller.cli.edge import sleep
 from controller.cli.edge.urls import get_urls, port_url, print_urls, urls_query
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, DEFAULT_REMOTE, WITHOUT_SECRETS, Session
-from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, AppDeleted, AppStatus, NewApp
+from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, NewApp
+from controller.model.endpoints.apps import GET_APP, LIST_APP_STATUSES
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.formations import LIST_FORMATIONS
+from controller.model.endpoints.maintenance import GET_MAINTENANCE
+from controller.model.endpoints.releases import GET_RELEASE
+from controller.model.endpoints.resources import LIST_APP_RESOURCES
+from controller.model.endpoints.review_apps import LIST_REVIEW_APPS
+from controller.model.endpoints.routes import LIST_ROUTES
+from controller.model.endpoints.volumes import LIST_VOLUMES
 from controller.model.errors import AppHasVolumes
-from controller.model.formations import Formation
 from controller.model.names import parse_app_name
 from controller.model.releases import Release
-from controller.model.resources import ResourceInfo
-from controller.model.routes import Maintenance
-from controller.model.volumes import AppVolume
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
-from router.types import RouteStatus
 
 _REMOTE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,62}")
 
@@ -90,7 +94,7 @@ def list_apps(session: Session, show_all: bool, is_json: bool) -> None:
     STATE is up (all jobs are healthy), degraded (some are), down (none is), stopped (scaled to 0), asleep, maintenance,
     deploying or new (never deployed).
     """
-    apps = session.request("GET", "/app-statuses", list[AppStatus], query=urls_query(session))
+    apps = session.send(LIST_APP_STATUSES(query=urls_query(session)))
     apps = [app for app in apps if show_all or app.meta.get("system") != "true"]
     if is_json:
         output.print_json(apps)
@@ -109,15 +113,15 @@ def _appliance_note(app: App) -> str:
 @with_app
 def info(session: Session, is_json: bool) -> None:
     """Show an app's URLs, release and scale."""
-    app = session.request("GET", session.app_path(), App)
-    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
-    formations = session.request("GET", session.app_path("formations"), list[Formation])
+    app = session.send(GET_APP(session.app))
+    routes = session.send(LIST_ROUTES(session.app))
+    formations = session.send(LIST_FORMATIONS(session.app))
     version = f"v{get_release(session, app.release_id, WITHOUT_SECRETS).number}" if app.release_id else ""
     counts = next((formation.processes for formation in formations if formation.release_id == app.release_id), {})
     git_url = git.app_url(session.cluster.git_address, app.name)
     web_urls = get_urls(session)
     port_urls = [port_url(session, route) for route in routes if route.kind != "http"]
-    is_in_maintenance = session.request("GET", session.app_path("maintenance"), Maintenance).is_enabled
+    is_in_maintenance = session.send(GET_MAINTENANCE(session.app)).is_enabled
     sleep_status = sleep.fetch_status(session)
     if is_json:
         urls = [url.url for url in web_urls] + port_urls
@@ -150,8 +154,8 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool
     the local git remote. Resources that no other app uses are deleted too. For 7 days, `flynn trash restore` brings
     back everything except review apps.
     """
-    app = session.request("GET", session.app_path(), App)
-    volumes = session.request("GET", session.app_path("volumes"), list[AppVolume])
+    app = session.send(GET_APP(session.app))
+    volumes = session.send(LIST_VOLUMES(session.app))
     volume_names = ", ".join(volume.name for volume in volumes if volume.state != "new")
     if volume_names and not with_volumes:
         raise AppHasVolumes(
@@ -160,9 +164,9 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool
     contents = "its git repository, releases and routes"
     if volume_names:
         contents += f", and the data of its volumes {volume_names}"
-    if review_apps := session.request("GET", session.app_path("review-apps"), list[App]):
+    if review_apps := session.send(LIST_REVIEW_APPS(session.app)):
         contents += f", and its review apps {', '.join(review.name for review in review_apps)}"
-    resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
+    resources = session.send(LIST_APP_RESOURCES(session.app))
     resource_names = ", ".join(item.name for item in resources if item.attachments.keys() == {app.name})
     is_recoverable = REVIEW_PARENT_META_KEY not in app.meta and not purge
     if resource_names:
@@ -171,7 +175,7 @@ def delete(session: Session, is_confirmed: bool, with_volumes: bool, purge: bool
     if not is_confirmed and not output.confirm(f"Delete {app.name} with {contents}?"):
         raise CommandFailed("cancelled; the app was not deleted")
     query = {name: "" for name, is_set in (("volumes", with_volumes), ("purge", purge)) if is_set}
-    deletion = session.request("DELETE", session.app_path(), AppDeleted, query=query)
+    deletion = session.send(DELETE_APP(session.app, query=query))
     if git.remotes().get(remote) == git.app_url(session.cluster.git_address, app.name):
         git.remove_remote(remote)
     volumes_text = f", volumes: {deletion.volume_count}" if deletion.volume_count else ""
@@ -187,12 +191,12 @@ def release_label(releases: list[Release], release_id: str) -> str:
 
 def get_release(session: Session, reference: str, query: dict[str, str] | None = None) -> Release:
     """Return the release with the given ID or version (`v3`). Raises `NotFound`."""
-    return session.request("GET", session.app_path("releases", reference), Release, query=query)
+    return session.send(GET_RELEASE(session.app, reference, query=query or {}))
 
 
 def current_release(session: Session, query: dict[str, str] | None = None) -> Release | None:
     """Return the app's current release, or `None` if it has none."""
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     if not app.release_id:
         return None
     try:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from controller.cli import output
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP, LIST_APPS
 from controller.model.redaction import has_hidden_values, hidden_values_error
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
@@ -36,7 +36,7 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
     from controller.server.changes.appconfig.snapshot import exported_config
     from controller.state.validation import check_changeable
 
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     check_changeable(app)
     snapshot = read_snapshot(session, app.name)
     if has_secrets and has_hidden_values(snapshot.release):
@@ -71,7 +71,7 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
 
     config = parse_config(_read_file(file), "<stdin>" if file == "-" else file)
     if session.has_explicit_app or not config.name:
-        names = {app.id: app.name for app in session.request("GET", "/apps", list[App])}
+        names = {app.id: app.name for app in session.send(LIST_APPS())}
         config = for_app(config, names.get(session.app, session.app))
     if config.source and config.source.directory:
         directory = Path(file).parent / config.source.directory

@@ -19,16 +19,23 @@ from controller.cli.session import Session
 from controller.model.app_config import NO_RELEASE, AppConfig
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, AppChange, NewApp
 from controller.model.builds import BUILD_MEMORY_META_KEY
-from controller.model.cluster import ClusterInfo
+from controller.model.endpoints.access_log import GET_ACCESS_LOG_SETTING, SET_ACCESS_LOG_SETTING
+from controller.model.endpoints.apps import GET_APP, LIST_APPS, UPDATE_APP
+from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES, REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
+from controller.model.endpoints.cluster import GET_CLUSTER
+from controller.model.endpoints.formations import LIST_FORMATIONS
+from controller.model.endpoints.resources import ATTACH_RESOURCE, LIST_RESOURCES
+from controller.model.endpoints.routes import ADD_ROUTE, LIST_ALL_ROUTES, REMOVE_ROUTE, UPDATE_ROUTE
+from controller.model.endpoints.schedules import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE
+from controller.model.endpoints.sleep import GET_SLEEP, SET_SLEEP
+from controller.model.endpoints.volumes import ENABLE_VOLUME_BACKUPS, LIST_VOLUME_BACKUPS
 from controller.model.errors import ReleaseOutdated
-from controller.model.formations import AutoscaleStatus, Formation, SleepSettings, SleepStatus
+from controller.model.formations import SleepSettings
 from controller.model.logs import AccessLogSetting
 from controller.model.names import parse_app_name
 from controller.model.releases import STAGED_ON_META_KEY
-from controller.model.resources import NewAttachment, NewResource, ResourceInfo
+from controller.model.resources import NewAttachment, NewResource
 from controller.model.routes import RouteChange
-from controller.model.schedules import Schedule
-from controller.model.volume_backups import VolumeBackupReport
 from controller.server.changes.appconfig import planning
 from controller.server.changes.appconfig.diff import route_label
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, ConfigPlan
@@ -42,44 +49,43 @@ from controller.server.changes.appconfig.snapshot import (
 )
 from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import Invalid
-from router.types import Route, RouteStatus
 
 
 def read_snapshot(session: Session, name: str) -> AppSnapshot:
     """Read the records of the app with this name, which need not exist."""
-    apps = session.request("GET", "/apps", list[App])
+    apps = session.send(LIST_APPS())
     app = next((app for app in apps if app.name == name), App(id="", name=name))
     snapshot = AppSnapshot(
         app=app,
-        domain=session.request("GET", "/cluster", ClusterInfo).domain,
+        domain=session.send(GET_CLUSTER()).domain,
         app_names={item.id: item.name for item in apps},
-        routes=session.request("GET", "/routes", list[RouteStatus]),
-        resources=session.request("GET", "/resources", list[ResourceInfo]),
+        routes=session.send(LIST_ALL_ROUTES()),
+        resources=session.send(LIST_RESOURCES()),
     )
     if not app.id:
         return snapshot
     session = session.for_app(app.id)
-    statuses = session.request("GET", session.app_path("autoscaling"), list[AutoscaleStatus])
+    statuses = session.send(LIST_AUTOSCALE_RULES(session.app))
     return dataclasses.replace(
         snapshot,
         release=get_release(session, app.release_id) if app.release_id else NO_RELEASE,
         counts=_counts(session, app.release_id),
-        schedules=session.request("GET", session.app_path("schedules"), list[Schedule]),
+        schedules=session.send(LIST_SCHEDULES(session.app)),
         autoscale_rules=[status.rule for status in statuses],
-        volume_backups=session.request("GET", session.app_path("volume-backups"), list[VolumeBackupReport]),
-        sleep_after_s=session.request("GET", session.app_path("sleep"), SleepStatus).after_s,
-        has_access_log=session.request("GET", session.app_path("access-log"), AccessLogSetting).is_enabled,
+        volume_backups=session.send(LIST_VOLUME_BACKUPS(session.app)),
+        sleep_after_s=session.send(GET_SLEEP(session.app)).after_s,
+        has_access_log=session.send(GET_ACCESS_LOG_SETTING(session.app)).is_enabled,
     )
 
 
 def _counts(session: Session, release_id: str) -> dict[str, int]:
-    formations = session.request("GET", session.app_path("formations"), list[Formation])
+    formations = session.send(LIST_FORMATIONS(session.app))
     return next((formation.processes for formation in formations if formation.release_id == release_id), {})
 
 
 def read_config(session: Session) -> AppConfig:
     """Return the configuration of the selected app, with its secret values. Raises `AppNotFound`."""
-    return current_config(read_snapshot(session, session.request("GET", session.app_path(), App).name))
+    return current_config(read_snapshot(session, session.send(GET_APP(session.app)).name))
 
 
 def plan_config(
@@ -123,14 +129,14 @@ def apply_plan(session: Session, plan: ConfigPlan) -> None:
 
 
 def _set_meta(session: Session, changes: dict[str, str | None]) -> None:
-    old = session.request("GET", session.app_path(), App).meta
+    old = session.send(GET_APP(session.app)).meta
     if (meta := {key: value for key, value in (old | changes).items() if value is not None}) != old:
-        session.request("POST", session.app_path(), App, AppChange(meta=meta))
+        session.send(UPDATE_APP(session.app, body=AppChange(meta=meta)))
 
 
 def _update_app(session: Session, plan: ConfigPlan) -> bool:
     """Store the settings that a deployment uses. Return whether the jobs must restart even without a new release."""
-    current, target, app = plan.current, plan.target, session.request("GET", session.app_path(), App)
+    current, target, app = plan.current, plan.target, session.send(GET_APP(session.app))
     if (app.id, app.release_id) != (plan.snapshot.app.id, plan.snapshot.app.release_id):
         raise ReleaseOutdated(f"{app.name} was modified after the changes were computed", hint="try again")
     needs_restart = bool(plan.snapshot.deployed_types) and (
@@ -144,7 +150,7 @@ def _update_app(session: Session, plan: ConfigPlan) -> bool:
     )
     if (target.links, target.deploy_timeout_s) != (current.links, current.deploy_timeout_s):
         change = AppChange(links=target.links, deploy_timeout_s=target.deploy_timeout_s)
-        session.request("POST", session.app_path(), App, change)
+        session.send(UPDATE_APP(session.app, body=change))
     return needs_restart
 
 
@@ -152,7 +158,7 @@ def _add_routes(session: Session, plan: ConfigPlan) -> None:
     old_labels = set(map(route_label, plan.current.routes))
     for new in plan.target.routes:
         if route_label(new) not in old_labels:
-            route = session.request("POST", session.app_path("routes"), Route, route_request(plan.snapshot, new))
+            route = session.send(ADD_ROUTE(session.app, body=route_request(plan.snapshot, new)))
             print(f"Added the route {route_label(route_config(plan.snapshot, route))}", flush=True)
 
 
@@ -161,25 +167,24 @@ def _update_routes(session: Session, plan: ConfigPlan) -> None:
     for route in (route for route in plan.snapshot.routes if route.owner == plan.snapshot.app.id):
         old = route_config(plan.snapshot, route)
         if (new := targets.get(route_label(old))) is None:
-            session.request("DELETE", session.app_path("routes", route.id))
+            session.send(REMOVE_ROUTE(session.app, route.id))
         elif new != old:
             request = route_request(plan.snapshot, new)
             users = request.basic_auth | dict.fromkeys(old.basic_auth.keys() - new.basic_auth.keys())
             basic_auth = (users or None) if new.basic_auth else {}
             change = convert(request, RouteChange, basic_auth=basic_auth, certificate=None, private_key=None)
-            session.request("POST", session.app_path("routes", route.id), Route, change)
+            session.send(UPDATE_ROUTE(session.app, route.id, body=change))
 
 
 def _apply_resources(session: Session, plan: ConfigPlan) -> None:
     # Read them again, because another app's plan may have created a shared resource.
-    existing = {item.name: item for item in session.request("GET", "/resources", list[ResourceInfo])}
+    existing = {item.name: item for item in session.send(LIST_RESOURCES())}
     for variable, new in plan.target.resources.items():
         if (resource := existing.get(new.name)) is None:
             resource = operations.create_resource(session, convert(new, NewResource, variable=variable))
             print(f"{resource.name} is ready, and its URL is in {variable}", flush=True)
         elif variable not in plan.current.resources:
-            path = session.app_path("resources", resource.name)
-            resource = session.request("PUT", path, ResourceInfo, NewAttachment(variable=variable))
+            resource = session.send(ATTACH_RESOURCE(session.app, resource.name, body=NewAttachment(variable=variable)))
             resource = operations.wait_until_ready(session, resource)
             print(f"Attached {resource.name} as {variable}", flush=True)
         elif resource.state in ("provisioning", "failed"):  # An earlier apply created it.
@@ -218,9 +223,9 @@ def _apply_counts(session: Session, plan: ConfigPlan) -> None:
     old_rules = {type: process.autoscale for type, process in plan.current.processes.items() if process.autoscale}
     rules = {type: process.autoscale for type, process in processes.items() if process.autoscale}
     for type in old_rules.keys() - rules.keys():
-        session.request("DELETE", session.app_path("autoscaling", type))
+        session.send(REMOVE_AUTOSCALE_RULE(session.app, type))
     for type, rule in rules.items() - old_rules.items():
-        session.request("PUT", session.app_path("autoscaling", type), body=rule)
+        session.send(SET_AUTOSCALE_RULE(session.app, type, body=rule))
     old_counts = _counts(session, release.id)
     counts = {
         type: process.count
@@ -235,15 +240,15 @@ def _apply_counts(session: Session, plan: ConfigPlan) -> None:
 def _apply_settings(session: Session, plan: ConfigPlan) -> None:
     current, target = plan.current, plan.target
     for schedule in set(current.cron) - set(target.cron):
-        session.request("DELETE", session.app_path("schedules", schedule.name))
+        session.send(REMOVE_SCHEDULE(session.app, schedule.name))
     for schedule in set(target.cron) - set(current.cron):
-        session.request("POST", session.app_path("schedules"), body=schedule)
+        session.send(ADD_SCHEDULE(session.app, body=schedule))
     for name, policy in target.volume_backups.items() - current.volume_backups.items():
-        session.request("PUT", session.app_path("volumes", name, "backup-policy"), body=policy)
+        session.send(ENABLE_VOLUME_BACKUPS(session.app, name, body=policy))
     if target.sleep_after_s is not None and target.sleep_after_s != current.sleep_after_s:
-        session.request("PUT", session.app_path("sleep"), body=SleepSettings(after_s=target.sleep_after_s))
+        session.send(SET_SLEEP(session.app, body=SleepSettings(after_s=target.sleep_after_s)))
     if target.has_access_log is not None and target.has_access_log != current.has_access_log:
-        session.request("PUT", session.app_path("access-log"), body=AccessLogSetting(is_enabled=target.has_access_log))
+        session.send(SET_ACCESS_LOG_SETTING(session.app, body=AccessLogSetting(is_enabled=target.has_access_log)))
 
 
 def _review_meta(session: Session, plan: ConfigPlan) -> dict[str, str | None]:

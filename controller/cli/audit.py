@@ -10,7 +10,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
-from controller.model.audit import PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome, AuditPage
+from controller.model.audit import PAGE_ENTRIES_MAX, AuditEntry, AuditOutcome
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from discovery import clock
 from discovery.kit.cli import CliCommand
 
@@ -38,7 +39,7 @@ def audit(session: Session, since: str | None, number: int, is_json: bool, **fil
     entries: list[AuditEntry] = []
     while len(entries) < number and query.get("before") != "":
         query["limit"] = str(min(number - len(entries), PAGE_ENTRIES_MAX))
-        page = session.request("GET", "/audit", AuditPage, query=query)
+        page = session.send(LIST_AUDIT_ENTRIES(query=query))
         entries += page.entries
         query["before"] = page.next_cursor
     entries.reverse()

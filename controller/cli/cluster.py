@@ -14,8 +14,8 @@ import msgspec
 from controller.cli import completion, config, output, ssh
 from controller.cli.config import GIT_PORT, parse_cluster
 from controller.cli.options import json_option
-from controller.cli.session import SyncControllerClient, is_plaintext, refresh_cluster_profile
-from controller.model.cluster import ClusterInfo
+from controller.cli.session import ClusterClient, is_plaintext, refresh_cluster_profile
+from controller.model.endpoints.cluster import GET_CLUSTER
 from discovery.kit.cli import CliCommand, CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from discovery.wire.keepalive import enable_keepalive
@@ -101,7 +101,7 @@ def add(
     settings = msgspec.structs.replace(settings, clusters=(*settings.clusters[:-1], cluster))
     config.save(settings)
     if cluster.url.startswith("https:"):
-        refresh_cluster_profile(cluster, SyncControllerClient(cluster, VERIFY_TIMEOUT_S))
+        refresh_cluster_profile(cluster, ClusterClient(cluster, VERIFY_TIMEOUT_S))
     print(f"Cluster {cluster.name!r} added" + (" (default)" if settings.default == cluster.name else ""))
 
 
@@ -112,7 +112,7 @@ def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -
     """
     try:
         with output.Spinner(cluster.url):
-            info = SyncControllerClient(cluster, VERIFY_TIMEOUT_S).request("GET", "/cluster", into=ClusterInfo)
+            info = ClusterClient(cluster, VERIFY_TIMEOUT_S).send(GET_CLUSTER())
     except Unavailable as error:
         output.print_notice(f"flynn: warning: the key was not verified, because {error.message}")
         return cluster
@@ -129,12 +129,12 @@ def connect(name: str) -> None:
     You do not need to run this. flynn sets it as ssh's ProxyCommand for the cluster's git address.
     """
     cluster = config.load().find(name)
-    client = SyncControllerClient(msgspec.structs.replace(cluster, host_socket=""))
+    client = ClusterClient(msgspec.structs.replace(cluster, host_socket=""))
     host, _, port = cluster.git_address.rpartition(":")
     try:
-        client.connect_to_router().close()  # A frozen node accepts connections, but fails the TLS handshake.
+        client.http.connect_to_router().close()  # A frozen node accepts connections, but fails the TLS handshake.
         refresh_cluster_profile(cluster, client)
-        host = client.connect_to or host
+        host = client.http.connect_to or host
     except ServiceError as error:  # The host key still protects the push.
         output.print_notice(f"flynn: warning: {error.message}")
     try:

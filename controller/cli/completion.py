@@ -1,29 +1,26 @@
-"""Shell completion callbacks for values that come from the configuration or the controller."""
+"""Shell completion callbacks for values that come from the configuration or the controller.
+
+Every command imports this module, so each callback imports only the endpoint that it needs.
+"""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterable
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
-import msgspec
 
 from controller.cli.session import Session
 from discovery.wire.errors import ServiceError
 
+if TYPE_CHECKING:
+    from controller.model.endpoints.base import JsonCall
+    from controller.model.releases import Release
+
 T = TypeVar("T")
 REQUEST_TIMEOUT_S = 1.5
 """The timeout of a completion request. It is short because the request blocks the shell."""
-
-
-class _CompletionFields(msgspec.Struct, frozen=True):
-    """The fields of API objects that completion uses. Importing `controller.model` would delay it."""
-
-    id: str = ""
-    name: str = ""
-    env: dict[str, str] = {}
-    processes: dict[str, object] = {}
 
 
 def _completer(
@@ -41,13 +38,21 @@ def _completer(
     return complete
 
 
-def _get(session: Session, path: str, into: type[T]) -> T:
-    session.client.timeout_s = REQUEST_TIMEOUT_S
-    return session.client.request("GET", path, into=into)
+def _get(session: Session, call: JsonCall[T]) -> T:
+    session.client.http.timeout_s = REQUEST_TIMEOUT_S
+    return session.client.send(call)
 
 
-def _release(session: Session) -> _CompletionFields:
-    return _get(session, session.app_path("release"), _CompletionFields)
+def _release(session: Session) -> Release:
+    from controller.model.endpoints.releases import GET_CURRENT_RELEASE
+
+    return _get(session, GET_CURRENT_RELEASE(session.app))
+
+
+def _job_ids(session: Session) -> list[str]:
+    from controller.model.endpoints.jobs import LIST_JOBS
+
+    return [job.id for job in _get(session, LIST_JOBS(session.app))]
 
 
 @_completer
@@ -59,26 +64,29 @@ def clusters(session: Session) -> Iterable[str]:
 @_completer
 def apps(session: Session) -> Iterable[str]:
     """Complete an app name."""
-    return [app.name for app in _get(session, "/apps", list[_CompletionFields])]
+    from controller.model.endpoints.apps import LIST_APPS
+
+    return [app.name for app in _get(session, LIST_APPS())]
 
 
 @_completer
 def jobs(session: Session) -> Iterable[str]:
     """Complete the ID of an active job."""
-    return [job.id for job in _get(session, session.app_path("jobs"), list[_CompletionFields])]
+    return _job_ids(session)
 
 
 @_completer
 def types_and_jobs(session: Session) -> Iterable[str]:
     """Complete a process type or the ID of an active job."""
-    active_jobs = _get(session, session.app_path("jobs"), list[_CompletionFields])
-    return [*_release(session).processes, *(job.id for job in active_jobs)]
+    return [*_release(session).processes, *_job_ids(session)]
 
 
 @_completer
 def resources(session: Session) -> Iterable[str]:
     """Complete the name of one of the app's resources."""
-    return [resource.name for resource in _get(session, session.app_path("resources"), list[_CompletionFields])]
+    from controller.model.endpoints.resources import LIST_APP_RESOURCES
+
+    return [resource.name for resource in _get(session, LIST_APP_RESOURCES(session.app))]
 
 
 @_completer

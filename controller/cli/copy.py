@@ -24,6 +24,7 @@ from controller.cli.exec import select_job
 from controller.cli.extract import extract, merge
 from controller.cli.options import user_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.jobs import EXEC_IN_JOB
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
 from hostd.errors import LaunchFailed
@@ -109,8 +110,8 @@ class _JobShell:
         try:
             with output.Spinner("the copy"):
                 status = terminal.attach(
-                    self.session.client,
-                    self.session.app_path("jobs", self.job_id, "exec"),
+                    self.session.client.http,
+                    EXEC_IN_JOB(self.session.app, self.job_id).target,
                     has_tty=False,
                     stdin=stdin,
                     first_message=msgspec.json.encode(spec).decode(),

@@ -11,6 +11,8 @@ import click
 from controller.cli import output
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.jobs import ATTACH_JOB
+from controller.model.endpoints.schedules import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
 from controller.model.errors import ScheduleNotFound
 from controller.model.schedules import SCHEDULE_RUN_TIMEOUT_S, NewSchedule, Schedule, ScheduleRun
 from discovery import clock
@@ -23,7 +25,7 @@ group = CliGroup("cron", help="Run commands on a schedule.", default_command="li
 
 def get_schedules(session: Session) -> list[Schedule]:
     """Return the app's schedules."""
-    return session.request("GET", session.app_path("schedules"), list[Schedule])
+    return session.send(LIST_SCHEDULES(session.app))
 
 
 def _format_time(timestamp_s: float) -> str:
@@ -83,7 +85,7 @@ def add(session: Session, name: str, schedule: str, command: tuple[str, ...], ti
     body = NewSchedule(
         name=name, cron_expression=schedule, args=job_args(command), time_zone=time_zone, timeout_s=timeout_s
     )
-    new_schedule = session.request("POST", session.app_path("schedules"), Schedule, body)
+    new_schedule = session.send(ADD_SCHEDULE(session.app, body=body))
     print(f"Added {new_schedule.name}; its first run is at {_format_time(new_schedule.due_at)}")
 
 
@@ -99,12 +101,12 @@ def run_now(session: Session, name: str, is_detached: bool) -> int:
     """
     from discovery.kit import terminal
 
-    run = session.request("POST", session.app_path("schedules", name, "runs"), ScheduleRun)
+    run = session.send(RUN_SCHEDULE(session.app, name))
     if is_detached:
         print(run.job_id)
         return 0
-    path = session.app_path("jobs", run.job_id, "attach") + "?logs=1"
-    status = terminal.attach(session.client, path, has_tty=False, stdin=None)
+    path = ATTACH_JOB(session.app, run.job_id, query={"logs": "1"}).target
+    status = terminal.attach(session.client.http, path, has_tty=False, stdin=None)
     # Until the leader has recorded the end, the history is out of date and another run is refused.
     deadline_s = clock.monotonic_s() + RECORD_TIMEOUT_S
     while clock.monotonic_s() < deadline_s and any(run in schedule.runs for schedule in get_schedules(session)):
@@ -143,5 +145,5 @@ def _history_row(run: ScheduleRun) -> tuple[str, ...]:
 @with_app
 def remove(session: Session, name: str) -> None:
     """Remove a schedule and its history. A run in progress continues."""
-    session.request("DELETE", session.app_path("schedules", name))
+    session.send(REMOVE_SCHEDULE(session.app, name))
     print(f"Removed {name}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import re
 import shutil
 import sys
@@ -20,7 +19,9 @@ from controller.cli import archive, output
 from controller.cli.options import with_app
 from controller.cli.session import Session
 from controller.model.builds import COMMIT_PATTERN, BuildEvent, NewBuild, UploadInfo
-from controller.model.endpoints.builds import STORE_UPLOAD
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.base import StreamCall
+from controller.model.endpoints.builds import CREATE_BUILD, STORE_UPLOAD, UPLOAD_BUILD
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, Unavailable
 
@@ -74,7 +75,7 @@ def deploy_image(session: Session, reference: str, *, staged_release_id: str = "
 
 def deploy_build(session: Session, build: NewBuild) -> None:
     """Deploy an image or a git branch, printing the output. Raises `ServiceError` unless the app was deployed."""
-    _follow(session, session.app_path("builds"), io.BytesIO(msgspec.json.encode(build)), {})
+    _follow(session, CREATE_BUILD(session.app, body=build))
 
 
 def upload_directory(session: Session, directory: Path) -> str:
@@ -83,9 +84,7 @@ def upload_directory(session: Session, directory: Path) -> str:
         info = archive.pack(archive.directory_files(directory), file)
         print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
         call = STORE_UPLOAD(query={"digest": info.digest, "has_dockerfile": str(info.has_dockerfile)})
-        with closing(
-            session.client.events(call.path, call.result_type, call.query, read_timeout_s=STORE_TIMEOUT_S, upload=file)
-        ) as receipts:
+        with closing(session.client.stream(call, read_timeout_s=STORE_TIMEOUT_S, upload=file)) as receipts:
             for receipt in receipts:
                 return receipt.id
     raise Unavailable(f"the connection was lost during the upload of {directory}", hint="try again")
@@ -109,18 +108,18 @@ def _pack_stream(tarball: IO[bytes], label: str, destination: IO[bytes]) -> Uplo
 def _upload(
     session: Session, pack: Callable[[IO[bytes]], UploadInfo], commit: str, staged_release_id: str = ""
 ) -> None:
-    session.request("GET", session.app_path())  # Report a wrong key or app before the upload.
+    session.send(GET_APP(session.app))  # Report a wrong key or app before the upload.
     with tempfile.TemporaryFile() as file:
         info = msgspec.structs.replace(pack(file), commit=commit, staged_release_id=staged_release_id)
         print(f"-----> Uploading {output.format_bytes(file.tell())}...", flush=True)
         query = {name: str(value) for name, value in msgspec.structs.asdict(info).items()}
-        _follow(session, session.app_path("builds", "upload"), file, query)
+        _follow(session, UPLOAD_BUILD(session.app, query=query), file)
 
 
-def _follow(session: Session, path: str, body: IO[bytes], query: dict[str, str]) -> None:
+def _follow(session: Session, call: StreamCall[BuildEvent], upload: IO[bytes] | None = None) -> None:
     """Print a build's output. Only an event with an outcome means success."""
     has_started = False
-    stream = session.client.events(path, BuildEvent, query, read_timeout_s=SILENCE_TIMEOUT_S, upload=body)
+    stream = session.client.stream(call, read_timeout_s=SILENCE_TIMEOUT_S, upload=upload)
     try:
         with closing(stream) as events:
             for event in events:

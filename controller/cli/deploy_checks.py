@@ -11,6 +11,8 @@ from controller.cli.apply import apply_plan, plan_config
 from controller.cli.session import Session
 from controller.model.app_config import AppConfig, ProcessConfig
 from controller.model.apps import NewApp
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.routes import PROBE_APP
 from controller.model.releases import PLACEHOLDER_PROCESS
 from controller.model.routes import AppProbe
 from discovery import clock
@@ -40,14 +42,14 @@ def check_image(session: Session, config: AppConfig) -> None:
         print(pull_output.getvalue(), end="", flush=True)
         raise
     finally:
-        session.request("DELETE", f"/apps/{app.id}", query={"temporary": ""})
+        session.send(DELETE_APP(app.id, query={"temporary": ""}))
 
 
 def probe_app(session: Session) -> AppProbe:
     """Probe the selected app. If it answers with an error, give it `WARM_UP_S` to recover."""
     deadline_s = clock.monotonic_s() + WARM_UP_S
     while True:
-        probe = session.request("GET", session.app_path("probe"), AppProbe)
+        probe = session.send(PROBE_APP(session.app))
         if not probe.problem or not probe.url or clock.monotonic_s() > deadline_s:
             return probe
         time.sleep(1)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from typing import Any
-from urllib.parse import quote
 
 import click
 import msgspec
@@ -15,8 +14,12 @@ from controller.cli import output
 from controller.cli.app import get_release, release_label
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppChange
+from controller.model.apps import COMPOSE_PROJECT_META_KEY, AppChange
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment
+from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, LIST_RELEASES, SET_CURRENT_RELEASE
 from controller.model.errors import DeploymentInProgress
 from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
 from discovery import clock
@@ -40,7 +43,7 @@ def deploy(
     """
     started_s = clock.monotonic_s()
     body = NewDeployment(release_id=release.id, base_id=base_id, processes=counts or {})
-    deployment = session.request("POST", session.app_path("deployments"), Deployment, body)
+    deployment = session.send(CREATE_DEPLOYMENT(session.app, body=body))
     if deployment.new_release_id != release.id:  # A rollback creates a new release.
         release = get_release(session, deployment.new_release_id)
     error = watch_deployment(session, deployment)
@@ -53,7 +56,7 @@ def deploy(
         print(f"v{release.number} is current, but no processes are running")
         return
     # `flynn compose up` reports a deploy only at its end, once the services have started and answered.
-    is_compose_app = COMPOSE_PROJECT_META_KEY in session.request("GET", session.app_path(), App).meta
+    is_compose_app = COMPOSE_PROJECT_META_KEY in session.send(GET_APP(session.app)).meta
     print(
         f"{'Rolled out' if is_compose_app else 'Deployed'} v{release.number} in {clock.monotonic_s() - started_s:.1f} s"
     )
@@ -72,25 +75,25 @@ def create_release(session: Session, new: NewRelease) -> Release:
 
     The controller itself accepts releases during a deployment, because a push waits until that deployment ends.
     """
-    deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
+    deployments = session.send(LIST_DEPLOYMENTS(session.app))
     if any(deployment.status in ("pending", "running") for deployment in deployments):
         raise DeploymentInProgress(
             "a deployment of this app is in progress",
             hint="check it with `flynn deployment`, and try again when it has finished",
         )
     _check_process_settings_are_known(session)
-    return session.request("POST", session.app_path("releases"), Release, new)
+    return session.send(CREATE_RELEASE(session.app, body=new))
 
 
 def _check_process_settings_are_known(session: Session) -> None:
     """Raise `CommandFailed` if a copy of the current release would lose settings that a newer version added."""
-    release_id = session.request("GET", session.app_path(), App).release_id
+    release_id = session.send(GET_APP(session.app)).release_id
     if not release_id:
         return
     try:
-        document = session.request(
-            "GET", session.app_path("releases", release_id), dict[str, Any], query=WITHOUT_SECRETS
-        )
+        call: JsonCall[Any] = GET_RELEASE(session.app, release_id, query=WITHOUT_SECRETS)
+        call.result_type = dict  # Decoding it as a release would drop the unknown fields.
+        document = session.send(call)
     except NotFound:
         return
     release = msgspec.convert(document, Release)
@@ -111,18 +114,17 @@ def apply_release(session: Session, current: Release | None, new: NewRelease) ->
     if release.artifact_ids:
         deploy(session, release, base_id, initial_counts(release, current))
     else:
-        session.request("PUT", session.app_path("release"), Release, ReleaseRef(release_id=release.id, base_id=base_id))
+        session.send(SET_CURRENT_RELEASE(session.app, body=ReleaseRef(release_id=release.id, base_id=base_id)))
 
 
 def watch_deployment(session: Session, deployment: Deployment) -> str | None:
     """Follow a deployment to its end, across controller restarts. Return its error, or `None` on success."""
     printed_events: set[DeploymentEvent] = set()
-    path = f"/deployments/{deployment.id}"
     deadline_s = math.inf  # Set at the first failure, because a healthy deployment can be quiet for minutes.
     with output.Spinner("the deployment") as spinner:
         while True:
             try:
-                events = session.client.events(f"{path}/events", DeploymentEvent, read_timeout_s=STREAM_READ_TIMEOUT_S)
+                events = session.client.stream(WATCH_DEPLOYMENT(deployment.id), read_timeout_s=STREAM_READ_TIMEOUT_S)
                 for event in events:
                     deadline_s = math.inf
                     if event in printed_events:
@@ -131,7 +133,7 @@ def watch_deployment(session: Session, deployment: Deployment) -> str | None:
                     _print_event(spinner, event)
                     if event.status in ("complete", "failed"):
                         return None if event.status == "complete" else event.error or "no reason given"
-                latest_deployment = session.client.request("GET", path, into=Deployment)
+                latest_deployment = session.client.send(GET_DEPLOYMENT(deployment.id))
                 if latest_deployment.status in ("complete", "failed"):
                     return (
                         None if latest_deployment.status == "complete" else latest_deployment.error or "no reason given"
@@ -159,15 +161,11 @@ def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
 @with_app
 def list_deployments(session: Session, is_json: bool) -> None:
     """List an app's deployments, newest first."""
-    deployments = session.request("GET", session.app_path("deployments"), list[Deployment])
+    deployments = session.send(LIST_DEPLOYMENTS(session.app))
     if is_json:
         output.print_json(deployments)
         return
-    releases = (
-        session.request("GET", session.app_path("releases"), list[Release], query=WITHOUT_SECRETS)
-        if deployments
-        else []
-    )
+    releases = session.send(LIST_RELEASES(session.app, query=WITHOUT_SECRETS)) if deployments else []
     rows = [
         (
             deployment.id,
@@ -190,7 +188,7 @@ def show(session: Session, deployment_id: str, is_json: bool) -> None:
     """Show a deployment."""
     if not deployment_id.strip("./"):
         raise Invalid(f"invalid deployment ID {deployment_id!r}", hint="`flynn deployment` lists the IDs")
-    deployment = session.request("GET", f"/deployments/{quote(deployment_id, safe='')}", Deployment)
+    deployment = session.send(GET_DEPLOYMENT(deployment_id))
     if is_json:
         output.print_json(deployment)
         return
@@ -212,9 +210,9 @@ def show(session: Session, deployment_id: str, is_json: bool) -> None:
 def timeout(session: Session, seconds: float | None, is_json: bool) -> None:
     """Show or set how long a deployment waits for each job."""
     if seconds is None:
-        app = session.request("GET", session.app_path(), App)
+        app = session.send(GET_APP(session.app))
     elif 1 <= seconds <= DEPLOY_TIMEOUT_MAX_S:
-        app = session.request("POST", session.app_path(), App, AppChange(deploy_timeout_s=seconds))
+        app = session.send(UPDATE_APP(session.app, body=AppChange(deploy_timeout_s=seconds)))
     else:
         raise Invalid(f"timeout {seconds:g} is out of range", hint=f"use 1 to {DEPLOY_TIMEOUT_MAX_S:g} seconds")
     if is_json:

@@ -11,6 +11,14 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.log_drains import (
+    ADD_CLUSTER_DRAIN,
+    ADD_DRAIN,
+    LIST_CLUSTER_DRAINS,
+    LIST_DRAINS,
+    REMOVE_CLUSTER_DRAIN,
+    REMOVE_DRAIN,
+)
 from controller.model.logs import LogDrainInfo, NewLogDrain
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, Unavailable
@@ -30,7 +38,7 @@ group = CliGroup("drain", help="Send logs to a syslog or HTTP receiver.", defaul
 @with_app
 def list_drains(session: Session, is_cluster_wide: bool, is_json: bool) -> None:
     """List the log drains with their state, and how much output they have sent and dropped."""
-    drains = session.request("GET", _path(session, is_cluster_wide), list[LogDrainInfo])
+    drains = _list(session, is_cluster_wide)
     if is_json:
         output.print_json(drains)
         return
@@ -60,14 +68,13 @@ def add_drain(session: Session, url: str, ca: TextIO | None, headers: TextIO | N
         raise Invalid(f"{ca.name} is empty", hint="pass the certificate of the receiver's CA")
     fields = [line.partition(":") for line in headers or () if line.strip()]
     new = NewLogDrain(url=url, ca_pem=ca_pem, headers={name: value.strip() for name, _, value in fields})
-    path = _path(session, is_cluster_wide)
-    drain = session.request("POST", path, LogDrainInfo, new)
+    drain = session.send(ADD_CLUSTER_DRAIN(body=new) if is_cluster_wide else ADD_DRAIN(session.app, body=new))
     deadline_s = time.monotonic() + _CONNECT_TIMEOUT_S
     while drain.state == "connecting" and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)
-        drain = {item.id: item for item in session.request("GET", path, list[LogDrainInfo])}.get(drain.id, drain)
+        drain = {item.id: item for item in _list(session, is_cluster_wide)}.get(drain.id, drain)
     if drain.errors:
-        session.request("DELETE", f"{path}/{drain.id}")
+        _remove(session, drain.id, is_cluster_wide)
         node, error = min(drain.errors.items())
         hint = "no drain was added; check the URL and the receiver, and pass --ca if it has a private CA"
         raise Unavailable(f"node {node} cannot send to {drain.url}: {error}", hint=hint)
@@ -82,9 +89,13 @@ def remove_drain(session: Session, id: str, is_cluster_wide: bool) -> None:
     """Stop sending logs to a receiver."""
     if not (id.isascii() and id.isalnum()):  # It may be a URL with a password, which must not become a request's path.
         raise Invalid("that is not the ID of a log drain", hint="`flynn drain` lists the IDs")
-    session.request("DELETE", f"{_path(session, is_cluster_wide)}/{id}")
+    _remove(session, id, is_cluster_wide)
     print(f"Removed log drain {id}")
 
 
-def _path(session: Session, is_cluster_wide: bool) -> str:
-    return "/drains" if is_cluster_wide else f"{session.app_path()}/drains"
+def _list(session: Session, is_cluster_wide: bool) -> list[LogDrainInfo]:
+    return session.send(LIST_CLUSTER_DRAINS() if is_cluster_wide else LIST_DRAINS(session.app))
+
+
+def _remove(session: Session, id: str, is_cluster_wide: bool) -> None:
+    session.send(REMOVE_CLUSTER_DRAIN(id) if is_cluster_wide else REMOVE_DRAIN(session.app, id))

@@ -13,6 +13,7 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.resources import GET_RESOURCE_ENV
 from controller.model.envfile import check_value, parse_env_file, quote_value
 from controller.model.redaction import hidden_values_error
 from controller.model.releases import HIDDEN_VALUE, Release
@@ -66,7 +67,7 @@ def _env(release: Release | None, process_type: str) -> dict[str, str]:
 
 
 def _resource_env(session: Session) -> dict[str, str]:
-    return session.request("GET", session.app_path("resource-env"), dict[str, str])
+    return session.send(GET_RESOURCE_ENV(session.app))
 
 
 def _visible_env(session: Session, process_type: str) -> dict[str, str]:

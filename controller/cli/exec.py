@@ -12,6 +12,7 @@ from controller.cli import completion, output
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.jobs import EXEC_IN_JOB, LIST_JOBS
 from controller.model.errors import AppJobNotFound
 from controller.model.jobs import DEFAULT_SHELL, AppJob
 from discovery.kit.cli import CliCommand
@@ -23,7 +24,7 @@ def select_job(session: Session, target: str) -> AppJob:
 
     An empty `target` means the only process type that runs, or else `web`. Raises `AppJobNotFound`.
     """
-    jobs = session.request("GET", session.app_path("jobs"), list[AppJob])
+    jobs = session.send(LIST_JOBS(session.app))
     running_jobs = [job for job in jobs if job.type and job.state in ("up", "starting")]
     types = sorted({job.type for job in running_jobs})
     target = target or (types[0] if len(types) == 1 else "web")
@@ -101,8 +102,8 @@ def exec_in_job(
         has_stdin=sys.stdin is not None,
     )
     return terminal.attach(
-        session.client,
-        session.app_path("jobs", select_job(session, target).id, "exec") + "?profile=1",
+        session.client.http,
+        EXEC_IN_JOB(session.app, select_job(session, target).id, query={"profile": "1"}).target,
         has_tty=has_tty,
         stdin=sys.stdin.fileno() if spec.has_stdin else None,
         first_message=msgspec.json.encode(spec).decode(),

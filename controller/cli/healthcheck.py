@@ -15,11 +15,12 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
 from controller.model.names import is_web, service_name
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck, ImageDefaults, Port
+from hostd.types import HealthCheck, Port
 
 _DEFAULT_CHECK = HealthCheck()
 _DEFAULT_TIMING = {name: getattr(_DEFAULT_CHECK, name) for name in ("interval_s", "timeout_s", "failures_until_down")}
@@ -34,7 +35,7 @@ def list_checks(session: Session, is_json: bool) -> None:
     """Show the health check of each process type that has a port."""
     release = current_release(session, WITHOUT_SECRETS)
     processes = release.processes if release else {}
-    image = session.request("GET", session.app_path("image"), ImageDefaults)
+    image = session.send(GET_IMAGE_DEFAULTS(session.app))
     checks = {name: image.check_for(process.ports[0]) for name, process in sorted(processes.items()) if process.ports}
     if is_json:
         output.print_json(checks)
@@ -104,7 +105,7 @@ def set_check(
     process = get_process_type(current, process_type)
     ports = process.ports
     if not ports and is_web(process_type):  # Before the first push, the process type has no port yet.
-        app = session.request("GET", session.app_path(), App)
+        app = session.send(GET_APP(session.app))
         ports = (Port(service=service_name(app.name, process_type)),)
     if not ports:
         raise Invalid(f"process type {process_type!r} has no port to check", hint="`flynn port add` declares one")

@@ -18,10 +18,12 @@ from controller.cli.edge import sleep
 from controller.cli.env import parse_assignments
 from controller.cli.options import job_args, json_option, refuse_misplaced_app, user_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.cluster import ClusterInfo
+from controller.model.endpoints.cluster import GET_CLUSTER
+from controller.model.endpoints.formations import GET_WAITING_REASONS
+from controller.model.endpoints.jobs import ATTACH_JOB, LIST_JOBS, RUN_JOB, STOP_JOB
+from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.jobs import AppJob, NewJob
 from controller.model.names import is_web
-from controller.model.releases import Release
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
 from hostd.types import parse_job_id
@@ -52,7 +54,7 @@ def ps(
     STATE is pending, starting, up (healthy) or stopping, and with --all also down, crashed or failed. Process types
     that are waiting for a node, and schedules that recently failed or missed a run, are reported below the table.
     """
-    jobs = session.request("GET", session.app_path("jobs"), list[AppJob], query={"all": "1"} if show_all else {})
+    jobs = session.send(LIST_JOBS(session.app, query={"all": "1"} if show_all else {}))
     jobs = [job for job in jobs if process_type in (None, job.type or "run")]
     if is_json:
         output.print_json(jobs)
@@ -73,13 +75,11 @@ def ps(
 
 def waiting_reasons(session: Session) -> dict[str, str]:
     """Return the reason for each process type whose jobs cannot be placed on a node."""
-    return session.request("GET", session.app_path("waiting-reasons"), dict[str, str])
+    return session.send(GET_WAITING_REASONS(session.app))
 
 
 def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_command: bool) -> None:
-    releases = (
-        session.request("GET", session.app_path("releases"), list[Release], query=WITHOUT_SECRETS) if jobs else []
-    )
+    releases = session.send(LIST_RELEASES(session.app, query=WITHOUT_SECRETS)) if jobs else []
     columns = {
         "ID": [job.id for job in jobs],
         "TYPE": [job.type or "run" for job in jobs],
@@ -91,7 +91,7 @@ def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_c
         columns["EXIT"] = ["" if job.exit_status is None else str(job.exit_status) for job in jobs]
     if show_command:
         columns["COMMAND"] = [shlex.join(job.args) for job in jobs]
-    if jobs and session.request("GET", "/cluster", ClusterInfo).host_count > 1:
+    if jobs and session.send(GET_CLUSTER()).host_count > 1:
         columns["NODE"] = [job.host_id for job in jobs]
     output.print_table(list(columns), list(zip(*columns.values(), strict=True)))
 
@@ -102,7 +102,7 @@ def _print_jobs(session: Session, jobs: list[AppJob], *, show_exit: bool, show_c
 def kill(session: Session, job_ids: tuple[str, ...]) -> None:
     """Stop jobs. The scheduler replaces those that belong to the formation."""
     for job_id in job_ids:
-        session.request("DELETE", session.app_path("jobs", parse_job_id(job_id)))
+        session.send(STOP_JOB(session.app, parse_job_id(job_id)))
         print(f"Job {job_id} killed")
 
 
@@ -155,7 +155,7 @@ def run(
         is_detached=is_detached,
         has_log=has_log or is_detached,
     )
-    job = session.request("POST", session.app_path("jobs"), AppJob, body)
+    job = session.send(RUN_JOB(session.app, body=body))
     if not is_detached:
         return attach_to_job(session, job.id, has_tty=has_tty)
     print(job.id)
@@ -181,11 +181,11 @@ def attach_to_job(
 
     if stdin is None:
         stdin = os.open(os.devnull, os.O_RDONLY) if sys.stdin is None else sys.stdin.fileno()
-    path = session.app_path("jobs", job_id, "attach")
+    path = ATTACH_JOB(session.app, job_id).target
     try:
         with output.Spinner(f"job {job_id}") as spinner:
             return terminal.attach(
-                session.client,
+                session.client.http,
                 path,
                 has_tty=has_tty,
                 stdin=stdin,
@@ -198,5 +198,5 @@ def attach_to_job(
         raise
     except ServiceError:
         with suppress(ServiceError):  # The job may have already ended.
-            session.client.request("DELETE", session.app_path("jobs", job_id))
+            session.client.send(STOP_JOB(session.app, job_id))
         raise

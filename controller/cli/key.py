@@ -7,16 +7,17 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from urllib.parse import quote
 
 import click
 
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import APP_OPTION, Session
-from controller.model.apps import App
-from controller.model.auth import CallerInfo, UserInfo
-from controller.model.ssh_keys import NewSshKey, SshKey
+from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.ssh_keys import ADD_KEY, LIST_KEYS, REMOVE_KEY
+from controller.model.endpoints.tokens import GET_CALLER
+from controller.model.endpoints.users import LIST_USERS
+from controller.model.ssh_keys import NewSshKey
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -31,12 +32,12 @@ group = CliGroup("key", help="Manage the SSH keys that may push and clone.", def
 @with_cluster
 def list_keys(session: Session, is_json: bool) -> None:
     """List the SSH keys."""
-    keys = session.request("GET", "/keys", list[SshKey])
+    keys = session.send(LIST_KEYS())
     if is_json:
         output.print_json(keys)
         return
     has_restricted_keys = any(key.apps for key in keys)
-    names = {app.id: app.name for app in session.request("GET", "/apps", list[App])} if has_restricted_keys else {}
+    names = {app.id: app.name for app in session.send(LIST_APPS())} if has_restricted_keys else {}
     rows = []
     for key in keys:
         apps = ", ".join(names.get(app_id, "(deleted)") for app_id in key.apps)
@@ -52,8 +53,8 @@ def list_keys(session: Session, is_json: bool) -> None:
 
 
 def _user_names(session: Session) -> dict[str, str]:
-    caller = session.request("GET", "/me", CallerInfo)
-    users = session.request("GET", "/users", list[UserInfo]) if "user_read" in caller.permissions else []
+    caller = session.send(GET_CALLER())
+    users = session.send(LIST_USERS()) if "user_read" in caller.permissions else []
     return {caller.principal.user_id: caller.principal.name} | {user.id: user.name for user in users}
 
 
@@ -82,7 +83,7 @@ def add(session: Session, file: str | None, apps: tuple[str, ...]) -> None:
     """
     if app := click.get_current_context().meta.get(APP_OPTION):  # `flynn -a APP key add` also restricts the key.
         apps = (app, *apps)
-    key = session.request("POST", "/keys", SshKey, NewSshKey(public_key=read_public_key(file), apps=apps))
+    key = session.send(ADD_KEY(body=NewSshKey(public_key=read_public_key(file), apps=apps)))
     print(f"Key {key.sha256} added" + (f" for {', '.join(apps)}" if apps else ""))
 
 
@@ -134,10 +135,10 @@ def _default_key() -> str:
 def remove(session: Session, fingerprint: str) -> None:
     """Revoke a key's access."""
     query = fingerprint.removeprefix("MD5:")
-    keys = session.request("GET", "/keys", list[SshKey])
+    keys = session.send(LIST_KEYS())
     matches = [key for key in keys if query in (key.fingerprint, key.sha256, key.comment)]
     if len(matches) != 1:
         problem = f"{len(matches)} keys match {query!r}" if matches else f"no key matches {query!r}"
         raise NotFound(problem, hint="`flynn key list` shows the fingerprints")
-    session.request("DELETE", f"/keys/{quote(matches[0].fingerprint, safe='')}")
+    session.send(REMOVE_KEY(matches[0].fingerprint))
     print(f"Key {matches[0].sha256} removed")

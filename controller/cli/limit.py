@@ -13,8 +13,10 @@ from controller.cli.app import current_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.apps import App, AppChange
+from controller.model.apps import AppChange
 from controller.model.builds import BUILD_MEMORY_META_KEY
+from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.endpoints.quotas import GET_JOB_MAXIMUM, SET_JOB_MAXIMUM
 from controller.model.names import parse_process_type
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
 from controller.model.releases import NewRelease, ProcessType, Release, common_volumes
@@ -82,7 +84,7 @@ def list_limits(session: Session, is_json: bool) -> None:
         counts = [str(getattr(resources, field)) for field in _COUNT_FIELDS.values()]
         rows.append((name, *sizes, cpu, *counts, f"{process.stop_grace_s:g} s"))
     output.print_table(("TYPE", *map(str.upper, _LIMIT_NAMES)), rows)
-    if memory := session.request("GET", session.app_path(), App).meta.get(BUILD_MEMORY_META_KEY):
+    if memory := session.send(GET_APP(session.app)).meta.get(BUILD_MEMORY_META_KEY):
         print(f"Build memory: {format_size(int(memory))}")
 
 
@@ -127,9 +129,9 @@ def job_maximum(session: Session, limits: tuple[str, ...], is_json: bool) -> Non
 
     Only a cluster admin can set them. Apps keep the limits that they already have.
     """
-    maximum = with_amounts(session.request("GET", "/cluster/job-maximum", JobMaximum), limits)
+    maximum = with_amounts(session.send(GET_JOB_MAXIMUM()), limits)
     if limits:
-        session.request("PUT", "/cluster/job-maximum", None, maximum)
+        session.send(SET_JOB_MAXIMUM(body=maximum))
     if is_json:
         output.print_json(maximum)
         return
@@ -166,11 +168,11 @@ def _set_build_memory(session: Session, limits: tuple[str, ...]) -> None:
     name, _, value = limits[0].partition("=")
     if name != "memory" or len(limits) > 1:
         raise Invalid("only the memory of a build can be set", hint="for example: flynn limit set build memory=4G")
-    meta = dict(session.request("GET", session.app_path(), App).meta)
+    meta = dict(session.send(GET_APP(session.app)).meta)
     meta.pop(BUILD_MEMORY_META_KEY, None)
     if value != "auto":
         meta[BUILD_MEMORY_META_KEY] = str(with_limit(ProcessType(), name, value).resources.memory_bytes)
-    session.request("POST", session.app_path(), App, AppChange(meta=meta))
+    session.send(UPDATE_APP(session.app, body=AppChange(meta=meta)))
     print(f"Build memory is {value}, starting with the next build")
 
 

@@ -7,7 +7,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.apps import App, AppChange, Link
+from controller.model.apps import AppChange, Link
+from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.names import is_port
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
@@ -59,9 +60,9 @@ def _parse_address(text: str) -> tuple[str, int]:
 
 
 def _read_links(session: Session) -> dict[tuple[str, int], Link]:
-    return {(link.hostname, link.port): link for link in session.request("GET", session.app_path(), App).links or ()}
+    return {(link.hostname, link.port): link for link in session.send(GET_APP(session.app)).links or ()}
 
 
 def _write_links(session: Session, links: dict[tuple[str, int], Link]) -> None:
-    session.request("POST", session.app_path(), App, AppChange(links=tuple(links.values())))
+    session.send(UPDATE_APP(session.app, body=AppChange(links=tuple(links.values()))))
     print("Saved the links. To apply them to the running jobs: flynn restart")

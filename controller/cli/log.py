@@ -14,7 +14,9 @@ from controller.cli import completion, output
 from controller.cli.app import current_release
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
-from controller.model.logs import AccessLogSetting
+from controller.model.endpoints.access_log import GET_ACCESS_LOG_SETTING, STREAM_ACCESS_LOG
+from controller.model.endpoints.base import StreamEndpoint
+from controller.model.endpoints.logs import STREAM_LOG
 from discovery import clock
 from discovery.kit.cli import CliCommand, WholeNumber
 from discovery.wire.errors import Invalid, Unavailable
@@ -59,7 +61,7 @@ def log(
     if is_access:
         if job or process_type is not None:
             raise Invalid("--access cannot be combined with --job or --type", hint="it shows the whole app's requests")
-        if not session.request("GET", session.app_path("access-log"), AccessLogSetting).is_enabled:
+        if not session.send(GET_ACCESS_LOG_SETTING(session.app)).is_enabled:
             output.print_notice(f"the access log of {session.app} is off; turn it on with `flynn access-log on`")
     query = {"job": job} if job else {}
     if process_type is not None:
@@ -70,8 +72,7 @@ def log(
         query["lines"] = str(DEFAULT_FOLLOW_LINES if lines is None else lines)
     if follow:
         query["follow"] = "1"
-    path = session.app_path("access-log", "lines") if is_access else session.app_path("log")
-    for line in _read_lines(session, path, query):
+    for line in _read_lines(session, STREAM_ACCESS_LOG if is_access else STREAM_LOG, query):
         if is_json:
             text = msgspec.json.encode(line).decode()
         else:
@@ -90,13 +91,15 @@ def _warn_if_unknown(session: Session, process_type: str) -> None:
         )
 
 
-def _read_lines(session: Session, path: str, query: dict[str, str]) -> Iterator[LogLine]:
+def _read_lines(
+    session: Session, endpoint: StreamEndpoint[None, LogLine, str], query: dict[str, str]
+) -> Iterator[LogLine]:
     """Yield log lines. When following, resume after a controller restart without losing or repeating a line."""
     last_sequence: dict[str, int] = {}
     deadline_s = math.inf  # Set at the first failure, because a log can be quiet for any length of time.
     while True:
         try:
-            for line in session.client.events(path, LogLine, query):
+            for line in session.client.stream(endpoint(session.app, query=query)):
                 deadline_s = math.inf
                 if not line.job_id:  # A notice from the controller.
                     output.print_notice(line.text)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from urllib.parse import quote
 
 import click
 
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.metrics import DEFAULT_RANGE, RANGES_S, MetricSeries
+from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS
+from controller.model.metrics import DEFAULT_RANGE, RANGES_S
 from controller.model.metrics_summary import summarize
 from discovery.kit.cli import CliCommand
 
@@ -40,8 +40,8 @@ def metrics(session: Session, range_name: str, node_id: str | None, is_json: boo
 
     Errors are responses with a 5xx status. 100% CPU is one core.
     """
-    path = f"/nodes/{quote(node_id, safe='')}/metrics" if node_id else session.app_path("metrics")
-    series = session.request("GET", path, MetricSeries, query={"range": range_name})
+    endpoint = GET_NODE_METRICS if node_id else GET_APP_METRICS
+    series = session.send(endpoint(node_id or session.app, query={"range": range_name}))
     if series.missing_nodes:
         nodes = ", ".join(series.missing_nodes)
         output.print_notice(f"The figures are incomplete, because {nodes} did not report. See `flynn problems`.")

@@ -8,6 +8,7 @@ from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.model.apps import NetworkAccess, NetworkPeer
+from controller.model.endpoints.network import ALLOW_NETWORK_PEER, GET_NETWORK_ACCESS, REVOKE_NETWORK_PEER
 from discovery.kit.cli import CliGroup
 
 _name_argument = click.argument("name", metavar="NAME", help="The app that connects, or with --team, its team.")
@@ -21,7 +22,7 @@ group = CliGroup("network", help="Choose which apps can connect to an app's port
 @with_app
 def list_peers(session: Session, is_json: bool) -> None:
     """List the apps and teams that can connect to the app's ports. Its routes are open to all apps."""
-    access = session.request("GET", session.app_path("network"), NetworkAccess)
+    access = session.send(GET_NETWORK_ACCESS(session.app))
     (output.print_json if is_json else _print_access)(access)
 
 
@@ -32,7 +33,7 @@ def list_peers(session: Session, is_json: bool) -> None:
 def allow(session: Session, name: str, is_team: bool) -> None:
     """Let another app, or all apps of a team, connect to the app's ports. This applies to running jobs."""
     peer = NetworkPeer(kind="team" if is_team else "app", name=name)
-    _print_access(session.request("POST", session.app_path("network", "allow"), NetworkAccess, peer))
+    _print_access(session.send(ALLOW_NETWORK_PEER(session.app, body=peer)))
 
 
 @group.command("revoke", example="flynn -a backend network revoke --team marketing")
@@ -42,7 +43,7 @@ def allow(session: Session, name: str, is_team: bool) -> None:
 def revoke(session: Session, name: str, is_team: bool) -> None:
     """Undo `flynn network allow`. Connections that no other rule allows are reset."""
     peer = NetworkPeer(kind="team" if is_team else "app", name=name)
-    _print_access(session.request("POST", session.app_path("network", "revoke"), NetworkAccess, peer))
+    _print_access(session.send(REVOKE_NETWORK_PEER(session.app, body=peer)))
 
 
 def _print_access(access: NetworkAccess) -> None:

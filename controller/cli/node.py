@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 import click
 
 from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
-from controller.model.alerts import JoinCommand, NodeList
+from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import NotFound
 
@@ -22,7 +20,7 @@ _node_argument = click.argument("node_id", metavar="NODE", help="The node's name
 @with_cluster
 def list_nodes(session: Session, is_json: bool) -> None:
     """List the nodes."""
-    listing = session.request("GET", "/nodes", NodeList)
+    listing = session.send(LIST_NODES())
     if is_json:
         output.print_json(listing)
         return
@@ -40,7 +38,7 @@ def list_nodes(session: Session, is_json: bool) -> None:
 @with_cluster
 def list_jobs(session: Session, node_id: str, is_json: bool) -> None:
     """List a node's jobs, and whether a drain moves them."""
-    node = next((node for node in session.request("GET", "/nodes", NodeList).nodes if node.id == node_id), None)
+    node = next((node for node in session.send(LIST_NODES()).nodes if node.id == node_id), None)
     if node is None:
         raise NotFound(f"node {node_id[:80]!r} not found", hint="run `flynn node list` to list the nodes")
     if is_json:
@@ -60,7 +58,7 @@ def drain(session: Session, node_id: str) -> None:
 
     Unlike `hostd drain`, this does not wait until database primaries have handed over.
     """
-    session.request("PUT", f"/nodes/{quote(node_id, safe='')}/drain")
+    session.send(DRAIN_NODE(node_id))
     print(f"{node_id} is draining. `flynn node ps {node_id}` lists the jobs that are still there.")
 
 
@@ -69,7 +67,7 @@ def drain(session: Session, node_id: str) -> None:
 @with_cluster
 def undrain(session: Session, node_id: str) -> None:
     """Allow new jobs on a drained node."""
-    session.request("DELETE", f"/nodes/{quote(node_id, safe='')}/drain")
+    session.send(UNDRAIN_NODE(node_id))
     print(f"{node_id} accepts new jobs again.")
 
 
@@ -81,7 +79,7 @@ def add(session: Session, is_json: bool) -> None:
 
     Keep the command secret, because it gives root access to every node.
     """
-    join = session.request("POST", "/join-tokens", JoinCommand)
+    join = session.send(CREATE_JOIN_TOKEN())
     if is_json:
         output.print_json(join)
     else:

@@ -12,6 +12,7 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
+from controller.model.endpoints.apps import LIST_APPS
 from discovery.wire.errors import Invalid
 
 CommandCallback = Callable[..., int | None]
@@ -99,13 +100,12 @@ def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
 
 def refuse_misplaced_app(session: Session, command: tuple[str, ...]) -> None:
     """Raise `Invalid` for `flynn run COMMAND -a APP`, which is valid on Heroku but would run in the default app."""
-    from controller.model.apps import App
 
     ctx = click.get_current_context()
     names = {value for option, value in pairwise(command) if option in ("-a", "--app")}
     names |= {arg.removeprefix("--app=") for arg in command if arg.startswith("--app=")}
     if names and not ctx.meta.get(HAS_SEPARATOR) and APP_OPTION not in ctx.meta:
-        for app in session.request("GET", "/apps", list[App]):
+        for app in session.send(LIST_APPS()):
             if app.name in names:
                 raise Invalid(
                     f"-a {app.name} could select the app or belong to the command",

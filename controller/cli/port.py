@@ -13,7 +13,7 @@ from controller.cli.app import current_release
 from controller.cli.limit import get_process_type, update_process_type
 from controller.cli.options import json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
 from controller.model.names import is_port, is_web, service_name
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
@@ -57,7 +57,7 @@ def add_port(session: Session, process_type: str, text: str, service: str | None
     its ports. This creates and deploys a release.
     """
     number, protocol = _parse_port(text)
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     current = current_release(session)
     process = get_process_type(current, process_type)
     service = service or service_name(app.name, f"{process_type.lower().replace('_', '-')}-{number}")

@@ -13,6 +13,7 @@ from controller.cli import output
 from controller.cli.options import json_option, with_cluster
 from controller.cli.session import Session
 from controller.model.builds import DEFAULT_REGISTRY, REGISTRY_LOGIN_TIMEOUT_S, ImageRegistry, RegistryChange
+from controller.model.endpoints.artifacts import CHANGE_REGISTRY, GET_REGISTRY, LIST_REGISTRIES
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -39,16 +40,16 @@ def _tls_change(is_insecure: bool | None, ca_file: Path | None) -> RegistryChang
     return RegistryChange(is_insecure=is_insecure, ca_pem=ca_pem)
 
 
-def _path(host: str) -> str:
+def _parse_host(host: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.:-]*", host):
         raise Invalid("invalid registry name", hint="use HOST or HOST:PORT, without https:// and without a path")
-    return f"/registries/{host}"
+    return host
 
 
 def _change(session: Session, host: str, change: RegistryChange) -> ImageRegistry:
     with output.Spinner("the registry"):
-        return session.client.request(
-            "POST", _path(host), into=ImageRegistry, body=change, timeout_s=2 * REGISTRY_LOGIN_TIMEOUT_S
+        return session.client.send(
+            CHANGE_REGISTRY(_parse_host(host), body=change), timeout_s=2 * REGISTRY_LOGIN_TIMEOUT_S
         )
 
 
@@ -61,7 +62,7 @@ def _connection(registry: ImageRegistry) -> str:
 @with_cluster
 def list_registries(session: Session, is_json: bool) -> None:
     """List the registries that have settings. Passwords are never shown."""
-    registries = session.request("GET", "/registries", list[ImageRegistry])
+    registries = session.send(LIST_REGISTRIES())
     if is_json:
         output.print_json(registries)
     else:
@@ -97,7 +98,7 @@ def login(
 @with_cluster
 def logout(session: Session, host: str) -> None:
     """Delete a stored login. Deployed apps keep running, because the cluster has a copy of their images."""
-    if not session.request("GET", _path(host), ImageRegistry).username:
+    if not session.send(GET_REGISTRY(_parse_host(host))).username:
         raise NotFound(f"the cluster is not logged in to {host}", hint=_LIST_HINT)
     _change(session, host, RegistryChange(username="", password=""))
     print(f"Logged out of {host}")
@@ -121,7 +122,7 @@ def add(session: Session, host: str, is_insecure: bool | None, ca_file: Path | N
 @with_cluster
 def remove(session: Session, host: str) -> None:
     """Delete all settings of a registry: its login, its mirror and its TLS exceptions."""
-    registry = session.request("GET", _path(host), ImageRegistry)
+    registry = session.send(GET_REGISTRY(_parse_host(host)))
     if registry == ImageRegistry(host=registry.host):
         raise NotFound(f"the cluster has no settings for {host}", hint=_LIST_HINT)
     _change(session, host, RegistryChange(username="", password="", mirror="", is_insecure=False, ca_pem=""))
@@ -144,7 +145,7 @@ def set_mirror(session: Session, mirror: str, host: str, is_insecure: bool | Non
         print(f"{host} has no mirror")
         return
     tls_change = _tls_change(is_insecure, ca_file)
-    previous = session.request("GET", _path(host), ImageRegistry)
+    previous = session.send(GET_REGISTRY(_parse_host(host)))
     _change(session, host, RegistryChange(mirror=mirror))
     try:
         _change(session, mirror.partition("/")[0], tls_change)

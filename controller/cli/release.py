@@ -14,7 +14,8 @@ from controller.cli.deployment import deploy
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model import release_history
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.redaction import has_hidden_values
 from controller.model.releases import IMAGE_DIGEST_META_KEY, IMAGE_REFERENCE_META_KEY, Release
 from discovery.kit.cli import CliGroup, CommandFailed
@@ -37,14 +38,12 @@ def _find_release(session: Session, reference: str) -> Release:
 @with_app
 def list_releases(session: Session, is_json: bool) -> None:
     """List an app's releases, newest first."""
-    releases = session.request(
-        "GET", session.app_path("releases"), list[Release], query=None if is_json else WITHOUT_SECRETS
-    )
+    releases = session.send(LIST_RELEASES(session.app, query={} if is_json else WITHOUT_SECRETS))
     releases.sort(key=lambda release: -release.number)
     if is_json:
         output.print_json(releases)
         return
-    current_id = session.request("GET", session.app_path(), App).release_id
+    current_id = session.send(GET_APP(session.app)).release_id
     rows = [
         (
             f"v{release.number}",
@@ -123,7 +122,7 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
 
 
 def _previous_release(session: Session, current: Release | None) -> Release:
-    releases = session.request("GET", session.app_path("releases"), list[Release])
+    releases = session.send(LIST_RELEASES(session.app))
     previous = release_history.rollback_target(releases, current) if current else None
     if previous is None:
         raise NotFound("no earlier release was deployed successfully", hint=_LIST_HINT)

@@ -8,7 +8,7 @@ from controller.cli import git
 from controller.cli.app import confirm_remote
 from controller.cli.options import with_app
 from controller.cli.session import DEFAULT_REMOTE, Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
 
@@ -21,7 +21,7 @@ group = CliGroup("remote", help="Connect a git repository to an existing app.")
 @with_app
 def add(session: Session, remote: str, is_confirmed: bool) -> None:
     """Add an app's git remote to this repository."""
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     url = git.app_url(session.cluster.git_address, app.name)
     if not git.is_repository():
         raise Invalid("this is not a git repository", hint=f"run `git init`, or get the code with `git clone {url}`")

@@ -11,8 +11,9 @@ from controller.cli.deployment import watch_deployment
 from controller.cli.edge.urls import get_urls, print_urls
 from controller.cli.options import with_app, yes_option
 from controller.cli.session import Session
-from controller.model.apps import App
-from controller.model.deployments import AppRename, Deployment, RenamePlan
+from controller.model.deployments import AppRename, RenamePlan
+from controller.model.endpoints.apps import GET_APP, RENAME_APP
+from controller.model.endpoints.deployments import GET_DEPLOYMENT
 from controller.model.names import parse_app_name
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Unavailable
@@ -30,12 +31,12 @@ def rename(session: Session, name: str, is_confirmed: bool) -> None:
     if this command is interrupted. When run from a terminal, the command asks for confirmation.
     """
     parse_app_name(name)
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     question = f"Rename {app.name} to {name}? Its default URL and its git URL will change."
     if not is_confirmed and sys.stdin.isatty() and not output.confirm(question):
         raise CommandFailed("cancelled; the app was not renamed")
     session, remote_command = session.for_app(app.id), f"flynn remote add -y -a {name}"
-    deployment = session.request("POST", session.app_path("rename"), Deployment, AppRename(name=name))
+    deployment = session.send(RENAME_APP(session.app, body=AppRename(name=name)))
     try:
         error = watch_deployment(session, deployment)
     except (KeyboardInterrupt, Unavailable):
@@ -50,7 +51,7 @@ def rename(session: Session, name: str, is_confirmed: bool) -> None:
             print(f"Updated git remote {remote}")
     print_urls(session, get_urls(session))
     print(f"Update any variable that contains the old URL or {app.name}-web. In other clones, run: {remote_command}")
-    result = session.request("GET", f"/deployments/{deployment.id}", Deployment).rename
+    result = session.send(GET_DEPLOYMENT(deployment.id)).rename
     if isinstance(result, RenamePlan) and result.stale_apps:
         raise CommandFailed(
             f"restarting {', '.join(result.stale_apps)} failed, so some jobs still link to the old name",

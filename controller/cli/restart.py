@@ -8,7 +8,8 @@ from controller.cli import completion
 from controller.cli.deployment import watch_deployment
 from controller.cli.options import with_app
 from controller.cli.session import Session
-from controller.model.deployments import Deployment, NewRestart
+from controller.model.deployments import NewRestart
+from controller.model.endpoints.deployments import RESTART_JOBS
 from discovery import clock
 from discovery.kit.cli import CliCommand, CommandFailed
 from discovery.wire.errors import Invalid
@@ -36,7 +37,7 @@ def restart(session: Session, target: str | None) -> None:
 
 def _restart(session: Session, target: str) -> None:
     started_s = clock.monotonic_s()
-    deployment = session.request("POST", session.app_path("restart"), Deployment, NewRestart(target=target))
+    deployment = session.send(RESTART_JOBS(session.app, body=NewRestart(target=target)))
     if (error := watch_deployment(session, deployment)) is not None:
         raise CommandFailed(
             f"restarting {target or session.app} failed: {error}",

@@ -9,7 +9,9 @@ from controller.cli.edge.urls import get_urls
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.selection import find_resource
 from controller.cli.session import Session
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, AppChange
+from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, AppChange
+from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.endpoints.review_apps import LIST_REVIEW_APPS
 from controller.model.names import parse_app_name
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -22,7 +24,7 @@ group = CliGroup("review", help="Deploy branches as review apps.", default_comma
 @with_app
 def list_review_apps(session: Session, is_json: bool) -> None:
     """List the app's review apps. Manage them like any app, with -a NAME."""
-    apps = session.request("GET", session.app_path("review-apps"), list[App])
+    apps = session.send(LIST_REVIEW_APPS(session.app))
     if is_json:
         output.print_json(apps)
         return
@@ -31,7 +33,7 @@ def list_review_apps(session: Session, is_json: bool) -> None:
         url = next((url.url for url in get_urls(session.for_app(app.id))), "")
         rows.append((app.meta.get(REVIEW_BRANCH_META_KEY, ""), app.name, url, output.format_age(app.updated_at)))
     output.print_table(("BRANCH", "APP", "URL", "UPDATED"), rows)
-    if REVIEW_TEMPLATE_META_KEY not in session.request("GET", session.app_path(), App).meta:
+    if REVIEW_TEMPLATE_META_KEY not in session.send(GET_APP(session.app)).meta:
         output.print_notice("Review apps are disabled. To enable them, run: flynn review enable")
 
 
@@ -61,15 +63,15 @@ def enable(session: Session, template: str | None, reference: str | None) -> Non
     With --from, anyone who can push to this app can read the variables of the other app. With --copy-data, they can
     read the copied data.
     """
-    template_id = session.request("GET", f"/apps/{parse_app_name(template)}", App).id if template else ""
-    app = session.request("GET", session.app_path(), App)
+    template_id = session.send(GET_APP(parse_app_name(template))).id if template else ""
+    app = session.send(GET_APP(session.app))
     meta = {name: value for name, value in app.meta.items() if name != REVIEW_COPY_META_KEY}
     if reference is not None:
         source = find_resource(session, reference)
         if app.name not in source.attachments:
             raise Invalid(f"{source.name} is not attached to {app.name}", hint="`flynn resource` lists the choices")
         meta[REVIEW_COPY_META_KEY] = source.name
-    session.request("POST", session.app_path(), App, AppChange(meta={**meta, REVIEW_TEMPLATE_META_KEY: template_id}))
+    session.send(UPDATE_APP(session.app, body=AppChange(meta={**meta, REVIEW_TEMPLATE_META_KEY: template_id})))
     print(f"Review apps are enabled for {app.name}. To create one, run: git push flynn BRANCH")
     if source_name := meta.get(REVIEW_COPY_META_KEY):
         output.print_notice(f"Warning: the code of every pushed branch can now read a copy of {source_name}")
@@ -84,9 +86,9 @@ def enable(session: Session, template: str | None, reference: str | None) -> Non
 @with_app
 def disable(session: Session) -> None:
     """Stop deploying branches. Existing review apps remain until `flynn -a NAME delete`."""
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     meta = {
         name: value for name, value in app.meta.items() if name not in (REVIEW_TEMPLATE_META_KEY, REVIEW_COPY_META_KEY)
     }
-    session.request("POST", session.app_path(), App, AppChange(meta=meta))
+    session.send(UPDATE_APP(session.app, body=AppChange(meta=meta)))
     print(f"Review apps are disabled for {app.name}")

@@ -16,7 +16,9 @@ from controller.cli.deployment import create_release, deploy, next_release
 from controller.cli.job import waiting_reasons
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.model.formations import PROCESS_COUNT_MAX, Formation, Scale
+from controller.model.endpoints.formations import LIST_FORMATIONS, SCALE_APP
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.formations import PROCESS_COUNT_MAX, Scale
 from controller.model.jobs import AppJob
 from controller.model.names import parse_process_type
 from controller.model.releases import ProcessType, Release
@@ -97,7 +99,7 @@ def scale(
     """
     requests = parse_requests(arguments)
     release = get_release(session, reference) if reference else _deploy_placement(session, requests)
-    formations = session.request("GET", session.app_path("formations"), list[Formation])
+    formations = session.send(LIST_FORMATIONS(session.app))
     old_counts = {formation.release_id: formation.processes for formation in formations}.get(
         release.id if release else "", {}
     )
@@ -108,7 +110,7 @@ def scale(
     counts = {name: request.count for name, request in requests.items()}
     job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
     body = Scale(processes=counts, release_id=release.id if release and reference else "")
-    formation = session.request("PUT", session.app_path("scale"), Formation, body)
+    formation = session.send(SCALE_APP(session.app, body=body))
     changed_counts = {name: count for name, count in counts.items() if old_counts.get(name, 0) != count}
     if is_json:
         output.print_json(formation)
@@ -125,7 +127,7 @@ def scale(
 def scale_and_wait(session: Session, release: Release, counts: dict[str, int], timeout_s: float) -> None:
     """Scale the current release and print its jobs' changes. Raises `CommandFailed` or `DeadlineExceeded`."""
     job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
-    formation = session.request("PUT", session.app_path("scale"), Formation, Scale(processes=counts))
+    formation = session.send(SCALE_APP(session.app, body=Scale(processes=counts)))
     global_types = {name for name, process in release.processes.items() if process.is_global}
     _ScaleWatcher(session, formation.release_id, counts, global_types, job_states, is_quiet=False).wait(timeout_s)
 
@@ -159,7 +161,7 @@ def _print_scale(processes: Mapping[str, ProcessType], counts: dict[str, int], *
 
 
 def _jobs(session: Session) -> list[AppJob]:
-    return session.client.request("GET", session.app_path("jobs"), into=list[AppJob], query={"all": "1"})
+    return session.client.send(LIST_JOBS(session.app, query={"all": "1"}))
 
 
 @dataclass

@@ -15,8 +15,7 @@ import socket
 import time
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar, overload
-from urllib.parse import quote
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import click
 import msgspec
@@ -24,6 +23,7 @@ import msgspec
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
 from controller.cli.output import Spinner
+from controller.client.blocking import SyncControllerClient
 from discovery import clock
 from discovery.kit.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
@@ -32,6 +32,7 @@ from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
 
 if TYPE_CHECKING:
     from controller.model.apps import App, NewApp
+    from controller.model.endpoints.base import JsonCall
 
 T = TypeVar("T")
 IPv4 = Annotated[str, msgspec.Meta(pattern=r"^\d{1,3}(\.\d{1,3}){3}\Z")]
@@ -128,9 +129,9 @@ class Session:
         return None
 
     @cached_property
-    def client(self) -> SyncControllerClient:
+    def client(self) -> ClusterClient:
         """The client for the selected cluster's controller."""
-        return SyncControllerClient(self.cluster)
+        return ClusterClient(self.cluster)
 
     def for_app(self, app: str) -> Session:
         """Return a session for another app of the same cluster."""
@@ -140,65 +141,44 @@ class Session:
 
     def refresh_profile(self) -> None:
         """Store the cluster's current node addresses and host keys, if this command has reached it."""
-        if "client" in vars(self) and self.client.has_connected and self.cluster.url.startswith("https:"):
+        if "client" in vars(self) and self.client.http.has_connected and self.cluster.url.startswith("https:"):
             if not self._environment_cluster:
                 refresh_cluster_profile(self.cluster, self.client)
 
     def create_app(self, new: NewApp) -> App:
         """Create an app. `FLYNN_TEAM` is the default of its team."""
-        from controller.model.apps import App  # Shell completion starts faster without this module.
+        from controller.model.endpoints.apps import CREATE_APP  # Shell completion starts faster without this module.
 
         team = new.team or os.environ.get("FLYNN_TEAM") or msgspec.UNSET
-        return self.request("POST", "/apps", App, msgspec.structs.replace(new, team=team))
+        return self.send(CREATE_APP(body=msgspec.structs.replace(new, team=team)))
 
-    def app_path(self, *parts: str) -> str:
-        """Return an API path below the app: `app_path("jobs", id)` is `/apps/APP/jobs/ID`."""
-        return "".join("/" + quote(part, safe="") for part in ("apps", self.app, *parts))
-
-    @overload
-    def request(
-        self, method: str, path: str, into: type[T], body: Any = ..., query: dict[str, str] | None = ...
-    ) -> T: ...
-
-    @overload
-    def request(
-        self, method: str, path: str, into: None = ..., body: Any = ..., query: dict[str, str] | None = ...
-    ) -> bytes: ...
-
-    def request(
-        self, method: str, path: str, into: Any = None, body: Any = None, query: dict[str, str] | None = None
-    ) -> Any:
+    def send(self, call: JsonCall[T], *, timeout_s: float | None = None) -> T:
         """Send a request, with a spinner if it is slow. GET and PUT are retried for up to `RETRY_TIMEOUT_S`."""
         client = self.client
         deadline_s = clock.monotonic_s() + RETRY_TIMEOUT_S
         with Spinner("the controller"):
             while True:
                 try:
-                    return client.request(method, path, into=into, body=body, query=query)
+                    return client.send(call, timeout_s=timeout_s)
                 except DeadlineExceeded:
                     raise
                 except Unavailable:
-                    if method not in ("GET", "PUT") or clock.monotonic_s() > deadline_s:
+                    if call.method not in ("GET", "PUT") or clock.monotonic_s() > deadline_s:
                         raise
                     time.sleep(0.25)
 
 
-class _ClusterAddresses(msgspec.Struct, frozen=True):
-    """The part of `controller.model.cluster.ClusterInfo` that clients store. That module takes too long to import."""
-
-    addresses: tuple[IPv4, ...] = ()
-    git_host_keys: tuple[str, ...] = ()
-
-
-def refresh_cluster_profile(cluster: ClusterProfile, client: SyncControllerClient) -> None:
+def refresh_cluster_profile(cluster: ClusterProfile, client: ClusterClient) -> None:
     """Fetch and store the node addresses and host keys, and configure ssh. On failure, keep the stored values."""
+    from controller.model.endpoints.cluster import GET_CLUSTER
+
     with contextlib.suppress(ServiceError, WriteFailed, msgspec.MsgspecError):
-        endpoints = client.request("GET", "/cluster", into=_ClusterAddresses, timeout_s=SLOW_CONNECT_TIMEOUT_S)
+        info = client.send(GET_CLUSTER(), timeout_s=SLOW_CONNECT_TIMEOUT_S)
         # The address that the user gave may be the only one that is reachable from here, behind NAT for example.
-        addresses = endpoints.addresses
-        if client.connect_to in (*addresses, cluster.address):
-            addresses = tuple(dict.fromkeys((client.connect_to, *addresses)))
-        keys = tuple(key for key in endpoints.git_host_keys if ssh.HOST_KEY_PATTERN.fullmatch(key))
+        addresses = msgspec.convert(info.addresses, tuple[IPv4, ...])
+        if client.http.connect_to in (*addresses, cluster.address):
+            addresses = tuple(dict.fromkeys((client.http.connect_to, *addresses)))
+        keys = tuple(key for key in info.git_host_keys if ssh.HOST_KEY_PATTERN.fullmatch(key))
         updated_profile = msgspec.structs.replace(cluster, addresses=addresses, git_host_keys=keys)
         settings = load()
         if updated_profile != cluster:
@@ -221,8 +201,8 @@ def is_plaintext(cluster: ClusterProfile) -> bool:
     return parts.scheme == "http"
 
 
-class SyncControllerClient(SyncHttpClient):
-    """A controller client that fails over between nodes.
+class ClusterTransport(SyncHttpClient):
+    """A connection to the controller that fails over between nodes.
 
     On a node that runs a controller, it connects directly, so that `flynn` works while the router is down. It then
     verifies the controller with the node's CA bundle. This needs access to hostd's socket (root). All other users
@@ -280,3 +260,10 @@ class SyncControllerClient(SyncHttpClient):
             jobs = hostd.request("GET", "/jobs", into=list[Job], query=query)
             return [(job.ip, job.ports[0]) for job in jobs if job.is_up and job.ports]
         return []
+
+
+class ClusterClient(SyncControllerClient[ClusterTransport]):
+    """The client for a configured cluster."""
+
+    def __init__(self, cluster: ClusterProfile, timeout_s: float = 30.0) -> None:
+        super().__init__(ClusterTransport(cluster, timeout_s))

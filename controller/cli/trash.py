@@ -9,7 +9,8 @@ import click
 from controller.cli import git, output
 from controller.cli.options import json_option, with_cluster, yes_option
 from controller.cli.session import DEFAULT_REMOTE, Session
-from controller.model.apps import App, AppRestored, DeletedApp, NewAppRestore
+from controller.model.apps import App, DeletedApp, NewAppRestore
+from controller.model.endpoints.deletion import LIST_DELETED_APPS, PURGE_APP, RESTORE_APP
 from controller.model.errors import AppNotFound
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict
@@ -24,7 +25,7 @@ group = CliGroup("trash", help="List, restore or purge the apps deleted in the l
 @with_cluster
 def list_deleted(session: Session, is_json: bool) -> None:
     """List the deleted apps, newest first."""
-    deleted_apps = session.request("GET", "/deleted-apps", list[DeletedApp])
+    deleted_apps = session.send(LIST_DELETED_APPS())
     if is_json:
         output.print_json(deleted_apps)
     else:
@@ -50,7 +51,7 @@ def restore(session: Session, reference: str, name: str, skip_conflicts: bool, i
     """
     new = NewAppRestore(name=name, skips_conflicts=skip_conflicts)
     query = {"stopped": "true"} if is_stopped else {}
-    restored = session.request("POST", f"/deleted-apps/{_find(session, reference).id}/restore", AppRestored, new, query)
+    restored = session.send(RESTORE_APP(_find(session, reference).id, body=new, query=query))
     print(f"Restored {restored.app.name}. To see whether it has started: flynn -a {restored.app.name} ps")
     for route in restored.skipped_routes:
         output.print_notice(f"The route {route} was not restored, because another app uses it.")
@@ -68,12 +69,12 @@ def purge(session: Session, reference: str, is_confirmed: bool) -> None:
     question = f"Permanently delete {app.name} with its volumes, and the resources that no other app uses?"
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed("cancelled; the app was not purged")
-    session.request("DELETE", f"/deleted-apps/{app.id}")
+    session.send(PURGE_APP(app.id))
     print(f"Purged {app.name}")
 
 
 def _find(session: Session, reference: str) -> App:
-    apps = [deleted.app for deleted in session.request("GET", "/deleted-apps", list[DeletedApp])]
+    apps = [deleted.app for deleted in session.send(LIST_DELETED_APPS())]
     matches = [app for app in apps if reference in (app.name, app.id, app.id[:ID_CHARS])]
     if not matches:
         raise AppNotFound(f"there is no deleted app {reference[:60]!r}", hint="run `flynn trash` to list them")

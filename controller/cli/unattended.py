@@ -21,13 +21,14 @@ from controller.cli.compose.deployer import ProjectDeployer, project_apps
 from controller.cli.config import ClusterProfile
 from controller.cli.deploy import deploy_build
 from controller.cli.deployment import create_release, next_release
-from controller.cli.session import Session, SyncControllerClient
+from controller.cli.session import ClusterClient, Session
 from controller.model.apps import App, NewApp
 from controller.model.builds import NewBuild
-from controller.model.cluster import ClusterInfo
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.cluster import GET_CLUSTER
+from controller.model.endpoints.routes import LIST_URLS
 from controller.model.envfile import parse_env_file
 from controller.model.releases import STAGED_ON_META_KEY
-from controller.model.routes import RouteUrl
 from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
 from controller.server.changes.compose.report import format_plan, format_remarks
 from controller.server.changes.compose.types import Remarks
@@ -40,16 +41,13 @@ DATA_MAX_BYTES = 256 * 1024**2
 """Limits this process and Compose, because variables and port ranges can expand a small file enormously."""
 
 
-class _DelegatedClient(SyncControllerClient):
+class _DelegatedClient(ClusterClient):
     """Connects directly to one controller, with the headers of the dashboard's user."""
 
     def __init__(self, cluster: ClusterProfile, access: ControllerAccess) -> None:
         super().__init__(cluster)
-        self._user_headers = access.headers
-        self.tls = TlsFiles(Path(access.ca_file)).client_context()
-
-    def headers(self) -> dict[str, str]:
-        return super().headers() | self._user_headers
+        self.http.extra_headers |= access.headers
+        self.http.tls = TlsFiles(Path(access.ca_file)).client_context()
 
 
 class _DelegatedSession(Session):
@@ -62,14 +60,14 @@ class _DelegatedSession(Session):
         cluster = ClusterProfile(name="dashboard", url=url, address=parts.hostname or "")
         self._team = team
         self.client = _DelegatedClient(cluster, access)
-        self.cluster = replace(cluster, git_address=self.request("GET", "/cluster", ClusterInfo).git_address)
+        self.cluster = replace(cluster, git_address=self.send(GET_CLUSTER()).git_address)
 
     def create_app(self, new: NewApp) -> App:
         return super().create_app(replace(new, team=self._team))
 
 
 def _url(session: Session) -> str:
-    return next((item.url for item in session.request("GET", session.app_path("urls"), list[RouteUrl])), "")
+    return next((item.url for item in session.send(LIST_URLS(session.app))), "")
 
 
 def _deploy_app(session: Session, build: NewBuild, variables: dict[str, str]) -> CreationResult:
@@ -79,7 +77,7 @@ def _deploy_app(session: Session, build: NewBuild, variables: dict[str, str]) ->
         staged = create_release(session, replace(next_release(current, env=env, meta=meta), artifact_ids=()))
         build = replace(build, staged_release_id=staged.id)
     deploy_build(session, build)
-    return CreationResult(urls={session.request("GET", session.app_path(), App).name: _url(session)})
+    return CreationResult(urls={session.send(GET_APP(session.app)).name: _url(session)})
 
 
 def _lines(remarks: Mapping[str, set[str]]) -> tuple[str, ...]:

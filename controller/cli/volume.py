@@ -13,6 +13,7 @@ from controller.cli.deployment import apply_release
 from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
+from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
 from controller.model.releases import ProcessType, Release
 from controller.model.volumes import AppVolume, MoveVolume
 from discovery import clock
@@ -30,7 +31,7 @@ group = CliGroup("volume", help="Manage an app's persistent volumes.", default_c
 @with_app
 def list_volumes(session: Session, is_json: bool) -> None:
     """List the app's volumes, with their mount points, nodes and states."""
-    volumes = {volume.name: volume for volume in session.request("GET", session.app_path("volumes"), list[AppVolume])}
+    volumes = {volume.name: volume for volume in session.send(LIST_VOLUMES(session.app))}
     if is_json:
         output.print_json(list(volumes.values()))
         return
@@ -125,9 +126,7 @@ def move(session: Session, name: str, node: str) -> None:
     The move continues if this command is interrupted. To cancel it, move the volume to the node that it is on.
     `hostd nodes` lists the nodes.
     """
-    moving_volumes = session.request(
-        "PUT", session.app_path("volumes", name, "node"), list[AppVolume], MoveVolume(host_id=node)
-    )
+    moving_volumes = session.send(MOVE_VOLUME(session.app, name, body=MoveVolume(host_id=node)))
     if not moving_volumes:
         print(f"Volume {name} stays on {node}")
         return
@@ -146,7 +145,7 @@ def _wait_for_moves(session: Session, names: list[str]) -> list[AppVolume]:
     with output.Spinner("the copy"):
         while True:
             try:
-                volumes = session.client.request("GET", session.app_path("volumes"), into=list[AppVolume])
+                volumes = session.client.send(LIST_VOLUMES(session.app))
                 last_response_s = clock.monotonic_s()
                 volumes = [volume for volume in volumes if volume.name in names]
                 if not any(volume.moving_to for volume in volumes):
@@ -169,7 +168,7 @@ def reset(session: Session, name: str, is_confirmed: bool) -> None:
     """
     if not is_confirmed and not output.confirm(f"Discard all data in volume {name} of {session.app}?"):
         raise CommandFailed("cancelled; the volume was not reset")
-    session.request("POST", session.app_path("volumes", name, "reset"))
+    session.send(RESET_VOLUME(session.app, name))
     print(f"Volume {name} is reset; its processes restart with an empty volume")
 
 

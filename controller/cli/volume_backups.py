@@ -10,6 +10,14 @@ from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app, yes_option
 from controller.cli.resources.operations import BACKUP_KEYS_ADVICE
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.model.endpoints.volumes import (
+    DISABLE_VOLUME_BACKUPS,
+    ENABLE_VOLUME_BACKUPS,
+    LIST_VOLUME_BACKUPS,
+    REQUEST_VOLUME_BACKUP,
+    REQUEST_VOLUME_RESTORE,
+    REQUEST_VOLUME_VERIFICATION,
+)
 from controller.model.volume_backups import NewVolumeBackupPolicy, NewVolumeRestore, VolumeBackupReport, VolumeRunKind
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
@@ -34,7 +42,7 @@ group = VolumeBackupsGroup("backups", help="Manage the scheduled backups of volu
 
 def fetch_reports(session: Session) -> list[VolumeBackupReport]:
     """Return the backup reports of the app's volumes."""
-    return session.request("GET", session.app_path("volume-backups"), list[VolumeBackupReport])
+    return session.send(LIST_VOLUME_BACKUPS(session.app))
 
 
 def _find_report(reports: list[VolumeBackupReport], name: str) -> VolumeBackupReport:
@@ -129,7 +137,7 @@ def enable(
         has_failover=has_failover,
         failover_grace_s=parse_duration_s(failover_after),
     )
-    session.request("PUT", session.app_path("volumes", name, "backup-policy"), body=new)
+    session.send(ENABLE_VOLUME_BACKUPS(session.app, name, body=new))
     report = _find_report(fetch_reports(session), name)
     grace = output.format_duration(report.failover_grace_s)
     failover = f"fails over once its node has been down for {grace}" if report.has_failover else "does not fail over"
@@ -145,7 +153,7 @@ def disable(session: Session, name: str, is_confirmed: bool) -> None:
     """Stop backing up a volume, and discard its backups."""
     if not is_confirmed and not output.confirm(f"Discard all backups of volume {name} of {session.app}?"):
         raise CommandFailed("cancelled; backups stay enabled")
-    session.request("DELETE", session.app_path("volumes", name, "backup-policy"))
+    session.send(DISABLE_VOLUME_BACKUPS(session.app, name))
     print(f"Volume {name} is no longer backed up")
 
 
@@ -154,7 +162,7 @@ def disable(session: Session, name: str, is_confirmed: bool) -> None:
 @with_app
 def create(session: Session, name: str) -> None:
     """Back up a volume now, and wait for the result."""
-    session.request("POST", session.app_path("volumes", name, "backups"))
+    session.send(REQUEST_VOLUME_BACKUP(session.app, name))
     report = _wait_for(session, name, "backup")
     print(f"Backup {report.backups[-1].id} of volume {name} is stored on {report.destination}")
     _print_destination_advice(report)
@@ -168,7 +176,7 @@ def verify(session: Session, name: str) -> None:
 
     This also happens once a day.
     """
-    session.request("POST", session.app_path("volumes", name, "verifications"))
+    session.send(REQUEST_VOLUME_VERIFICATION(session.app, name))
     _wait_for(session, name, "verify")
     print(f"The newest backup of volume {name} was restored and checked")
 
@@ -192,9 +200,7 @@ def restore(session: Session, name: str, backup_id: str | None, is_confirmed: bo
         raise Invalid("the value of --backup is empty", hint="pass an ID, or omit the option")
     if not is_confirmed and not output.confirm(f"Replace volume {name} of {session.app} with a backup?"):
         raise CommandFailed("cancelled; the volume was not restored")
-    session.request(
-        "POST", session.app_path("volumes", name, "restores"), body=NewVolumeRestore(backup_id=backup_id or "")
-    )
+    session.send(REQUEST_VOLUME_RESTORE(session.app, name, body=NewVolumeRestore(backup_id=backup_id or "")))
     for note in _wait_for(session, name, "restore").notes:
         print(note)
 
@@ -208,9 +214,7 @@ def _wait_for(session: Session, name: str, kind: VolumeRunKind) -> VolumeBackupR
     with output.Spinner(f"the {operation}") as spinner:
         while True:
             try:
-                reports = session.client.request(
-                    "GET", session.app_path("volume-backups"), into=list[VolumeBackupReport]
-                )
+                reports = session.client.send(LIST_VOLUME_BACKUPS(session.app))
             except Unavailable:
                 if clock.monotonic_s() - last_response_s > RECONNECT_TIMEOUT_S:
                     raise

@@ -11,7 +11,8 @@ from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
 from controller.model.builds import GitBranch
-from controller.model.ci import DeliveryLog, WebhookInfo
+from controller.model.ci import WebhookInfo
+from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, REMOVE_WEBHOOK
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
 
@@ -36,7 +37,7 @@ def add(session: Session, url: str, branch: str, has_token: bool, is_json: bool)
     if has_token and not (token := (getpass.getpass("Token: ") if sys.stdin.isatty() else sys.stdin.read()).strip()):
         raise Invalid("the token is empty", hint="for a public repository, omit --token-stdin")
     git = GitBranch(url=url, branch=branch, token=token)
-    webhook = session.request("PUT", session.app_path("webhook"), WebhookInfo, git)
+    webhook = session.send(PUT_WEBHOOK(session.app, body=git))
     if is_json:
         output.print_json(webhook)
         return
@@ -49,7 +50,7 @@ def add(session: Session, url: str, branch: str, has_token: bool, is_json: bool)
 @with_app
 def show(session: Session, is_json: bool) -> None:
     """Show the webhook, and its recent deliveries with their results."""
-    webhook = session.request("GET", session.app_path("webhook"), WebhookInfo)
+    webhook = session.send(GET_WEBHOOK(session.app))
     if is_json:
         output.print_json(webhook)
         return
@@ -78,11 +79,11 @@ def show(session: Session, is_json: bool) -> None:
 def show_log(session: Session, number: int | None, is_json: bool) -> None:
     """Print a delivery's build output and result."""
     if number is None:
-        deliveries = session.request("GET", session.app_path("webhook"), WebhookInfo).deliveries
+        deliveries = session.send(GET_WEBHOOK(session.app)).deliveries
         number = max((item.number for item in deliveries if item.attempt_count and item.action != "close"), default=0)
         if not number:
             raise NotFound("no delivery has started a build", hint="`flynn webhook` lists the deliveries")
-    log = session.request("GET", session.app_path("webhook", "deliveries", str(number)), DeliveryLog)
+    log = session.send(GET_DELIVERY(session.app, number))
     if is_json:
         output.print_json(log)
     else:
@@ -93,7 +94,7 @@ def show_log(session: Session, number: int | None, is_json: bool) -> None:
 @with_app
 def remove(session: Session) -> None:
     """Remove the webhook with its secret and token, and cancel its builds. Review apps remain."""
-    session.request("DELETE", session.app_path("webhook"))
+    session.send(REMOVE_WEBHOOK(session.app))
     print("Webhook removed. Also remove it from the repository's settings.")
 
 

@@ -19,13 +19,16 @@ from starlette.responses import PlainTextResponse, Response
 from starlette.routing import BaseRoute, Route
 from starlette.websockets import WebSocketDisconnect
 
-from controller.model.apps import App, DeletedApp
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import App
 from controller.model.auth import Team
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.deletion import LIST_DELETED_APPS
+from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.permissions import Permission
 from controller.server.auth.admission import UnfinishedBodies
 from controller.server.auth.signin.throttle import network_of
 from controller.web import security, views
-from controller.web.api import ControllerPool, SessionApi
 from controller.web.assets import StaticAssets
 from controller.web.background import DetachedTasks
 from controller.web.creations import AppCreations
@@ -66,12 +69,12 @@ def all_pages() -> list[WebPage]:
 class WebFrontend:
     """The dashboard's request pipeline. `key` only entitles it to state the browser's address to the controller."""
 
-    def __init__(self, pool: ControllerPool, key: str, assets_dir: Path, supervisor: Supervisor) -> None:
-        self._pool = pool
+    def __init__(self, controller: ControllerClient, key: str, assets_dir: Path, supervisor: Supervisor) -> None:
+        self._controller = controller
         self._key = key
         self._assets = StaticAssets(assets_dir)
         self._templates = create_templates(self._assets)
-        self._origins = security.KnownOrigins(SessionApi(pool, {}))
+        self._origins = security.KnownOrigins(controller)
         self.tasks = DetachedTasks(supervisor)
         self._pacer = UpdatePacer()
         self.creations = AppCreations(supervisor)
@@ -120,7 +123,7 @@ class WebFrontend:
             if "deleted_app" in http.path:
                 request.target_app = await _find_deleted_app(request.api, http.path["deleted_app"])
             if "app" in http.path:
-                request.target_app = await request.api.get("/apps/{}", http.path["app"], into=App)
+                request.target_app = await request.api.send(GET_APP(http.path["app"]))
             elif "team" in http.path:
                 request.target_team = await _find_team(request.api, http.path["team"])
             await request.viewer.require(request.api, page.permission, request.target_app or request.target_team)
@@ -132,11 +135,11 @@ class WebFrontend:
         with self._pacer.open_stream(token) if request.viewer and page.kind != "page" else nullcontext():
             return await page.handler(request)
 
-    def _api(self, connection: HTTPConnection) -> SessionApi:
+    def _api(self, connection: HTTPConnection) -> ControllerClient:
         headers = {"X-Dashboard-Key": self._key, "X-Client-Address": client_address(connection)}
         if token := security.read_cookie(connection, security.SESSION_COOKIE):
             headers["Authorization"] = "Basic " + base64.b64encode(f":{token}".encode()).decode()
-        return SessionApi(self._pool, headers)
+        return self._controller.with_headers(headers)
 
 
 async def _ping(request: Request) -> Response:
@@ -147,15 +150,15 @@ async def _not_found(request: PageRequest) -> Response:
     raise NotFound("There is no page at this address.")
 
 
-async def _find_deleted_app(api: SessionApi, app_id: str) -> App:
-    for deleted in await api.get("/deleted-apps", into=list[DeletedApp]):
+async def _find_deleted_app(api: ControllerClient, app_id: str) -> App:
+    for deleted in await api.send(LIST_DELETED_APPS()):
         if deleted.app.id == app_id:
             return deleted.app
     raise NotFound("There is no such deleted app.", hint="It may have been restored or purged.")
 
 
-async def _find_team(api: SessionApi, name: str) -> Team:
-    for team in await api.get("/teams", into=list[Team]):
+async def _find_team(api: ControllerClient, name: str) -> Team:
+    for team in await api.send(LIST_TEAMS()):
         if team.name == name:
             return team
     raise NotFound(f"team {name[:64]!r} not found", hint="the Teams page lists your teams")

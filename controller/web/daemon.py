@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from controller.web.api import ControllerPool
+from controller.client.asynchronous import ControllerClient
 from controller.web.app import WebFrontend
 from discovery.kit.logging import configure
 from discovery.kit.supervisor import supervise
@@ -27,6 +27,7 @@ from discovery.wire.http.server import listen_tcp
 from discovery.wire.tls.services import ServicePeer, TlsFiles
 
 log = logging.getLogger(__name__)
+PING_VALID_S = 1.0
 
 
 @asynccontextmanager
@@ -34,15 +35,16 @@ async def listen(environment: Mapping[str, str], bind_address: str) -> AsyncIter
     """Serve the dashboard, and yield its port."""
     tls = TlsFiles.from_environment(environment, is_server=True)
     assert tls is not None
-    pool = ControllerPool(environment["CONTROLLER_URL"], ServicePeer.from_environment("controller", environment))
+    peer = ServicePeer.from_environment("controller", environment)
+    # All sessions share these connections, so the client has no credentials of its own.
+    controller = ControllerClient(
+        environment["CONTROLLER_URL"], peer=peer, connect_timeout_s=0, ping_valid_s=PING_VALID_S
+    )
     key, assets_dir = environment["DASHBOARD_KEY"].split(",")[0], Path(environment["ASSETS_DIR"])
-    try:
-        async with supervise() as supervisor:
-            application = WebFrontend(pool, key, assets_dir, supervisor).application()
-            async with listen_tcp(application, bind_address, int(environment["PORT"]), tls.server_context) as port:
-                yield port
-    finally:
-        await pool.close()
+    async with controller, supervise() as supervisor:
+        application = WebFrontend(controller, key, assets_dir, supervisor).application()
+        async with listen_tcp(application, bind_address, int(environment["PORT"]), tls.server_context) as port:
+            yield port
 
 
 async def serve() -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from controller.model.deployments import Deployment
+from controller.model.endpoints.deployments import LIST_DEPLOYMENTS
+from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.release_history import changed_variables
 from controller.model.releases import Release
 from controller.web.pages import PageRequest
@@ -22,8 +24,8 @@ class AppHistory:
 
     @classmethod
     async def load(cls, request: PageRequest) -> AppHistory:
-        deployments = await request.api.get("/apps/{}/deployments", request.app.id, into=list[Deployment])
-        listed = await request.api.get("/apps/{}/releases", request.app.id, into=list[Release], query=REDACTED)
+        deployments = await request.api.send(LIST_DEPLOYMENTS(request.app.id))
+        listed = await request.api.send(LIST_RELEASES(request.app.id, query=REDACTED))
         releases = {release.id: release for release in listed}
         return cls(releases, releases.get(request.app.release_id), deployments)
 

@@ -20,10 +20,11 @@ import jinja2
 from starlette.datastructures import ImmutableMultiDict
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.auth import Team
+from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
-from controller.web.api import SessionApi
 from controller.web.background import DetachedTasks
 from controller.web.creations import AppCreations
 from controller.web.security import local_url, read_cookie, set_cookie
@@ -40,7 +41,7 @@ class PageRequest:
     """A browser's request. Templates receive it as `request`."""
 
     http: RequestContext
-    api: SessionApi
+    api: ControllerClient
     tasks: DetachedTasks
     templates: jinja2.Environment
     creations: AppCreations
@@ -155,3 +156,8 @@ class PageGroup(list[WebPage]):
             return handler
 
         return register
+
+
+def fill_path(template: str, *segments: object) -> str:
+    """Replace each `{}` in the path of a page with one quoted segment. Raises `Invalid`."""
+    return template.format(*map(quote_segment, segments))

@@ -8,8 +8,8 @@ from pathlib import Path
 import jinja2
 from markupsafe import Markup
 
-from controller.web.api import fill_path
 from controller.web.assets import StaticAssets
+from controller.web.pages import fill_path
 from discovery import clock
 
 

@@ -11,8 +11,8 @@ import re
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
 
-from controller.model.cluster import DashboardInfo
-from controller.web.api import SessionApi
+from controller.client.asynchronous import ControllerClient
+from controller.model.endpoints.cluster import GET_DASHBOARD
 from discovery import clock
 from discovery.wire.errors import Forbidden, NotFound
 
@@ -80,7 +80,7 @@ def check_origin(connection: HTTPConnection, origin: str) -> None:
 class KnownOrigins:
     """A cache of the origins at which the dashboard is routed."""
 
-    def __init__(self, api: SessionApi) -> None:
+    def __init__(self, api: ControllerClient) -> None:
         self._api = api
         self._origins: tuple[str, ...] = ()
         self._loaded_s = float("-inf")
@@ -90,7 +90,7 @@ class KnownOrigins:
         origin = "https://" + connection.headers.get("host", "").lower().removesuffix(":443")
         max_age_s = ORIGINS_MAX_AGE_S if origin in self._origins else UNKNOWN_HOST_RETRY_S
         if clock.monotonic_s() - self._loaded_s > max_age_s:
-            self._origins = (await self._api.get("/dashboard", into=DashboardInfo)).origins
+            self._origins = (await self._api.send(GET_DASHBOARD())).origins
             self._loaded_s = clock.monotonic_s()
         if origin not in self._origins:
             raise NotFound("the dashboard is not served at this address", hint="run `flynn dashboard` for its URL")

@@ -5,9 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import dataclass
 
+from controller.client.asynchronous import ControllerClient
 from controller.model.auth import CallerInfo, PrincipalKind
+from controller.model.endpoints.tokens import CHECK_CALLER_PERMISSION, GET_CALLER
 from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
-from controller.web.api import SessionApi
 from discovery.wire.errors import ServiceError
 
 
@@ -18,9 +19,9 @@ class Viewer:
     me: CallerInfo
 
     @classmethod
-    async def load(cls, api: SessionApi) -> Viewer:
+    async def load(cls, api: ControllerClient) -> Viewer:
         """Ask the controller about the session. Raises `Unauthorized`."""
-        return cls(await api.get("/me", into=CallerInfo))
+        return cls(await api.send(GET_CALLER()))
 
     @property
     def name(self) -> str:
@@ -33,10 +34,10 @@ class Viewer:
         """Raise `Forbidden` unless the user has the permission."""
         check_permission(self.me.principal, permission, app)
 
-    async def require(self, api: SessionApi, permission: Permission, target: AccessTarget) -> None:
+    async def require(self, api: ControllerClient, permission: Permission, target: AccessTarget) -> None:
         """Like `check`, but have the controller record a refusal in the audit log."""
         if not self.can(permission, target):
             query = {"name": permission.value, "target_id": target.id if target else ""}
             with suppress(ServiceError):
-                await api.get("/me/permission", into=object, query=query)
+                await api.send(CHECK_CALLER_PERMISSION(query=query))
         self.check(permission, target)

@@ -11,10 +11,10 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from controller import client as client_module
 from controller.blobstore import client as blob_client
 from controller.blobstore.client import BlobClient
-from controller.client import service_of
+from controller.client import asynchronous as client_module
+from controller.client.asynchronous import service_of
 from controller.model.apps import NewApp
 from controller.model.errors import AppNotFound
 from discovery import clock

@@ -21,6 +21,7 @@ import msgspec
 from controller.cli.app import current_release
 from controller.cli.deployment import deploy
 from controller.cli.session import Session
+from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.releases import NewRelease
 from controller.model.releases import Release
 from hostd.types import MIB, VolumeMount
@@ -30,7 +31,7 @@ current = current_release(session)
 volume = VolumeMount(name="data", path="/data", size_bytes=64 * MIB)
 web = msgspec.structs.replace(current.processes["web"], volumes=(volume,))
 new = NewRelease(artifact_ids=current.artifact_ids, processes={"web": web})
-deploy(session, session.request("POST", session.app_path("releases"), Release, new))
+deploy(session, session.send(CREATE_RELEASE(session.app, body=new)))
 """
 INTERRUPTED_RESTORE_SCRIPT = """
 hostd restore "$1" >log 2>&1 &

@@ -26,9 +26,10 @@ from buildpack.types import LAYERS_MAX, BuildResult
 from controller.blobstore.client import BlobClient
 from controller.blobstore.errors import BlobMalformed, BlobNotFound
 from controller.blobstore.types import part_name
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import BUILD_COMMAND
+from controller.model.endpoints.artifacts import CREATE_ARTIFACT
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import APP_ENV_MAX_BYTES, Artifact, NewArtifact, Release
 from discovery.wire.errors import ServiceError
@@ -219,12 +220,14 @@ class Builder:
             raise AppBuildFailed("the build ended without a slug", hint="deploy again") from error
         except BlobMalformed as error:  # the job ran the app's code, so its result is untrusted
             raise AppBuildFailed(f"failed to parse the build result: {error}") from error
-        artifact = await self._controller.create_artifact(
-            NewArtifact(
-                kind="slug",
-                layers=layers,
-                config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
-                meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
+        artifact = await self._controller.send(
+            CREATE_ARTIFACT(
+                body=NewArtifact(
+                    kind="slug",
+                    layers=layers,
+                    config=result.image or ImageDefaults(env={"HOME": "/app"}, working_dir="/app"),
+                    meta={"git.commit": source.commit, "buildpack": result.buildpack[:100]},
+                )
             )
         )
         lfs_digests = tuple(sorted(source.lfs_objects.intersection(result.lfs_digests)))  # never another app's objects

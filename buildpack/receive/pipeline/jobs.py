@@ -14,9 +14,11 @@ from typing import TypeVar
 
 from buildpack.errors import AppBuildFailed
 from buildpack.receive.pipeline.types import ProgressCallback
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
 from controller.model.builds import BUILD_COMMAND, PULL_COMMAND
+from controller.model.endpoints.jobs import LIST_JOBS, RUN_JOB, STOP_JOB, WATCH_JOB
+from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.jobs import AppJob, NewJob
 from discovery import clock
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
@@ -39,7 +41,7 @@ class JobRunner:
 
     async def run(self, app: App, request: NewJob, report: ProgressCallback) -> AppJob:
         """Run a job, relay its output, and return it once it has ended. Raises `AppBuildFailed` on timeout."""
-        job = await self._controller.run_job(app.id, request)
+        job = await self._controller.send(RUN_JOB(app.id, body=request))
         finished_job: AppJob | None = None
         try:
             async with asyncio.timeout(self._timeout_s):
@@ -53,7 +55,7 @@ class JobRunner:
 
     async def stop_orphans(self, app: App) -> None:
         """Stop the jobs of an interrupted deploy. Two builds must not share the cache, nor two migrations overlap."""
-        for job in await self._controller.jobs(app.id):
+        for job in await self._controller.send(LIST_JOBS(app.id)):
             is_build = job.args in (BUILD_COMMAND, PULL_COMMAND)
             # An image's release command has no fixed arguments. The controller refuses to stop a user's one-off job.
             may_be_release_command = not job.type and job.release_id not in ("", app.release_id)
@@ -67,7 +69,9 @@ class JobRunner:
 
         async def relay(*, is_following: bool) -> None:
             nonlocal last_sequence
-            async for line in self._controller.job_log(app.id, job.id, is_following=is_following):
+            async for line in self._controller.stream(
+                STREAM_LOG(app.id, query={"job": job.id, "follow": str(is_following)})
+            ):
                 if line.sequence > last_sequence:
                     last_sequence = line.sequence
                     await report(line.text)
@@ -97,7 +101,7 @@ class JobRunner:
     async def _wait_for_job(self, app: App, job: AppJob) -> AppJob:
         """Return the job once it has ended. Tolerates a brief controller outage."""
         try:
-            changes = reconnecting(lambda: self._controller.wait_job(app.id, job.id))
+            changes = reconnecting(lambda: self._controller.stream(WATCH_JOB(app.id, job.id)))
             return await anext(update async for update in changes if update.state in _TERMINAL_JOB_STATES)
         except NotFound as error:
             raise AppBuildFailed(
@@ -107,7 +111,7 @@ class JobRunner:
     async def _stop_job(self, app: App, job: AppJob) -> None:
         try:
             async with asyncio.timeout(CLEANUP_TIMEOUT_S):
-                await self._controller.stop_job(app.id, job.id)
+                await self._controller.send(STOP_JOB(app.id, job.id))
         except (ServiceError, TimeoutError) as error:
             log.warning("failed to stop build job %s: %s", job.id, error)
 

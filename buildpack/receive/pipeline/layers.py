@@ -12,7 +12,8 @@ from buildpack.errors import AppBuildFailed
 from buildpack.types import BuiltLayer
 from controller.blobstore.client import BlobClient
 from controller.blobstore.types import Blob
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
+from controller.model.endpoints.artifacts import LIST_ARTIFACTS
 from controller.model.releases import Release
 from discovery.errors import RecordUnreadable
 from hostd.types import MIB, LayerRef
@@ -26,7 +27,9 @@ async def reusable_layers(
         return {}
     stored_digests = await blobstore.all_digests()
     try:
-        artifacts = [artifact for artifact in await controller.artifacts() if artifact.id in release.artifact_ids]
+        artifacts = [
+            artifact for artifact in await controller.send(LIST_ARTIFACTS()) if artifact.id in release.artifact_ids
+        ]
     except RecordUnreadable:  # It may be another app's, and the build can upload its layers again.
         return {}
     return {

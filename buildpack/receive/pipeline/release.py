@@ -20,10 +20,14 @@ from buildpack.receive.pipeline.jobs import CLEANUP_TIMEOUT_S, RETRY_DELAY_S, Jo
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource, ProgressCallback
 from buildpack.receive.pipeline.verification import verify
 from buildpack.types import BuildResult
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, AppSetup
 from controller.model.builds import SOURCE_META_KEY
 from controller.model.deployments import Deployment, NewDeployment
+from controller.model.endpoints.apps import SET_UP_APP
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, WATCH_DEPLOYMENT
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_CURRENT_RELEASE
 from controller.model.errors import DeploymentInProgress, NoRelease, ReleaseOutdated
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.names import is_web, service_name
@@ -60,7 +64,7 @@ class Releaser:
     async def current_release(self, app: App) -> Release | None:
         """Return the app's current release, if it has one."""
         try:
-            return await self._controller.current_release(app.id)
+            return await self._controller.send(GET_CURRENT_RELEASE(app.id))
         except NoRelease:
             return None
 
@@ -72,7 +76,7 @@ class Releaser:
     async def _staged_release(self, source: BuildSource) -> Release | None:
         """Return the settings that replace those of the current release, if any. Raises `ReleaseOutdated`."""
         id = source.staged_release_id
-        return await self._controller.staged_release(source.app.id, id) if id else None
+        return await self._controller.send(GET_CURRENT_RELEASE(source.app.id, query={"staged": id})) if id else None
 
     async def deployed_commit_and_paths(self, app: App) -> tuple[str, list[str]]:
         """Return the commit of the app's current release, and its `BuildResult.paths` (empty means all files).
@@ -151,7 +155,7 @@ class Releaser:
         with suppress(TimeoutError, ServiceError):
             async with asyncio.timeout(CLEANUP_TIMEOUT_S):
                 while True:
-                    jobs = await self._controller.jobs(release.app_id, include_ended=True)
+                    jobs = await self._controller.send(LIST_JOBS(release.app_id, query={"all": "1"}))
                     jobs = [job for job in jobs if (job.release_id, job.type) == (release.id, "web")]
                     if all(job.state != "starting" for job in jobs):
                         return next((job.detected_port for job in jobs if job.detected_port), 0)
@@ -163,7 +167,7 @@ class Releaser:
         initial_scale = initial_counts(release, base)
         request = NewDeployment(release_id=release.id, base_id=base.id if base else "", processes=initial_scale)
         try:
-            return await self._controller.create_deployment(release.app_id, request)
+            return await self._controller.send(CREATE_DEPLOYMENT(release.app_id, body=request))
         except (DeploymentInProgress, ReleaseOutdated):
             return None
 
@@ -193,7 +197,7 @@ class Releaser:
             labels={"purpose": POSTDEPLOY_PURPOSE},
         )
         await self._run_script("the postdeploy script", app, request, report)
-        await self._controller.set_up_app(app.id, AppSetup(is_postdeploy_done=True))
+        await self._controller.send(SET_UP_APP(app.id, body=AppSetup(is_postdeploy_done=True)))
 
     async def _run_script(self, name: str, app: App, request: NewJob, report: ProgressCallback) -> None:
         job = await self._jobs.run(app, request, report)
@@ -217,34 +221,36 @@ class Releaser:
                 if result.image
                 else "add a Procfile with a line such as `web: COMMAND`",
             )
-        return await self._controller.create_release(
-            source.app.id,
-            NewRelease(
-                artifact_ids=(build_output.slug.id,)
-                if result.image
-                else (self._settings.stack_artifact, build_output.slug.id),
-                env=current_release.env if current_release else {},
-                processes=processes,
-                meta={
-                    **({DETECTED_PORT_META_KEY: detected_port} if detected_port else {}),
-                    **source.meta,
-                    "git": "true",
-                    "git.commit": source.commit,
-                    "git.branch": source.branch,
-                    "git.pusher": source.pusher,
-                    **images.release_meta(source.image_reference, result.image_digest),
-                    BUILD_ENV_META_KEY: self._inputs_digest(build_output.env),
-                    _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
-                    _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
-                },
-            ),
+        return await self._controller.send(
+            CREATE_RELEASE(
+                source.app.id,
+                body=NewRelease(
+                    artifact_ids=(build_output.slug.id,)
+                    if result.image
+                    else (self._settings.stack_artifact, build_output.slug.id),
+                    env=current_release.env if current_release else {},
+                    processes=processes,
+                    meta={
+                        **({DETECTED_PORT_META_KEY: detected_port} if detected_port else {}),
+                        **source.meta,
+                        "git": "true",
+                        "git.commit": source.commit,
+                        "git.branch": source.branch,
+                        "git.pusher": source.pusher,
+                        **images.release_meta(source.image_reference, result.image_digest),
+                        BUILD_ENV_META_KEY: self._inputs_digest(build_output.env),
+                        _KEEPS_BUILDPACK_META_KEY: json.dumps(result.keeps_buildpack),
+                        _PATHS_META_KEY: paths if len(paths) <= PATHS_CHARS_MAX else "",
+                    },
+                ),
+            )
         )
 
     async def _follow_deployment(
         self, deployment: Deployment, report: ProgressCallback, *, has_old_release: bool
     ) -> None:
         reported_states: set[tuple[str, str]] = set()
-        async for event in reconnecting(lambda: self._controller.deployment_events(deployment.id)):
+        async for event in reconnecting(lambda: self._controller.stream(WATCH_DEPLOYMENT(deployment.id))):
             if event.job_id and (event.job_id, event.job_state) not in reported_states:
                 reported_states.add((event.job_id, event.job_state))
                 await report(f"       {event.job_type} {event.job_id} is {event.job_state}")

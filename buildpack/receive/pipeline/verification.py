@@ -7,8 +7,9 @@ import asyncio
 from buildpack.errors import AppNotServing
 from buildpack.receive.pipeline.jobs import RECONNECT_TIMEOUT_S
 from buildpack.receive.pipeline.types import ProgressCallback
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App
+from controller.model.endpoints.routes import PROBE_APP
 from discovery import clock
 from discovery.wire.errors import Unavailable
 
@@ -27,7 +28,7 @@ async def verify(controller: ControllerClient, app: App, report: ProgressCallbac
     started_s = clock.monotonic_s()
     while True:
         try:
-            probe = await controller.probe(app.id)
+            probe = await controller.send(PROBE_APP(app.id))
             if not probe.problem or clock.monotonic_s() - started_s > WARM_UP_S:
                 break
         except Unavailable:

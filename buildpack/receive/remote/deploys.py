@@ -22,9 +22,11 @@ from buildpack.receive.push import PUSH_TIMEOUT_S
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import CHUNK_BYTES
 from buildpack.receive.review_resources import wait_for_resources
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.builds import SOURCE_DIGEST_META_KEY, SOURCE_META_KEY, BuildOutcome, NewBuild, UploadInfo
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.jobs import LIST_JOBS
 from discovery import clock
 
 log = logging.getLogger(__name__)
@@ -72,7 +74,9 @@ class RemoteDeploys:
     async def _build_and_deploy(self, source: BuildSource, report: ProgressCallback) -> BuildOutcome:
         release = await self._builder.releaser.deploy(source, await self._builder.build(source, report), report)
         log.info("deploy to %s by %s is release %d", source.app.name, source.pusher, release.number)
-        is_running = any(job.type and job.state == "up" for job in await self._controller.jobs(source.app.id))
+        is_running = any(
+            job.type and job.state == "up" for job in await self._controller.send(LIST_JOBS(source.app.id))
+        )
         return BuildOutcome(commit=source.commit, release_number=release.number, is_running=is_running)
 
     @asynccontextmanager
@@ -84,7 +88,7 @@ class RemoteDeploys:
         async def report_position(position: int) -> None:
             await report(f"-----> Waiting for other builds: position {position} in the queue")
 
-        app = await self._controller.app(app_id)
+        app = await self._controller.send(GET_APP(app_id))
         repository_id = app.meta.get(REVIEW_PARENT_META_KEY, app.id)  # A push to a review app locks its parent.
         if repository_id != app.id:
             await wait_for_resources(self._controller, app, report)
@@ -92,7 +96,7 @@ class RemoteDeploys:
             try:
                 async with asyncio.timeout(PUSH_TIMEOUT_S):
                     yield BuildSource(
-                        app=await self._controller.app(app_id),  # It may have changed during the wait.
+                        app=await self._controller.send(GET_APP(app_id)),  # It may have changed during the wait.
                         commit="",
                         branch="",
                         pusher=requester,

@@ -13,8 +13,9 @@ from subprocess import DEVNULL, PIPE
 from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.app_json import FIX_HINT, parse_app_json
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App, AppSetup
+from controller.model.endpoints.apps import SET_UP_APP
 
 APP_JSON_MAX_BYTES = 256 * 1024
 _READER_PATH = Path(__file__).with_name("read_member.py")
@@ -77,7 +78,7 @@ async def set_up_app(
     await report("-----> Setting up the app from app.json...")
     for warning in app_json.warnings:
         await report(f"       Warning: {warning}")
-    result = await controller.set_up_app(app.id, app_json.setup)
+    result = await controller.send(SET_UP_APP(app.id, body=app_json.setup))
     for line in result.summary:
         await report(f"       {line}")
     if app_json.setup.resources:

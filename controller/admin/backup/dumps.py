@@ -10,15 +10,26 @@ from typing import TypeVar
 
 from controller import tables
 from controller.admin.rootcommand import RootClients, print_line
+from controller.client.asynchronous import ControllerClient
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.meta import PING
+from controller.model.endpoints.quotas import GET_QUOTA
+from controller.model.endpoints.resources import (
+    ADD_RESOURCE,
+    DETACH_RESOURCE,
+    LIST_RESOURCES,
+    PURGE_RESOURCE,
+    REQUEST_BACKUP,
+    RUN_RESOURCE_JOB,
+)
 from controller.model.errors import EngineFailed, ResourceNotReady
 from controller.model.jobs import AppJob
 from controller.model.quotas import QuotaStatus
-from controller.model.resources import BackupReport, NewResource, NewResourceJob, ResourceInfo
+from controller.model.resources import NewResource, NewResourceJob, ResourceInfo
 from discovery import clock
 from discovery.wire.attach import frames
 from discovery.wire.attach.websocket import ClientWebSocket
 from discovery.wire.errors import ServiceError, Unavailable
-from discovery.wire.http.client import HttpClient
 
 T = TypeVar("T")
 READY_TIMEOUT_S = 1800.0
@@ -51,23 +62,23 @@ class RootResourceClient:
 
     async def quota(self, team_name: str) -> QuotaStatus:
         """Return a team's quota and usage."""
-        return await self._request("GET", f"/teams/{team_name}/quota", QuotaStatus)
+        return await self.send(GET_QUOTA(team_name))
 
     async def create(self, app_id: str, new: NewResource) -> ResourceInfo:
         """Add a resource to an app, or return the one that already has the variable."""
-        return await self._request("POST", f"/apps/{app_id}/resources", ResourceInfo, new)
+        return await self.send(ADD_RESOURCE(app_id, body=new))
 
     async def delete(self, name: str, app_ids: Iterable[str]) -> None:
         """Detach a resource from its apps, and delete it with its data."""
-        async with self._controller() as http:
+        async with self._controller() as client:
             for app_id in app_ids:
-                await http.request("DELETE", f"/apps/{app_id}/resources/{name}")
-            await http.request("DELETE", f"/resources/{name}")
+                await client.send(DETACH_RESOURCE(app_id, name))
+            await client.send(PURGE_RESOURCE(name))
 
     async def request_backup(self, name: str) -> None:
         """Request a full backup. An appliance's first backup is taken while it is still empty."""
         try:
-            await self._request("POST", f"/resources/{name}/backups", BackupReport)
+            await self.send(REQUEST_BACKUP(name))
         except ServiceError as error:
             print_line(f"Warning: {name} is not backed up until the next scheduled backup: {error.message}")
 
@@ -76,7 +87,7 @@ class RootResourceClient:
         pending, failures = dict.fromkeys(names, "it was not created"), dict[str, str]()
         started_s = clock.monotonic_s()
         while pending and (elapsed_s := clock.monotonic_s() - started_s) < READY_TIMEOUT_S:
-            for info in await self._request("GET", "/resources", list[ResourceInfo]):
+            for info in await self.send(LIST_RESOURCES()):
                 if info.name not in pending:
                     continue
                 message = info.message or info.state
@@ -127,30 +138,31 @@ class RootResourceClient:
         deadline_s = clock.monotonic_s() + FAILOVER_TIMEOUT_S
         while True:
             try:
-                return await self._request("POST", f"/apps/{app_id}/resources/{name}/jobs", AppJob, new)
+                return await self.send(RUN_RESOURCE_JOB(app_id, name, body=new))
             except ResourceNotReady:
                 if clock.monotonic_s() > deadline_s:
                     raise
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _request(self, method: str, path: str, into: type[T], body: object = None) -> T:
-        async with self._controller() as http:
-            return await http.request(method, path, into=into, body=body)
+    async def send(self, call: JsonCall[T]) -> T:
+        """Send a request to any responsive controller."""
+        async with self._controller() as client:
+            return await client.send(call)
 
     @asynccontextmanager
-    async def _controller(self) -> AsyncIterator[HttpClient]:
+    async def _controller(self) -> AsyncIterator[ControllerClient]:
         """Yield a client for a responsive controller. A controller on a failed node stays registered for a while."""
         clients, deadline_s = self._clients, clock.monotonic_s() + CONTROLLER_TIMEOUT_S
         stored_key = await tables.BOOTSTRAP_OUTPUTS.get(clients.store, "controller-key")
         while stored_key and clock.monotonic_s() < deadline_s:
             key = stored_key["value"]
             for instance in await clients.services.instances("controller"):
-                async with HttpClient(instance.https_url, key=key, peer=clients.service_peer("controller")) as http:
+                async with ControllerClient(instance.https_url, key, peer=clients.service_peer("controller")) as client:
                     try:
-                        await http.exchange("GET", "/ping", timeout_s=_PING_TIMEOUT_S)
+                        await client.send(PING(), timeout_s=_PING_TIMEOUT_S)
                     except Unavailable:
                         continue
-                    yield http
+                    yield client
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
         raise Unavailable("no controller is running", hint="run `hostd doctor`")

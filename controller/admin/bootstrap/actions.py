@@ -40,11 +40,14 @@ from controller.admin.bootstrap.steps import (
     WaitStep,
 )
 from controller.admin.rootcommand import RootClients
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.loops.rollouts import rollout
 from controller.loops.sleep import DRAINING
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.deployments import GET_DEPLOYMENT
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.releases import CREATE_RELEASE
 from controller.model.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
 from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
 from controller.state import validation
@@ -234,7 +237,9 @@ class Bootstrapper:
         """
         fields = {name: getattr(release, name) for name in NewRelease.__struct_fields__}
         try:
-            await self._call_controller(lambda client: client.create_release(release.app_id, NewRelease(**fields)))
+            await self._call_controller(
+                lambda client: client.send(CREATE_RELEASE(release.app_id, body=NewRelease(**fields)))
+            )
         except AppProtected:
             return True
         except Invalid as error:
@@ -382,7 +387,7 @@ class Bootstrapper:
         deadline_s = clock.monotonic_s() + SLEEP_TIMEOUT_S
         await SLEEP_STATES.put(self._store, app.id, DRAINING)  # A router with a request deletes this again.
         while clock.monotonic_s() < deadline_s and await SLEEP_STATES.get(self._store, app.id):
-            jobs = await self._call_controller(lambda client: client.jobs(app.id))
+            jobs = await self._call_controller(lambda client: client.send(LIST_JOBS(app.id)))
             if not jobs:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -416,7 +421,7 @@ class Bootstrapper:
                 raise StepFailed(message, hint="run `hostd doctor`, then try again", deployment_id=deployment.id)
             await asyncio.sleep(POLL_INTERVAL_S)
             id = deployment.id
-            deployment = await self._call_controller(lambda client: client.deployment(id))  # noqa: B023 (awaited at once)
+            deployment = await self._call_controller(lambda client: client.send(GET_DEPLOYMENT(id)))  # noqa: B023 (awaited at once)
         if deployment.status == "failed":
             raise StepFailed(f"the deployment failed: {deployment.error}", deployment_id=deployment.id)
         if deployment.new_release_id != release.id:
@@ -433,7 +438,7 @@ class Bootstrapper:
     async def _wait_for_formation(self, app_id: str, release_id: str, plan: AppPlan) -> None:
         deadline_s = clock.monotonic_s() + START_TIMEOUT_S
         while True:
-            jobs = await self._call_controller(lambda client: client.jobs(app_id, include_ended=True))
+            jobs = await self._call_controller(lambda client: client.send(LIST_JOBS(app_id, query={"all": "1"})))
             jobs = [job for job in jobs if job.release_id == release_id]
             up_jobs = [job for job in jobs if job.state == "up"]
             if all(sum(job.type == type for job in up_jobs) >= count for type, count in plan.scale.items()):

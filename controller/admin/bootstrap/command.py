@@ -34,7 +34,7 @@ from controller.admin.bootstrap.steps import (
 from controller.cli import config
 from controller.cli.cluster import VERIFY_TIMEOUT_S
 from controller.cli.config import GIT_PORT, parse_cluster
-from controller.cli.session import SyncControllerClient, refresh_cluster_profile
+from controller.cli.session import ClusterClient, refresh_cluster_profile
 from controller.model.errors import DomainMismatch
 from controller.state.domains import sslip_domain
 from discovery import clock
@@ -138,7 +138,7 @@ def configure_cli(bootstrapper: Bootstrapper, host_socket: Path) -> None:
     )
     entry = msgspec.structs.replace(entry, host_socket=str(host_socket))
     config.save(config.load().with_cluster(entry, is_default=True, is_forced=True))
-    refresh_cluster_profile(entry, SyncControllerClient(entry, VERIFY_TIMEOUT_S))
+    refresh_cluster_profile(entry, ClusterClient(entry, VERIFY_TIMEOUT_S))
     print("Cluster 'default' added (default)")
 
 

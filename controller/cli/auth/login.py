@@ -6,22 +6,18 @@ import contextlib
 import re
 import socket
 import time
-from urllib.parse import quote
 
 import click
 from msgspec.structs import replace
 
 from controller.cli import config, output
 from controller.cli.config import ClusterProfile
-from controller.cli.session import (
-    CLUSTER_OPTION,
-    RECONNECT_TIMEOUT_S,
-    Session,
-    SyncControllerClient,
-    refresh_cluster_profile,
-)
-from controller.model.auth import TOKEN_PREFIX, CallerInfo, PrincipalKind
-from controller.model.signin import CliLogin, CliLoginPoll, CliLoginResult, NewCliLogin, SetupLink, SignedIn
+from controller.cli.session import CLUSTER_OPTION, RECONNECT_TIMEOUT_S, ClusterClient, Session, refresh_cluster_profile
+from controller.model.auth import TOKEN_PREFIX, PrincipalKind
+from controller.model.endpoints.credentials import CREATE_SETUP_LINK
+from controller.model.endpoints.signin import COLLECT_CLI_TOKEN, START_CLI_LOGIN
+from controller.model.endpoints.tokens import GET_CALLER, SIGN_OUT
+from controller.model.signin import CliLoginPoll, NewCliLogin, SignedIn
 from discovery import clock
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import AlreadyExists, Invalid, ServiceError, Unauthorized, Unavailable
@@ -47,14 +43,14 @@ def login(ctx: click.Context, domain: str, pin: str, address: str, is_forced: bo
     if cluster.key and not cluster.key.startswith(TOKEN_PREFIX) and not is_forced:
         raise AlreadyExists(f"the cluster key of {cluster.name!r} is saved here", hint="pass -f to replace it")
 
-    signed_in = _wait_for_approval(SyncControllerClient(replace(cluster, key="")))
+    signed_in = _wait_for_approval(ClusterClient(replace(cluster, key="")))
     new_profile = replace(cluster, key=signed_in.token)
     _save(new_profile)
     if cluster.key:
         with contextlib.suppress(ServiceError):
             _revoke_login(cluster)
     if cluster.url.startswith("https:"):
-        refresh_cluster_profile(new_profile, SyncControllerClient(new_profile))
+        refresh_cluster_profile(new_profile, ClusterClient(new_profile))
     print(f"Signed in to cluster {cluster.name!r} as {signed_in.user_name}")
 
 
@@ -71,7 +67,7 @@ def logout(ctx: click.Context) -> None:
 
 def print_setup_link(session: Session, name: str) -> None:
     """Create an invitation or reset link, and print the instructions to send to the user."""
-    link = session.request("POST", f"/users/{quote(name, safe='')}/link", SetupLink)
+    link = session.send(CREATE_SETUP_LINK(name))
     print(f"Send this link to {name} privately. It works once, within {link.lifetime_s // 3600} h:\n\n    {link.url}\n")
     print(f"Then {name} can sign in the CLI:\n\n    {_login_command(session.cluster)}")
 
@@ -86,14 +82,14 @@ def _login_command(cluster: ClusterProfile) -> str:
 
 def _revoke_login(cluster: ClusterProfile) -> None:
     """Revoke the saved token. Raises `Invalid` for the cluster key or an API token, which others may be using."""
-    client = SyncControllerClient(cluster)
+    client = ClusterClient(cluster)
     try:
-        if client.request("GET", "/me", into=CallerInfo).principal.kind is not PrincipalKind.USER:
+        if client.send(GET_CALLER()).principal.kind is not PrincipalKind.USER:
             hint = f"`flynn cluster remove {cluster.name}` forgets it"
             raise Invalid(f"the key of cluster {cluster.name!r} is not from `flynn login`", hint=hint)
-        client.request("DELETE", "/me/token")
+        client.send(SIGN_OUT())
     except Unauthorized:
-        if not client.has_connected:  # A TLS failure does not show that the token has ended.
+        if not client.http.has_connected:  # A TLS failure does not show that the token has ended.
             raise
 
 
@@ -123,10 +119,10 @@ def _save(cluster: ClusterProfile) -> None:
     config.save(config.load().with_cluster(cluster, is_default=False, is_forced=True))
 
 
-def _wait_for_approval(client: SyncControllerClient) -> SignedIn:
+def _wait_for_approval(client: ClusterClient) -> SignedIn:
     """Print a code, and poll until it is approved. The controller raises `SigninExpired` after ten minutes."""
     computer = re.sub(r"[^A-Za-z0-9._-]", "", socket.gethostname())[:40] or "unknown"
-    started = client.request("POST", "/signin/cli", body=NewCliLogin(computer=computer), into=CliLogin)
+    started = client.send(START_CLI_LOGIN(body=NewCliLogin(computer=computer)))
     print(f"Open {started.url} and enter this code:\n\n    {started.code}\n", flush=True)
     poll = CliLoginPoll(code=started.code, secret=started.secret)
     last_response_s = clock.monotonic_s()
@@ -134,7 +130,7 @@ def _wait_for_approval(client: SyncControllerClient) -> SignedIn:
         while True:
             time.sleep(POLL_INTERVAL_S)
             try:
-                if signed_in := client.request("POST", "/signin/cli/token", body=poll, into=CliLoginResult).signed_in:
+                if signed_in := client.send(COLLECT_CLI_TOKEN(body=poll)).signed_in:
                     return signed_in
                 last_response_s = clock.monotonic_s()
             except Unavailable:

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 import click
 
 from controller.cli import output
 from controller.cli.limit import amount_texts, with_amounts
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
-from controller.model.apps import App
-from controller.model.auth import AppMove, NewTeam, Team
+from controller.model.auth import AppMove, NewTeam
+from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.quotas import GET_QUOTA, SET_QUOTA
+from controller.model.endpoints.users import CREATE_TEAM, DELETE_TEAM, LIST_TEAMS, MOVE_APP
 from controller.model.quotas import AMOUNT_LABELS, QuotaStatus, format_amount
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -24,11 +24,11 @@ group = CliGroup("team", help="Manage teams and their apps.", default_command="l
 @with_cluster
 def list_teams(session: Session, is_json: bool) -> None:
     """List your teams with their apps. `flynn user list --team NAME` lists a team's members."""
-    teams = session.request("GET", "/teams", list[Team])
+    teams = session.send(LIST_TEAMS())
     if is_json:
         output.print_json(teams)
         return
-    apps = session.request("GET", "/apps", list[App])
+    apps = session.send(LIST_APPS())
     rows = [(team.name, ", ".join(app.name for app in apps if app.team_id == team.id)) for team in teams]
     output.print_table(("TEAM", "APPS"), rows)
 
@@ -38,7 +38,7 @@ def list_teams(session: Session, is_json: bool) -> None:
 @with_cluster
 def create(session: Session, name: str) -> None:
     """Create a team."""
-    session.request("POST", "/teams", Team, NewTeam(name=name))
+    session.send(CREATE_TEAM(body=NewTeam(name=name)))
     print(f"Created team {name}")
 
 
@@ -47,7 +47,7 @@ def create(session: Session, name: str) -> None:
 @with_cluster
 def delete(session: Session, name: str) -> None:
     """Delete a team that has no apps, with the roles and tokens for it."""
-    session.request("DELETE", f"/teams/{quote(name, safe='')}")
+    session.send(DELETE_TEAM(name))
     print(f"Deleted team {name}")
 
 
@@ -63,7 +63,7 @@ def move(session: Session, name: str, has_no_team: bool) -> None:
     """
     if bool(name) == has_no_team:
         raise Invalid("the app needs exactly one destination", hint="pass a team's name, or --none")
-    app = session.request("PUT", session.app_path("team"), App, AppMove(team=name))
+    app = session.send(MOVE_APP(session.app, body=AppMove(team=name)))
     print(f"Moved {app.name} to team {name}" if name else f"{app.name} now has no team")
 
 
@@ -80,10 +80,10 @@ def quota(session: Session, name: str, limits: tuple[str, ...], is_json: bool) -
     Usage is the sum of the limits of the team's jobs, volumes and dedicated databases. Only a cluster admin can set a
     quota. Lowering it stops nothing.
     """
-    status = session.request("GET", f"/teams/{quote(name, safe='')}/quota", QuotaStatus)
+    status = session.send(GET_QUOTA(name))
     if limits:
         status = QuotaStatus(quota=with_amounts(status.quota, limits), usage=status.usage)
-        session.request("PUT", f"/quotas/{quote(name, safe='')}", None, status.quota)
+        session.send(SET_QUOTA(name, body=status.quota))
     if is_json:
         output.print_json(status)
         return

@@ -9,6 +9,7 @@ from controller.cli.auth.user import scope_options, secrets_option, selected_sco
 from controller.cli.options import json_option, parse_duration_s, with_cluster
 from controller.cli.session import Session
 from controller.model.auth import DEFAULT_TOKEN_TTLS_S, ROLES, AccessRole, NewToken, TokenInfo
+from controller.model.endpoints.tokens import CREATE_TOKEN, LIST_TOKENS, REVOKE_TOKEN
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import NotFound
 
@@ -18,7 +19,7 @@ group = CliGroup("token", help="Manage tokens for CI and other programs.", defau
 
 
 def _tokens(session: Session, includes_all: bool) -> list[TokenInfo]:
-    return session.request("GET", "/tokens", list[TokenInfo], query={"all": ""} if includes_all else None)
+    return session.send(LIST_TOKENS(query={"all": ""} if includes_all else {}))
 
 
 @group.command("list", example="flynn token")
@@ -59,7 +60,7 @@ def create(
     team, app = selected_scope(team, is_cluster)
     ttl_s = parse_duration_s(expires) or 0
     new = NewToken(name=name, role=role, can_read_secrets=can_read_secrets, team=team, app=app, ttl_s=ttl_s)
-    token = session.request("POST", "/tokens", TokenInfo, new)
+    token = session.send(CREATE_TOKEN(body=new))
     output.print_notice(f"Token {name} is {token.limit} for {expires}. Use it as FLYNN_KEY. It is shown only once.")
     print(token.secret)
 
@@ -74,5 +75,5 @@ def revoke(session: Session, reference: str, includes_all: bool) -> None:
     if len(matches) != 1:  # The reference is not repeated, because it may be the secret.
         problem = f"{len(matches)} tokens have this name" if matches else "no token has this ID or name"
         raise NotFound(problem, hint="`flynn token` lists the IDs; pass --all for another user's token")
-    session.request("DELETE", f"/tokens/{matches[0].id}")
+    session.send(REVOKE_TOKEN(matches[0].id))
     print(f"Revoked token {matches[0].id}")

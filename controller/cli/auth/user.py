@@ -2,15 +2,29 @@
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 import click
 
 from controller.cli import output
 from controller.cli.auth.login import print_setup_link
 from controller.cli.options import CommandCallback, app_option, json_option, with_cluster, yes_option
 from controller.cli.session import APP_OPTION, Session
-from controller.model.auth import ROLES, AccessRole, CallerInfo, GrantInfo, NewUser, RoleChoice, UserInfo
+from controller.model.auth import ROLES, AccessRole, GrantInfo, NewUser, RoleChoice, UserInfo
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.tokens import GET_CALLER
+from controller.model.endpoints.users import (
+    ADD_USER,
+    GRANT_APP_ROLE,
+    GRANT_CLUSTER_ROLE,
+    GRANT_TEAM_ROLE,
+    LIST_APP_MEMBERS,
+    LIST_CLUSTER_MEMBERS,
+    LIST_TEAM_MEMBERS,
+    LIST_USERS,
+    REMOVE_USER,
+    REVOKE_APP_ROLE,
+    REVOKE_CLUSTER_ROLE,
+    REVOKE_TEAM_ROLE,
+)
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 
@@ -39,9 +53,8 @@ def selected_scope(team: str, is_cluster: bool) -> tuple[str, str]:
     return team, app
 
 
-def _members_path(team: str, app: str, user: str = "") -> str:
-    scope = ("apps", app) if app else ("teams", team) if team else ("cluster",)
-    return "".join(f"/{quote(part, safe='')}" for part in (*scope, "members", user) if part)
+def _list_members(team: str, app: str) -> JsonCall[list[UserInfo]]:
+    return LIST_APP_MEMBERS(app) if app else LIST_TEAM_MEMBERS(team) if team else LIST_CLUSTER_MEMBERS()
 
 
 def _roles_text(grants: tuple[GrantInfo, ...]) -> str:
@@ -54,8 +67,8 @@ def _roles_text(grants: tuple[GrantInfo, ...]) -> str:
 @with_cluster
 def list_users(session: Session, team: str, is_cluster: bool, is_json: bool) -> None:
     """List all users, or those who have a role on a scope."""
-    path = _members_path(*selected_scope(team, is_cluster)) if _has_scope(team, is_cluster) else "/users"
-    users = session.request("GET", path, list[UserInfo])
+    call = _list_members(*selected_scope(team, is_cluster)) if _has_scope(team, is_cluster) else LIST_USERS()
+    users = session.send(call)
     if is_json:
         output.print_json(users)
         return
@@ -68,7 +81,7 @@ def list_users(session: Session, team: str, is_cluster: bool, is_json: bool) -> 
 @with_cluster
 def me(session: Session, is_json: bool) -> None:
     """Show your name and roles."""
-    caller = session.request("GET", "/me", CallerInfo)
+    caller = session.send(GET_CALLER())
     if is_json:
         output.print_json(caller)
         return
@@ -92,7 +105,7 @@ def add(
         grant = GrantInfo(role=role, can_read_secrets=can_read_secrets, team=team, app=app)
     elif can_read_secrets or _has_scope(team, is_cluster):
         raise Invalid("no role was given", hint=f"pass --role with one of {', '.join(ROLES)}")
-    session.request("POST", "/users", UserInfo, NewUser(name=name, grant=grant))
+    session.send(ADD_USER(body=NewUser(name=name, grant=grant)))
     print(f"Added {name} " + (f"as {grant}" if grant else "without a role"), flush=True)
     try:
         print_setup_link(session, name)
@@ -117,7 +130,7 @@ def remove(session: Session, name: str, is_confirmed: bool) -> None:
     """Remove a user with all roles, sessions, tokens and SSH keys."""
     if not is_confirmed and not output.confirm(f"Remove {name}, and revoke this user's tokens and SSH keys?"):
         raise CommandFailed(f"cancelled; {name} was not removed", "pass -y to skip the question")
-    session.request("DELETE", f"/users/{quote(name, safe='')}")
+    session.send(REMOVE_USER(name))
     print(f"Removed {name}")
 
 
@@ -133,7 +146,12 @@ def grant(
     """Give a user a role, which replaces the user's earlier role on the same scope."""
     team, app = selected_scope(team, is_cluster)
     choice = RoleChoice(role=role, can_read_secrets=can_read_secrets)
-    session.request("PUT", _members_path(team, app, name), body=choice)
+    if app:
+        session.send(GRANT_APP_ROLE(app, name, body=choice))
+    elif team:
+        session.send(GRANT_TEAM_ROLE(team, name, body=choice))
+    else:
+        session.send(GRANT_CLUSTER_ROLE(name, body=choice))
     print(f"{name} is now {GrantInfo(role=role, can_read_secrets=can_read_secrets, team=team, app=app)}")
 
 
@@ -144,5 +162,10 @@ def grant(
 def revoke(session: Session, name: str, team: str, is_cluster: bool) -> None:
     """Remove a user's role on one scope."""
     team, app = selected_scope(team, is_cluster)
-    session.request("DELETE", _members_path(team, app, name))
+    if app:
+        session.send(REVOKE_APP_ROLE(app, name))
+    elif team:
+        session.send(REVOKE_TEAM_ROLE(team, name))
+    else:
+        session.send(REVOKE_CLUSTER_ROLE(name))
     print(f"Revoked the role of {name} on {app or team or 'the cluster'}; roles on other scopes remain")

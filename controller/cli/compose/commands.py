@@ -7,7 +7,8 @@ import click
 from controller.cli import output
 from controller.cli.options import CommandCallback, with_cluster, yes_option
 from controller.cli.session import Session
-from controller.model.volumes import AppVolume
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.volumes import LIST_VOLUMES
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound
 
@@ -129,7 +130,7 @@ def down(
         raise NotFound(f"the project {name} has no apps", hint="select another project with -p")
     for app in apps:
         app_session = session.for_app(app.id)
-        volumes = app_session.request("GET", app_session.app_path("volumes"), list[AppVolume])
+        volumes = app_session.send(LIST_VOLUMES(app_session.app))
         data = [f"volume {volume.name}" for volume in volumes]
         data += [f"resource {resource.name}" for resource in read_config(app_session).resources.values()]
         print(f"  {app.name}" + (f" ({', '.join(data)})" if data else ""), flush=True)
@@ -140,7 +141,7 @@ def down(
     for app in apps:
         app_session = session.for_app(app.id)
         if deletes:
-            app_session.request("DELETE", app_session.app_path(), query={"volumes": "", "purge": str(purge)})
+            app_session.send(DELETE_APP(app_session.app, query={"volumes": "", "purge": str(purge)}))
         else:
             stop_types(app_session, read_config(app_session).processes)
         print(f"{'Deleted' if deletes else 'Stopped'} {app.name}", flush=True)

@@ -26,10 +26,15 @@ from controller.cli.scale import scale_and_wait
 from controller.cli.session import Session
 from controller.model.app_config import AppConfig, ConfigChange
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY, App, AppChange, NewApp
-from controller.model.jobs import AppJob, NewJob
-from controller.model.resources import ResourceInfo
+from controller.model.endpoints.apps import GET_APP, LIST_APPS, UPDATE_APP
+from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.jobs import LIST_JOBS, RUN_JOB
+from controller.model.endpoints.resources import LIST_RESOURCES
+from controller.model.endpoints.routes import LIST_ROUTES
+from controller.model.endpoints.volumes import LIST_VOLUMES
+from controller.model.jobs import NewJob
 from controller.model.routes import AppProbe
-from controller.model.volumes import AppVolume
 from controller.server.changes.appconfig.planning import ConfigPlan
 from controller.server.changes.compose.network import HTTP_PORT_LABEL
 from controller.server.changes.compose.report import format_remarks, replaces_jobs
@@ -45,7 +50,6 @@ from discovery import clock
 from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import Invalid, ServiceError
 from hostd.types import ImageDefaults
-from router.types import RouteStatus
 
 _TASK_META_PREFIX = "compose.ran."
 """Prefix, followed by a process type, of the key for the release in which that task last succeeded."""
@@ -57,7 +61,7 @@ _STABLE_S, _STOP_TIMEOUT_S = 2.0, 120.0
 
 def project_apps(session: Session, project_name: str) -> dict[str, App]:
     """Return the apps that were created for a project, by main service."""
-    apps = session.request("GET", "/apps", list[App])
+    apps = session.send(LIST_APPS())
     own_apps = (app for app in apps if app.meta.get(COMPOSE_PROJECT_META_KEY) == project_name)
     return {app.meta.get(COMPOSE_SERVICE_META_KEY, app.name): app for app in own_apps}
 
@@ -85,13 +89,13 @@ class ProjectDeployer:
         apps = {}
         for main in self._apps:
             session = self._app_session(main)
-            volumes = session.request("GET", session.app_path("volumes"), list[AppVolume])
+            volumes = session.send(LIST_VOLUMES(session.app))
             names = frozenset(volume.name for volume in volumes if volume.state != "new")
             apps[main] = DeployedApp(read_config(session), self._fetched_images.get(main) or _image(session), names)
         state = ProjectState(
             apps,
-            frozenset(app.name for app in self._session.request("GET", "/apps", list[App])),
-            frozenset(item.name for item in self._session.request("GET", "/resources", list[ResourceInfo])),
+            frozenset(app.name for app in self._session.send(LIST_APPS())),
+            frozenset(item.name for item in self._session.send(LIST_RESOURCES())),
         )
         return translate_project(self._project, state, self._kept_images)
 
@@ -171,7 +175,7 @@ class ProjectDeployer:
     def _create_app(self, name: str, main: str, undo: ExitStack) -> App:
         meta = {COMPOSE_PROJECT_META_KEY: self._project.name, COMPOSE_SERVICE_META_KEY: main}
         app = self._session.create_app(NewApp(name=name, meta=meta))
-        undo.callback(self._session.request, "DELETE", f"/apps/{app.id}", query={"temporary": ""})
+        undo.callback(self._session.send, DELETE_APP(app.id, query={"temporary": ""}))
         return app
 
     def _fetch(self, main: str, config: AppConfig) -> None:
@@ -227,7 +231,7 @@ class ProjectDeployer:
             name, probe = self._apps[main].name, probe_app(session)
             if problem := _problem(self.translation.apps[main], probe, first_jobs[main] & _up_jobs(session)):
                 raise not_serving(name, problem)
-            routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
+            routes = session.send(LIST_ROUTES(session.app))
             urls = [probe.url.url] if probe.url else []
             urls += [port_url(session, route) for route in routes if route.kind != "http"]
             has_task = any(step.runs_once and step.main_service == main for step in self.translation.steps)
@@ -242,19 +246,19 @@ def _fixed_ports(config: AppConfig) -> set[str]:
 
 
 def _image(session: Session) -> ImageDefaults:
-    return session.request("GET", session.app_path("image"), ImageDefaults)
+    return session.send(GET_IMAGE_DEFAULTS(session.app))
 
 
 def _run_task(session: Session, step: ServiceStep) -> None:
     print(f"\nRunning {step.service}", flush=True)
-    job = session.request("POST", session.app_path("jobs"), AppJob, NewJob(args=(), process_type=step.process_type))
+    job = session.send(RUN_JOB(session.app, body=NewJob(args=(), process_type=step.process_type)))
     with Path(os.devnull).open("rb") as no_input:
         status = attach_to_job(session, job.id, has_tty=False, stdin=no_input.fileno())
     if status:
         raise CommandFailed(f"{step.service} exited with status {status}", "see its output above")
-    meta = session.request("GET", session.app_path(), App).meta
+    meta = session.send(GET_APP(session.app)).meta
     change = AppChange(meta=meta | {_TASK_META_PREFIX + step.process_type: job.release_id})
-    session.request("POST", session.app_path(), App, change)
+    session.send(UPDATE_APP(session.app, body=change))
 
 
 def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str]]) -> str:
@@ -275,5 +279,5 @@ def _problem(config: AppConfig, probe: AppProbe, stable_jobs: set[tuple[str, str
 
 
 def _up_jobs(session: Session) -> set[tuple[str, str]]:
-    jobs = session.request("GET", session.app_path("jobs"), list[AppJob])
+    jobs = session.send(LIST_JOBS(session.app))
     return {(job.type, job.id) for job in jobs if job.type and job.state == "up"}

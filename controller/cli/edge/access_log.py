@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.access_log import GET_ACCESS_LOG_SETTING, SET_ACCESS_LOG_SETTING
 from controller.model.logs import AccessLogSetting
 from discovery.kit.cli import CliGroup
 
@@ -16,7 +17,7 @@ group = CliGroup("access-log", help="Log an app's HTTP requests.", default_comma
 @with_app
 def status(session: Session, is_json: bool) -> None:
     """Print whether the access log is on or off."""
-    setting = session.request("GET", session.app_path("access-log"), AccessLogSetting)
+    setting = session.send(GET_ACCESS_LOG_SETTING(session.app))
     if is_json:
         output.print_json(setting)
     else:
@@ -30,7 +31,7 @@ def enable(session: Session) -> None:
 
     A line has the client's address and the path, but no query string, cookie or password.
     """
-    session.request("PUT", session.app_path("access-log"), AccessLogSetting, AccessLogSetting(is_enabled=True))
+    session.send(SET_ACCESS_LOG_SETTING(session.app, body=AccessLogSetting(is_enabled=True)))
     print(f"The access log of {session.app} is on. Follow it with `flynn log --access -f`.")
 
 
@@ -38,5 +39,5 @@ def enable(session: Session) -> None:
 @with_app
 def disable(session: Session) -> None:
     """Stop logging requests. The existing lines remain until the routers' logs rotate."""
-    session.request("PUT", session.app_path("access-log"), AccessLogSetting, AccessLogSetting(is_enabled=False))
+    session.send(SET_ACCESS_LOG_SETTING(session.app, body=AccessLogSetting(is_enabled=False)))
     print(f"The access log of {session.app} is off.")

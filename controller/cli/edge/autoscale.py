@@ -10,7 +10,8 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
-from controller.model.formations import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
+from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES, REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
+from controller.model.formations import AutoscaleStatus, NewAutoscaleRule
 from controller.model.names import parse_process_type
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid
@@ -48,7 +49,7 @@ group = AutoscaleGroup(
 @with_app
 def show(session: Session, is_json: bool) -> None:
     """Show the app's rules, the current load, and the latest changes with their reasons."""
-    statuses = session.request("GET", session.app_path("autoscaling"), list[AutoscaleStatus])
+    statuses = session.send(LIST_AUTOSCALE_RULES(session.app))
     if is_json:
         output.print_json(statuses)
         return
@@ -124,8 +125,7 @@ def set_rule(
         target=target,
         down_after_s=parse_duration_s(down_after) or 0,
     )
-    path = session.app_path("autoscaling", parse_process_type(process_type))
-    rule = session.request("PUT", path, AutoscaleRule, body)
+    rule = session.send(SET_AUTOSCALE_RULE(session.app, parse_process_type(process_type), body=body))
     print(f"{rule.type} runs {rule.min_count} to {rule.max_count} jobs, aiming at {rule.format_load(rule.target)} each")
 
 
@@ -134,5 +134,5 @@ def set_rule(
 @with_app
 def off(session: Session, process_type: str) -> None:
     """Stop autoscaling a process type. It keeps its current number of jobs."""
-    session.request("DELETE", session.app_path("autoscaling", parse_process_type(process_type)))
+    session.send(REMOVE_AUTOSCALE_RULE(session.app, parse_process_type(process_type)))
     print(f"{process_type} is no longer autoscaled; set its number of jobs with `flynn scale {process_type}=N`")

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 import click
 
 from controller.cli import output
 from controller.cli.edge.route_options import read_pem
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import Session
-from controller.model.routes import CaCertificate, CertificateInfo, NewCertificate
+from controller.model.endpoints.certificates import (
+    ADD_CERTIFICATE,
+    ADD_SHARED_CERTIFICATE,
+    GET_CA_CERTIFICATE,
+    LIST_ALL_CERTIFICATES,
+    LIST_CERTIFICATES,
+    REMOVE_CERTIFICATE,
+    REMOVE_SHARED_CERTIFICATE,
+)
+from controller.model.routes import CertificateInfo, NewCertificate
 from discovery import clock
 from discovery.kit.cli import CliGroup
 
@@ -30,8 +37,7 @@ def list_certificates(session: Session, is_all: bool, is_json: bool) -> None:
 
     The source is `acme` (a public CA), `custom` (added with `flynn cert add`) or `cluster-ca` (see `flynn cert ca`).
     """
-    path = "/certificates" if is_all else session.app_path("certificates")
-    infos = session.request("GET", path, list[CertificateInfo])
+    infos = session.send(LIST_ALL_CERTIFICATES() if is_all else LIST_CERTIFICATES(session.app))
     if is_json:
         output.print_json(infos)
         return
@@ -71,8 +77,8 @@ def add(session: Session, certificate: str, key: str | None, names: tuple[str, .
     `hostd doctor` warns before it expires.
     """
     body = NewCertificate(certificate=read_pem(certificate), private_key=read_pem(key) if key else "", names=names)
-    path = "/certificates" if is_shared else session.app_path("certificates")
-    for info in session.request("POST", path, list[CertificateInfo], body):
+    call = ADD_SHARED_CERTIFICATE(body=body) if is_shared else ADD_CERTIFICATE(session.app, body=body)
+    for info in session.send(call):
         print(f"Certificate for {info.name} added (issuer: {info.issuer or 'unnamed'}, expires: {_expiry(info)})")
 
 
@@ -82,8 +88,7 @@ def add(session: Session, certificate: str, key: str | None, names: tuple[str, .
 @with_app
 def remove(session: Session, name: str, is_shared: bool) -> None:
     """Remove a certificate that you added. The name gets an automatic one instead."""
-    path = f"/certificates/{quote(name, safe='')}" if is_shared else session.app_path("certificates", name)
-    session.request("DELETE", path)
+    session.send(REMOVE_SHARED_CERTIFICATE(name) if is_shared else REMOVE_CERTIFICATE(session.app, name))
     print(f"Certificate for {name} removed")
 
 
@@ -96,7 +101,7 @@ def export_ca(session: Session, is_json: bool) -> None:
     This CA certifies every name that has no public certificate. Trust it only for testing: the cluster's operators
     and apps can get a certificate from it for any name.
     """
-    ca = session.request("GET", "/cluster/ca", CaCertificate)
+    ca = session.send(GET_CA_CERTIFICATE())
     if is_json:
         output.print_json(ca)
     else:

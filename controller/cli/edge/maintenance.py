@@ -5,6 +5,7 @@ from __future__ import annotations
 from controller.cli import output
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.maintenance import GET_MAINTENANCE, SET_MAINTENANCE
 from controller.model.routes import Maintenance
 from discovery.kit.cli import CliGroup
 
@@ -16,7 +17,7 @@ group = CliGroup("maintenance", help="Show a maintenance page instead of an app.
 @with_app
 def status(session: Session, is_json: bool) -> None:
     """Print whether maintenance mode is on or off."""
-    maintenance = session.request("GET", session.app_path("maintenance"), Maintenance)
+    maintenance = session.send(GET_MAINTENANCE(session.app))
     if is_json:
         output.print_json(maintenance)
     else:
@@ -30,7 +31,7 @@ def enable(session: Session) -> None:
 
     The app's processes keep running, and its TCP and UDP routes are not affected.
     """
-    session.request("PUT", session.app_path("maintenance"), Maintenance, Maintenance(is_enabled=True))
+    session.send(SET_MAINTENANCE(session.app, body=Maintenance(is_enabled=True)))
     print(f"Maintenance mode is on for {session.app}. End it with `flynn maintenance off`.")
 
 
@@ -38,5 +39,5 @@ def enable(session: Session) -> None:
 @with_app
 def disable(session: Session) -> None:
     """Forward HTTP requests to the app again."""
-    session.request("PUT", session.app_path("maintenance"), Maintenance, Maintenance(is_enabled=False))
+    session.send(SET_MAINTENANCE(session.app, body=Maintenance(is_enabled=False)))
     print(f"Maintenance mode is off for {session.app}.")

@@ -11,6 +11,7 @@ from controller.cli.edge import route_options
 from controller.cli.edge.urls import get_urls, port_url
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.routes import ADD_ROUTE, LIST_ROUTES, REMOVE_ROUTE, UPDATE_ROUTE
 from controller.model.routes import NewRoute, RouteChange
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid, NotFound
@@ -29,7 +30,7 @@ group = CliGroup("route", help="Manage the routes to an app.", default_command="
 @with_app
 def list_routes(session: Session, is_json: bool) -> None:
     """List an app's routes."""
-    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
+    routes = session.send(LIST_ROUTES(session.app))
     if is_json:
         output.print_json(routes)
         return
@@ -147,7 +148,7 @@ def _add_route(session: Session, options: dict[str, Any], **location: Any) -> No
     if bool(options.get("certificate")) != bool(options.get("private_key")):
         raise Invalid("--cert and --key must be used together", hint="pass the certificate and its key as PEM files")
     fields = route_options.request_fields(options)
-    route = session.request("POST", session.app_path("routes"), Route, NewRoute(**location, **fields))
+    route = session.send(ADD_ROUTE(session.app, body=NewRoute(**location, **fields)))
     name = f"{route.kind} port {route.port}" + (f" for {route.domain}" if route.domain else "")
     if route.kind == "http":
         name = f"{'https' if 'certificate' in fields else 'http'}://{_label(route).removeprefix('http:')}"
@@ -192,7 +193,7 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
         fields["basic_auth"] = dict.fromkeys(removed_users) | fields.get("basic_auth", {})
     if not fields:
         raise Invalid("no setting was given", hint="`flynn route update --help` lists the options")
-    session.request("POST", session.app_path("routes", route.id), Route, RouteChange(**fields))
+    session.send(UPDATE_ROUTE(session.app, route.id, body=RouteChange(**fields)))
     print(f"Route {_label(route)} updated")
     _print_generated_password(options, fields)
 
@@ -203,14 +204,14 @@ def update(session: Session, name: str, removed_users: tuple[str, ...], **option
 def remove(session: Session, name: str) -> None:
     """Remove a route."""
     route = _find_route(session, name)
-    session.request("DELETE", session.app_path("routes", route.id))
+    session.send(REMOVE_ROUTE(session.app, route.id))
     print(f"Route {_label(route)} removed")
 
 
 def _find_route(session: Session, name: str) -> RouteStatus:
     """Return the route with this ID, host name or port. Raises `NotFound` unless exactly one matches."""
     name = name.removesuffix("/")
-    routes = session.request("GET", session.app_path("routes"), list[RouteStatus])
+    routes = session.send(LIST_ROUTES(session.app))
     matches = [route for route in routes if name in _aliases(route)]
     if not matches:  # Other commands print alias names.
         host, slash, path = name.partition("/")

@@ -7,6 +7,7 @@ import click
 from controller.cli import output
 from controller.cli.options import json_option, parse_duration_s, with_app
 from controller.cli.session import Session
+from controller.model.endpoints.sleep import GET_SLEEP, SET_SLEEP
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S, SleepSettings, SleepStatus
 from discovery.kit.cli import CliGroup
 from discovery.wire.errors import Invalid, NotFound
@@ -17,7 +18,7 @@ group = CliGroup("sleep", help="Stop an app's web processes while it gets no req
 def fetch_status(session: Session) -> SleepStatus:
     """Return an app's sleep status for another command's output. An older controller has none."""
     try:
-        return session.request("GET", session.app_path("sleep"), SleepStatus)
+        return session.send(GET_SLEEP(session.app))
     except NotFound:
         return SleepStatus(after_s=0)
 
@@ -37,7 +38,7 @@ def describe(status: SleepStatus) -> str:
 @with_app
 def show_status(session: Session, is_json: bool) -> None:
     """Show whether sleep is enabled, and whether the app is asleep."""
-    status = session.request("GET", session.app_path("sleep"), SleepStatus)
+    status = session.send(GET_SLEEP(session.app))
     if is_json:
         output.print_json(status)
     else:
@@ -61,7 +62,7 @@ def enable(session: Session, after: str) -> None:
     """
     if not (after_s := parse_duration_s(after)):
         raise Invalid("the idle time must be at least 1s", hint="to turn sleep off, run `flynn sleep disable`")
-    session.request("PUT", session.app_path("sleep"), SleepStatus, SleepSettings(after_s=after_s))
+    session.send(SET_SLEEP(session.app, body=SleepSettings(after_s=after_s)))
     print(f"{session.app} sleeps after {output.format_duration(after_s)} without a request")
 
 
@@ -69,5 +70,5 @@ def enable(session: Session, after: str) -> None:
 @with_app
 def disable(session: Session) -> None:
     """Keep the web processes running. This wakes a sleeping app."""
-    session.request("PUT", session.app_path("sleep"), SleepStatus, SleepSettings(after_s=0))
+    session.send(SET_SLEEP(session.app, body=SleepSettings(after_s=0)))
     print(f"Sleep is disabled for {session.app}")

@@ -12,7 +12,8 @@ import click
 from controller.cli import output
 from controller.cli.options import with_app, with_cluster
 from controller.cli.session import Session
-from controller.model.cluster import DashboardInfo
+from controller.model.endpoints.cluster import GET_DASHBOARD
+from controller.model.endpoints.routes import LIST_URLS
 from controller.model.routes import RouteUrl
 from discovery.kit.cli import CliCommand
 from discovery.wire.errors import NotFound
@@ -21,12 +22,12 @@ from router.types import Route
 
 def urls_query(session: Session) -> dict[str, str]:
     """Return the query that asks for URLs on the node that this client uses."""
-    return {"address": session.client.connect_to or urlsplit(session.cluster.url).hostname or ""}
+    return {"address": session.client.http.connect_to or urlsplit(session.cluster.url).hostname or ""}
 
 
 def get_urls(session: Session) -> list[RouteUrl]:
     """Return the URLs of the app's HTTP routes, for the node that this client uses. The best one is first."""
-    return session.request("GET", session.app_path("urls"), list[RouteUrl], query=urls_query(session))
+    return session.send(LIST_URLS(session.app, query=urls_query(session)))
 
 
 def print_urls(session: Session, urls: Iterable[RouteUrl]) -> None:
@@ -62,7 +63,7 @@ def open_app(session: Session, path: str) -> None:
 @with_cluster
 def open_dashboard(session: Session) -> None:
     """Open the dashboard in a browser, and print its URL."""
-    origins = session.request("GET", "/dashboard", DashboardInfo, query=urls_query(session)).origins
+    origins = session.send(GET_DASHBOARD(query=urls_query(session))).origins
     if not origins:
         raise NotFound("this cluster has no dashboard", hint="run `hostd doctor` on a node to see why")
     _open_url(origins[0])

@@ -7,8 +7,9 @@ import click
 from controller.cli import completion, output
 from controller.cli.options import json_option, with_app
 from controller.cli.resources.operations import format_destination, poll
-from controller.cli.resources.selection import DatabaseEngine, find_resource, resource_path
+from controller.cli.resources.selection import DatabaseEngine, find_resource
 from controller.cli.session import Session
+from controller.model.endpoints.resources import GET_BACKUPS, REQUEST_BACKUP, REQUEST_VERIFICATION
 from controller.model.resources import BackupReport, ResourceInfo, StoredBackup
 from discovery.kit.cli import CliCommand, CommandFailed
 
@@ -42,13 +43,11 @@ def format_gap(report: BackupReport) -> str:
 
 def take_backup(session: Session, resource: ResourceInfo) -> tuple[StoredBackup, BackupReport]:
     """Take a full backup, and return it with the report that lists it. Raises `CommandFailed` if none was stored."""
-    path = resource_path(resource.name, "backups")
-    old_ids = {backup.id for backup in session.request("GET", path, BackupReport).backups}
+    old_ids = {backup.id for backup in session.send(GET_BACKUPS(resource.name)).backups}
     report = poll(
         session,
-        path,
-        BackupReport,
-        session.request("POST", path, BackupReport),
+        GET_BACKUPS(resource.name),
+        session.send(REQUEST_BACKUP(resource.name)),
         until=lambda report: not report.is_backup_pending,
         subject="the backup",
         progress=lambda report: report.error and f"last error: {report.error}",
@@ -69,7 +68,7 @@ def take_backup(session: Session, resource: ResourceInfo) -> tuple[StoredBackup,
 def list_backups(session: Session, engine: DatabaseEngine, reference: str | None, is_json: bool) -> None:
     """Show the backups, the times they can restore, and when a backup was last verified."""
     resource = find_resource(session, reference, engine.provider)
-    report = session.request("GET", resource_path(resource.name, "backups"), BackupReport)
+    report = session.send(GET_BACKUPS(resource.name))
     if is_json:
         output.print_json(report)
         return
@@ -118,9 +117,8 @@ def verify(session: Session, engine: DatabaseEngine, reference: str | None) -> N
     name = find_resource(session, reference, engine.provider).name
     report = poll(
         session,
-        resource_path(name, "backups"),
-        BackupReport,
-        session.request("POST", resource_path(name, "verifications"), BackupReport),
+        GET_BACKUPS(name),
+        session.send(REQUEST_VERIFICATION(name)),
         until=lambda report: not report.is_verification_pending,
         subject="the test restore",
         progress=lambda report: report.verification_start_error and f"cannot start: {report.verification_start_error}",

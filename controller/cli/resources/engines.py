@@ -25,9 +25,10 @@ from controller.cli.job import attach_to_job
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.resources import backups, operations, transfer
 from controller.cli.resources.backups import resource_option
-from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource, resource_path
+from controller.cli.resources.selection import ENGINES, DatabaseEngine, app_name, find_resource
 from controller.cli.session import Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.resources import LIST_APP_RESOURCES, PROMOTE_LAST_MEMBER
 from controller.model.resources import CopySource, NewResource, NewResourceJob, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CliCommand, CliGroup, CommandFailed
@@ -132,8 +133,7 @@ def promote(session: Session, engine: DatabaseEngine, reference: str | None, is_
     question = f"Promote the last member of {resource.appliance}, and lose the commits that it has not received?"
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed(f"cancelled; {resource.name} was not changed")
-    path = resource_path(resource.name, "promotions")
-    operations.wait_until_ready(session, session.request("POST", path, ResourceInfo))
+    operations.wait_until_ready(session, session.send(PROMOTE_LAST_MEMBER(resource.name)))
     print(f"{resource.name} has a primary again")
 
 
@@ -280,8 +280,8 @@ def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_opt
     """Create a resource from `source` and explain how to use it. `copy_options` are fields of `NewResource`."""
     new = NewResource(provider=engine.provider, source=source, **copy_options)
     resource = operations.create_resource(session, new)
-    app = session.request("GET", session.app_path(), App)
-    resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
+    app = session.send(GET_APP(session.app))
+    resources = session.send(LIST_APP_RESOURCES(session.app))
     variables = {item.name: item.attachments.get(app.name, "") for item in resources}
     name, alias = resource.name, (variables.get(source.resource) or engine.variable).removesuffix("_URL")
     print(f"{name} is ready, and its URL is in {resource.attachments[app.name]}. {source.resource} is unchanged.")

@@ -9,21 +9,28 @@ from controller.cli.limit import format_size
 from controller.cli.options import json_option, with_app, with_cluster, yes_option
 from controller.cli.resources import operations
 from controller.cli.resources.operations import poll, redeploy, request_with_retry, wait_until_ready
-from controller.cli.resources.selection import ENGINES, app_name, find_resource, resource_path
+from controller.cli.resources.selection import ENGINES, app_name, find_resource
 from controller.cli.session import Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.resources import (
+    ADD_LOGIN,
+    ATTACH_RESOURCE,
+    DETACH_RESOURCE,
+    GET_BACKUPS,
+    GET_PROVIDER_IMAGE,
+    GET_RESOURCE,
+    LIST_APP_RESOURCES,
+    LIST_BACKUP_KEYS,
+    LIST_RESOURCES,
+    LIST_SERVER_JOBS,
+    PURGE_RESOURCE,
+    RESIZE_RESOURCE,
+    REVOKE_OLD_LOGIN,
+    UPDATE_PROVIDER_IMAGE,
+)
 from controller.model.errors import ResourceNotFound
 from controller.model.jobs import AppJob
-from controller.model.resources import (
-    RETENTION_S,
-    ApplianceResize,
-    BackupKey,
-    BackupReport,
-    ImageStatus,
-    NewAttachment,
-    NewResource,
-    ResourceInfo,
-)
+from controller.model.resources import RETENTION_S, ApplianceResize, NewAttachment, NewResource, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Conflict, Invalid, ServiceError
@@ -51,7 +58,7 @@ group = CliGroup("resource", help="Manage an app's databases.", default_command=
 @with_app
 def list_resources(session: Session, show_all: bool, is_json: bool) -> None:
     """List the app's resources, including removed ones that can still be recovered."""
-    resources = session.request("GET", "/resources" if show_all else session.app_path("resources"), list[ResourceInfo])
+    resources = session.send(LIST_RESOURCES() if show_all else LIST_APP_RESOURCES(session.app))
     if is_json:
         output.print_json(resources)
         return
@@ -96,9 +103,9 @@ def add(
         volume_bytes=volume_bytes,
     )
     resource = operations.create_resource(session, new)
-    app = session.request("GET", session.app_path(), App)
+    app = session.send(GET_APP(session.app))
     print(f"{resource.name} is ready, and its URL is in {resource.attachments[app.name]}", flush=True)
-    report = session.request("GET", resource_path(resource.name, "backups"), BackupReport)
+    report = session.send(GET_BACKUPS(resource.name))
     output.print_fields({"Guarantee": resource.guarantee, "Backups": operations.format_destination(report)})
     redeploy(session, app)
 
@@ -124,10 +131,10 @@ def attach(session: Session, reference: str, variable: str, may_displace: bool) 
 
     A running app is restarted.
     """
-    path = session.app_path("resources", find_resource(session, reference).name)
+    name = find_resource(session, reference).name
     body = NewAttachment(variable=variable, may_displace=may_displace)
-    resource = wait_until_ready(session, session.request("PUT", path, ResourceInfo, body))
-    app = session.request("GET", session.app_path(), App)
+    resource = wait_until_ready(session, session.send(ATTACH_RESOURCE(session.app, name, body=body)))
+    app = session.send(GET_APP(session.app))
     print(f"Attached {resource.name} to {app.name} as {resource.attachments[app.name]}")
     redeploy(session, app)
 
@@ -158,7 +165,7 @@ def remove(session: Session, reference: str, should_purge: bool, is_confirmed: b
     if not is_confirmed and not output.confirm(question):
         raise CommandFailed(f"cancelled; {name} was not changed")
     if is_attached:
-        session.request("DELETE", session.app_path("resources", name))
+        session.send(DETACH_RESOURCE(session.app, name))
         print(f"Removed {name} from {app}")
         if other_apps:
             print(f"It remains attached to {other_apps}")
@@ -167,7 +174,7 @@ def remove(session: Session, reference: str, should_purge: bool, is_confirmed: b
             option = "" if alias == ENGINES[resource.provider].variable else f" --as {alias.removesuffix('_URL')}"
             print(f"To recover it within {RETENTION_S / 86400:g} days, run: flynn resource attach {name}{option}")
     if should_purge:  # This precedes the deployment, which fails if the app cannot start without its database.
-        session.request("DELETE", resource_path(name))
+        session.send(PURGE_RESOURCE(name))
         print(f"Deleted {name}")
     if is_attached:
         redeploy(session)
@@ -191,18 +198,17 @@ def resize(session: Session, reference: str | None, memory_bytes: int, volume_by
 
 def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volume_bytes: int) -> None:
     """Change the limits of a resource's server, and wait until it has restarted. 0 keeps a value."""
-    jobs_path = resource_path(old.name, "jobs")
-    jobs = session.request("GET", jobs_path, list[AppJob])
+    jobs = session.send(LIST_SERVER_JOBS(old.name))
     body = ApplianceResize(memory_bytes=memory_bytes, volume_bytes=volume_bytes)
-    new = session.request("POST", resource_path(old.name, "limits"), ResourceInfo, body)
+    new = session.send(RESIZE_RESOURCE(old.name, body=body))
     if (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
         output.print_notice(f"Restarting {new.appliance}. This continues if the command is interrupted.")
-        _wait_for_restart(session, new.name, jobs_path, jobs)
-    wait_until_ready(session, request_with_retry(session, "GET", resource_path(new.name), ResourceInfo))
+        _wait_for_restart(session, new.name, jobs)
+    wait_until_ready(session, request_with_retry(session, GET_RESOURCE(new.name)))
     print(f"{new.name} has memory {format_size(new.memory_bytes)} and disk {format_size(new.volume_bytes)}")
 
 
-def _wait_for_restart(session: Session, name: str, jobs_path: str, old_jobs: list[AppJob]) -> None:
+def _wait_for_restart(session: Session, name: str, old_jobs: list[AppJob]) -> None:
     """Wait until each member among `old_jobs` runs in a new job. One-off jobs have no type and are ignored."""
     old_ids = {job.id for job in old_jobs}
     deadline_s = clock.monotonic_s() + RESTART_TIMEOUT_S
@@ -214,9 +220,9 @@ def _wait_for_restart(session: Session, name: str, jobs_path: str, old_jobs: lis
         return all(job.type in restarted_types for job in old_jobs if job.type)
 
     def progress(_: list[AppJob]) -> str:
-        return request_with_retry(session, "GET", resource_path(name), ResourceInfo).message
+        return request_with_retry(session, GET_RESOURCE(name)).message
 
-    poll(session, jobs_path, list[AppJob], old_jobs, until=is_restarted, subject="the restart", progress=progress)
+    poll(session, LIST_SERVER_JOBS(name), old_jobs, until=is_restarted, subject="the restart", progress=progress)
 
 
 @group.command("rotate", example="flynn resource rotate DATABASE_URL")
@@ -229,8 +235,7 @@ def rotate(session: Session, reference: str | None) -> None:
     it are disconnected. After a failure, both logins keep working, and repeating the command finishes the rotation.
     """
     name = find_resource(session, reference).name
-    path = resource_path(name, "logins")
-    resource = wait_until_ready(session, request_with_retry(session, "POST", path, ResourceInfo))
+    resource = wait_until_ready(session, request_with_retry(session, ADD_LOGIN(name)))
     print(f"Added a new login to {name}")
     for app in sorted(resource.attachments):
         try:
@@ -238,7 +243,7 @@ def rotate(session: Session, reference: str | None) -> None:
         except (ServiceError, CommandFailed) as error:
             hint = f"both logins still work; fix {app}, then run `flynn resource rotate {name}` again"
             raise CommandFailed(f"cannot restart {app}: {error.message}", hint) from error
-    wait_until_ready(session, request_with_retry(session, "DELETE", path, ResourceInfo))
+    wait_until_ready(session, request_with_retry(session, REVOKE_OLD_LOGIN(name)))
     print("Revoked the old login")
 
 
@@ -251,7 +256,7 @@ def backup_keys(session: Session, is_json: bool) -> None:
     Keep the output secret, and outside the cluster. Without it, these backups are unreadable once the whole cluster is
     lost. Each new server or volume gets a new passphrase. docs/databases.md describes the recovery.
     """
-    keys = session.request("GET", "/backup-keys", list[BackupKey])
+    keys = session.send(LIST_BACKUP_KEYS())
     if is_json:
         output.print_json(keys)
         return
@@ -271,12 +276,10 @@ def update(session: Session, provider: str) -> None:
 
     All of its servers in the cluster then restart, one member at a time.
     """
-    path = f"/providers/{provider}/image"
     status = poll(
         session,
-        path,
-        ImageStatus,
-        session.request("POST", path, ImageStatus),
+        GET_PROVIDER_IMAGE(provider),
+        session.send(UPDATE_PROVIDER_IMAGE(provider)),
         until=lambda status: not status.is_update_requested,
         subject="the image build",
         progress=lambda status: status.progress,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import click
 
@@ -13,9 +13,12 @@ from controller.cli import output
 from controller.cli.app import get_release
 from controller.cli.deployment import apply_release, next_release
 from controller.cli.limit import format_size, parse_size_bytes
-from controller.cli.resources.selection import parse_url_variable, resource_path
+from controller.cli.resources.selection import parse_url_variable
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
 from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
 from controller.model.resources import BackupReport, NewResource, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CommandFailed
@@ -56,12 +59,12 @@ disk_option = click.option(
 )
 
 
-def request_with_retry(session: Session, method: str, path: str, into: type[T], body: Any = None) -> T:
+def request_with_retry(session: Session, call: JsonCall[T]) -> T:
     """Send an idempotent request. Retry it for `RECONNECT_TIMEOUT_S` while the controller is unavailable."""
     deadline_s = clock.monotonic_s() + RECONNECT_TIMEOUT_S
     while True:
         try:
-            return session.client.request(method, path, into=into, body=body)
+            return session.client.send(call)
         except Unavailable:
             if clock.monotonic_s() > deadline_s:
                 raise
@@ -70,15 +73,14 @@ def request_with_retry(session: Session, method: str, path: str, into: type[T], 
 
 def poll(
     session: Session,
-    path: str,
-    into: type[T],
+    call: JsonCall[T],
     current: T,
     *,
     until: Callable[[T], bool],
     subject: str,
     progress: Callable[[T], str] = lambda _: "",
 ) -> T:
-    """Get `path` repeatedly, starting from the value `current`, and return the first value that satisfies `until`.
+    """Send `call` repeatedly, starting from the value `current`, and return the first value that satisfies `until`.
 
     Each new `progress` message is printed to stderr. Raises `DeadlineExceeded` after `OPERATION_TIMEOUT_S`.
     """
@@ -91,7 +93,7 @@ def poll(
             if clock.monotonic_s() > deadline_s:
                 raise DeadlineExceeded(f"timed out waiting for {subject}", hint="the operation continues")
             time.sleep(POLL_INTERVAL_S)
-            current = request_with_retry(session, "GET", path, into)
+            current = request_with_retry(session, call)
     return current
 
 
@@ -105,9 +107,9 @@ def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
         deadline_s = min(deadline_s, now_s + UNAVAILABLE_TIMEOUT_S) if info.state == "unavailable" else math.inf
         return info.state in ("ready", "failed", "removed") or now_s > deadline_s
 
-    name, path = resource.name, resource_path(resource.name)
+    name = resource.name
     resource = poll(
-        session, path, ResourceInfo, resource, until=is_final_state, subject=name, progress=lambda info: info.message
+        session, GET_RESOURCE(name), resource, until=is_final_state, subject=name, progress=lambda info: info.message
     )
     if resource.state == "ready":
         return resource
@@ -120,12 +122,12 @@ def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
 
 def create_resource(session: Session, new: NewResource) -> ResourceInfo:
     """Add a resource to the app and wait until it is ready."""
-    path = session.app_path("resources")
+    call = ADD_RESOURCE(session.app, body=new)
     if new.source and not new.variable:  # Such a request is not idempotent, because each copy gets a new variable.
-        resource = session.request("POST", path, ResourceInfo, new)
+        resource = session.send(call)
     else:
         with output.Spinner("the controller"):
-            resource = request_with_retry(session, "POST", path, ResourceInfo, new)
+            resource = request_with_retry(session, call)
     if resource.state in ("provisioning", "copying"):
         output.print_notice(f"Creating {resource.name}. This continues if the command is interrupted.")
     return wait_until_ready(session, resource)
@@ -133,7 +135,7 @@ def create_resource(session: Session, new: NewResource) -> ResourceInfo:
 
 def redeploy(session: Session, app: App | None = None) -> None:
     """Deploy a copy of the app's current release, so that its jobs get the current resource variables."""
-    app = app or session.request("GET", session.app_path(), App)
+    app = app or session.send(GET_APP(session.app))
     if app.release_id and (release := get_release(session, app.release_id)).artifact_ids:
         print(f"Restarting {app.name}", flush=True)
         apply_release(session, release, next_release(release))
@@ -164,7 +166,7 @@ def print_resource(session: Session, resource: ResourceInfo, *, is_json: bool) -
     if is_json:
         output.print_json(resource)
         return
-    report = session.request("GET", resource_path(resource.name, "backups"), BackupReport)
+    report = session.send(GET_BACKUPS(resource.name))
     members = [
         f"{member.number}: {member.role} on {member.host_id}, disk {member.volume_used_percent}% full"
         for member in resource.members

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from urllib.parse import quote
 
 from controller.cli.session import Session
-from controller.model.apps import App
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.resources import GET_RESOURCE, LIST_APP_RESOURCES
 from controller.model.errors import ResourceNotFound
 from controller.model.resources import ResourceInfo
 from discovery.wire.errors import Invalid
@@ -46,14 +46,9 @@ def parse_url_variable(text: str) -> str:
     return text.upper().removesuffix("_URL") + "_URL"
 
 
-def resource_path(name: str, *parts: str) -> str:
-    """Return an API path below a resource."""
-    return "".join("/" + quote(part, safe="") for part in ("resources", name, *parts))
-
-
 def app_name(session: Session) -> str:
     """Return the name of the selected app, which may have been selected by its ID."""
-    return session.request("GET", session.app_path(), App).name
+    return session.send(GET_APP(session.app)).name
 
 
 def find_resource(session: Session, reference: str | None, provider: str = "") -> ResourceInfo:
@@ -63,9 +58,9 @@ def find_resource(session: Session, reference: str | None, provider: str = "") -
     Raises `ResourceNotFound`, or `Invalid` if the choice is ambiguous.
     """
     if reference is not None and _RESOURCE_NAME_PATTERN.fullmatch(reference):
-        resource = session.request("GET", resource_path(reference), ResourceInfo)
+        resource = session.send(GET_RESOURCE(reference))
     else:
-        resources = session.request("GET", session.app_path("resources"), list[ResourceInfo])
+        resources = session.send(LIST_APP_RESOURCES(session.app))
         name = app_name(session)
         attached = {item.attachments[name]: item for item in resources if name in item.attachments}
         if reference is None or reference in ENGINES:

@@ -15,7 +15,7 @@ import click
 from controller.cli import output
 from controller.cli.job import attach_to_job
 from controller.cli.session import Session
-from controller.model.jobs import AppJob
+from controller.model.endpoints.resources import RUN_RESOURCE_JOB
 from controller.model.resources import NewResourceJob
 from discovery import clock
 from discovery.kit.cli import EXIT_INTERRUPTED, WriteFailed
@@ -98,7 +98,7 @@ def dump_file(path: Path) -> Iterator[BinaryIO]:
 
 def start_job(session: Session, resource: str, new: NewResourceJob) -> str:
     """Create a client job that waits to be attached, and return its ID."""
-    return session.request("POST", session.app_path("resources", resource, "jobs"), AppJob, new).id
+    return session.send(RUN_RESOURCE_JOB(session.app, resource, body=new)).id
 
 
 def download(session: Session, resource: str, file: BinaryIO) -> int:

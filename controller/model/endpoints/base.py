@@ -14,8 +14,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from types import NoneType
-from typing import Any, ClassVar, Generic, Literal, LiteralString, TypeVar, TypeVarTuple, overload
-from urllib.parse import quote
+from typing import Any, ClassVar, Generic, Literal, LiteralString, TypeVar, TypeVarTuple, cast, overload
+from urllib.parse import quote, urlencode
+
+import msgspec
 
 from controller.model.permissions import Permission
 from discovery.wire.errors import Invalid
@@ -23,11 +25,20 @@ from discovery.wire.errors import Invalid
 SegmentsT = TypeVarTuple("SegmentsT")
 BodyT = TypeVar("BodyT")
 ResultT = TypeVar("ResultT")
+ResultT_co = TypeVar("ResultT_co", covariant=True)
 HttpMethod = Literal["GET", "POST", "PUT", "PATCH", "DELETE"]
 
 SEGMENT_LENGTH_MAX = 512
 REDACT_QUERY = {"redact": "hide secret values, even if the caller may read them"}
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
+
+
+def quote_segment(value: object) -> str:
+    """Quote a value as one segment of a path. Raises `Invalid` for a value that would change the path."""
+    text = str(value)
+    if text in ("", ".", "..") or len(text) > SEGMENT_LENGTH_MAX or not text.isprintable():
+        raise Invalid(f"{text[:60]!r} is not a valid name")
+    return quote(text, safe="")
 
 
 class UrlPath(Generic[*SegmentsT]):
@@ -37,12 +48,9 @@ class UrlPath(Generic[*SegmentsT]):
         self.template = template
 
     def fill(self, *segments: *SegmentsT) -> str:
-        """Replace each placeholder with one quoted segment. Raises `Invalid` for a value that would change the path."""
-        values = dict(zip(_PLACEHOLDER.findall(self.template), map(str, segments), strict=True))
-        for text in values.values():
-            if text in ("", ".", "..") or len(text) > SEGMENT_LENGTH_MAX or not text.isprintable():
-                raise Invalid(f"{text[:60]!r} is not a valid name")
-        return self.template.format_map({name: quote(text, safe="") for name, text in values.items()})
+        """Replace each placeholder with one quoted segment. Raises `Invalid`."""
+        names = _PLACEHOLDER.findall(self.template)
+        return self.template.format_map(dict(zip(names, map(quote_segment, segments), strict=True)))
 
 
 class EndpointDefinition(Generic[*SegmentsT]):
@@ -67,7 +75,7 @@ class EndpointDefinition(Generic[*SegmentsT]):
         self.result_type = result_type
 
 
-class EndpointCall(Generic[ResultT]):
+class EndpointCall(Generic[ResultT_co]):
     """A request that is ready to be sent. It can be sent more than once."""
 
     def __init__(
@@ -84,14 +92,27 @@ class EndpointCall(Generic[ResultT]):
         self.path = endpoint.path.fill(*segments)
         self.query = dict(query)
         self.body = body
-        self.result_type: type[ResultT] = endpoint.result_type
+        self.result_type: type[ResultT_co] = endpoint.result_type
+
+    @property
+    def target(self) -> str:
+        """The quoted path together with the query."""
+        return f"{self.path}?{urlencode(self.query)}" if self.query else self.path
 
 
-class JsonCall(EndpointCall[ResultT]):
+class JsonCall(EndpointCall[ResultT_co]):
     """The argument of a client's `send`."""
 
+    def decode(self, raw: bytes) -> ResultT_co:
+        """Decode the body of the response. Raises `msgspec.DecodeError`."""
+        if self.result_type is NoneType:
+            return cast(ResultT_co, None)
+        if self.result_type is bytes:
+            return cast(ResultT_co, raw)
+        return msgspec.json.decode(raw, type=self.result_type)
 
-class StreamCall(EndpointCall[ResultT]):
+
+class StreamCall(EndpointCall[ResultT_co]):
     """The argument of a client's `stream`."""
 
 

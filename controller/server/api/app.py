@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 from starlette.responses import PlainTextResponse, Response
 
+from controller.model.api_version import API_VERSION, API_VERSION_HEADER, SERVER_VERSION_HEADER
 from controller.model.auth import PrincipalKind
 from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
 from controller.model.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
@@ -127,7 +128,9 @@ def create_application(backend: ApiBackend, authenticator: Authenticator) -> App
         http_routes += routes_of(
             Endpoint(endpoint.method, endpoint.path, handler, endpoint.summary, kind=endpoint.kind)
         )
-    return Application(http_routes)
+    application = Application(http_routes)
+    application.headers += [(API_VERSION_HEADER, str(API_VERSION)), (SERVER_VERSION_HEADER, VERSION)]
+    return application
 
 
 async def _dispatch(

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
-from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
+from controller.model.alerts import NewAlertChannel
+from controller.model.endpoints.alerts import (
+    ADD_ALERT_CHANNEL,
+    LIST_ALERT_CHANNELS,
+    LIST_PROBLEMS,
+    REMOVE_ALERT_CHANNEL,
+    SEND_TEST_ALERT,
+)
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 
@@ -13,8 +20,8 @@ pages = PageGroup()
 
 @pages.add("GET", "/alerts", Permission.ALERT_READ)
 async def show_alerts(request: PageRequest) -> Response:
-    channels = await request.api.get("/alert-channels", into=list[AlertChannelInfo])
-    problems = await request.api.get("/problems", into=list[Problem])
+    channels = await request.api.send(LIST_ALERT_CHANNELS())
+    problems = await request.api.send(LIST_PROBLEMS())
     return request.render("cluster/alerts.html", channels=channels, problems=problems)
 
 
@@ -30,7 +37,7 @@ async def add_channel(request: PageRequest) -> Response:
         ca_pem=request.text("ca_pem"),
         skips_test=bool(request.text("skips_test")),
     )
-    channel = await request.api.call("POST", "/alert-channels", into=AlertChannelInfo, body=new)
+    channel = await request.api.send(ADD_ALERT_CHANNEL(body=new))
     notice = f"Channel {channel.name} added." + ("" if new.skips_test else " It accepted a test message.")
     if channel.signing_secret:
         return request.render("cluster/signing_secret.html", secret=channel.signing_secret, message=notice)
@@ -39,11 +46,11 @@ async def add_channel(request: PageRequest) -> Response:
 
 @pages.add("POST", "/alerts/{name}/test", Permission.ALERT_WRITE)
 async def send_test_alert(request: PageRequest) -> Response:
-    await request.api.send("POST", "/alert-channels/{}/test", request.http.path["name"])
+    await request.api.send(SEND_TEST_ALERT(request.http.path["name"]))
     return request.redirect("/alerts", "The channel accepted a test message.")
 
 
 @pages.add("POST", "/alerts/{name}/remove", Permission.ALERT_WRITE)
 async def remove_channel(request: PageRequest) -> Response:
-    await request.api.send("DELETE", "/alert-channels/{}", request.http.path["name"])
+    await request.api.send(REMOVE_ALERT_CHANNEL(request.http.path["name"]))
     return request.redirect("/alerts", "Channel removed.")

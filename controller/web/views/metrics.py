@@ -5,6 +5,8 @@ from __future__ import annotations
 import msgspec
 from starlette.responses import Response
 
+from controller.model.endpoints.base import JsonEndpoint
+from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS
 from controller.model.metrics import DEFAULT_RANGE, RANGES_S, MetricSeries
 from controller.model.metrics_summary import summarize
 from controller.model.permissions import Permission
@@ -15,17 +17,17 @@ pages = PageGroup()
 
 @pages.add("GET", "/apps/{app}/metrics", Permission.APP_READ)
 async def show_app_metrics(request: PageRequest) -> Response:
-    return await _render_charts(request, "/apps/{}/metrics", request.app.id)
+    return await _render_charts(request, GET_APP_METRICS, request.app.id)
 
 
 @pages.add("GET", "/cluster/nodes/{node}/metrics", Permission.NODE_READ)
 async def show_node_metrics(request: PageRequest) -> Response:
-    return await _render_charts(request, "/nodes/{}/metrics", request.http.path["node"])
+    return await _render_charts(request, GET_NODE_METRICS, request.http.path["node"])
 
 
-async def _render_charts(request: PageRequest, path: str, id: str) -> Response:
+async def _render_charts(request: PageRequest, endpoint: JsonEndpoint[None, MetricSeries, str], id: str) -> Response:
     range_name = request.http.query.get("range", DEFAULT_RANGE)
-    series = await request.api.get(path, id, into=MetricSeries, query={"range": range_name})
+    series = await request.api.send(endpoint(id, query={"range": range_name}))
     charts = summarize(series)
     data = {
         "startAt": series.start_at,

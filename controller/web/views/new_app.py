@@ -10,14 +10,17 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from controller.client.asynchronous import ControllerClient
 from controller.loops.webhooks.builds import check_git_branch
 from controller.model.apps import App, NewApp
-from controller.model.auth import PrincipalKind, RoleChoice, Team
+from controller.model.auth import PrincipalKind, RoleChoice
 from controller.model.builds import GitBranch, NewBuild
+from controller.model.endpoints.apps import CREATE_APP, GET_APP
+from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.envfile import parse_env_file
 from controller.model.names import parse_app_name
 from controller.model.permissions import Permission, has_role
-from controller.server.changes.appconfig.creation import CreationOrder
+from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
 from controller.web.pages import PageGroup, PageRequest
 from controller.web.viewer import Viewer
@@ -41,7 +44,7 @@ def _owner(request: PageRequest) -> str:
 async def _team_choices(request: PageRequest) -> dict[str, str]:
     """Return a label by name for each team in which the user may create apps. The empty name means no team."""
     assert request.viewer is not None
-    teams = await request.api.get("/teams", into=list[Team])
+    teams = await request.api.send(LIST_TEAMS())
     choices = {"": "No team"} if has_role(request.viewer.me.principal, RoleChoice(role="deployer")) else {}
     return choices | {team.name: team.name for team in teams if request.viewer.can(Permission.APP_CREATE, team)}
 
@@ -76,7 +79,7 @@ def _source_of(order: CreationOrder) -> str:
 
 
 async def _start(request: PageRequest, order: CreationOrder) -> Response:
-    creation = request.creations.start(_owner(request), order, await request.api.delegate(), request.origin)
+    creation = request.creations.start(_owner(request), order, await _delegate(request.api), request.origin)
     return request.redirect(f"/new/{creation.id}")
 
 
@@ -109,7 +112,7 @@ async def create(request: PageRequest) -> Response:
 async def _check_compose_access(request: PageRequest, team_name: str) -> None:
     """Raise `Forbidden` now rather than halfway. The deployer changes routes and compares variables."""
     assert request.viewer is not None
-    teams = {team.name: team for team in await request.api.get("/teams", into=list[Team])}
+    teams = {team.name: team for team in await request.api.send(LIST_TEAMS())}
     if not has_role(request.viewer.me.principal, RoleChoice(role="admin", can_read_secrets=True), teams.get(team_name)):
         raise Forbidden(
             f"compose needs the admin role on the {'team' if team_name else 'cluster'} and access to its secrets",
@@ -120,11 +123,11 @@ async def _check_compose_access(request: PageRequest, team_name: str) -> None:
 async def _empty_app(request: PageRequest, order: CreationOrder) -> App:
     """Create the app, or return the one that a failed attempt left without a release in the same team."""
     with suppress(NotFound):
-        app = await request.api.get("/apps/{}", order.name, into=App)
-        teams = {team.id: team.name for team in await request.api.get("/teams", into=list[Team])}
+        app = await request.api.send(GET_APP(order.name))
+        teams = {team.id: team.name for team in await request.api.send(LIST_TEAMS())}
         if not app.release_id and (teams.get(app.team_id) if app.team_id else "") == order.team:
             return app
-    return await request.api.call("POST", "/apps", into=App, body=NewApp(name=order.name, team=order.team or UNSET))
+    return await request.api.send(CREATE_APP(body=NewApp(name=order.name, team=order.team or UNSET)))
 
 
 @pages.add("GET", "/new/{creation}", Permission.APP_CREATE)
@@ -169,3 +172,10 @@ async def _follow(request: PageRequest, creation: AppCreation, position: int) ->
         if clock.monotonic_s() - checked_s >= ACCESS_CHECK_INTERVAL_S:
             request.viewer, checked_s = await Viewer.load(request.api), clock.monotonic_s()
             await _find(request)
+
+
+async def _delegate(api: ControllerClient) -> ControllerAccess:
+    """Return what a child process needs to send requests as this user."""
+    assert api.peer is not None
+    async with api._connection() as http:
+        return ControllerAccess(url=http.address, ca_file=str(api.peer.files.ca_file), headers=api.headers)

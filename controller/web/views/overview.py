@@ -9,9 +9,10 @@ from typing import TypeVar
 
 from starlette.responses import Response
 
-from controller.model.alerts import Problem
-from controller.model.apps import AppStatus
-from controller.model.events import ChangeNotice
+from controller.model.endpoints.alerts import LIST_PROBLEMS
+from controller.model.endpoints.apps import LIST_APP_STATUSES
+from controller.model.endpoints.events import STREAM_APP_CHANGES, STREAM_CHANGES
+from controller.model.endpoints.metrics import GET_USAGE
 from controller.model.metrics import ClusterUsage
 from controller.model.permissions import Permission
 from controller.state.validation import is_system
@@ -28,9 +29,9 @@ pages = PageGroup()
 @pages.add("GET", "/", Permission.APP_LIST)
 async def show_overview(request: PageRequest) -> Response:
     async with asyncio.TaskGroup() as group:
-        problems = group.create_task(if_available(request.api.get("/problems", into=list[Problem])))
-        sample = group.create_task(if_available(request.api.get("/usage", into=ClusterUsage)))
-        statuses = await request.api.get("/app-statuses", into=list[AppStatus])
+        problems = group.create_task(if_available(request.api.send(LIST_PROBLEMS())))
+        sample = group.create_task(if_available(request.api.send(GET_USAGE())))
+        statuses = await request.api.send(LIST_APP_STATUSES())
     problem_apps = {problem.app for problem in problems.result() or ()}
     statuses.sort(key=lambda app: (app.state not in _UNHEALTHY_STATES, app.name not in problem_apps))
     apps = [app for app in statuses if not is_system(app)]
@@ -59,15 +60,15 @@ async def if_available(call: Awaitable[T]) -> T | None:
 
 @pages.add("GET", "/changes", Permission.APP_LIST, kind="stream")
 async def stream_changes(request: PageRequest) -> Response:
-    return await request.stream(request.api.events("/changes", into=ChangeNotice))
+    return await request.stream(request.api.stream(STREAM_CHANGES()))
 
 
 @pages.add("GET", "/apps/{app}/changes", Permission.EVENT_READ, kind="stream")
 async def stream_app_changes(request: PageRequest) -> Response:
-    return await request.stream(request.api.events("/apps/{}/changes", request.app.id, into=ChangeNotice))
+    return await request.stream(request.api.stream(STREAM_APP_CHANGES(request.app.id)))
 
 
 @pages.add("GET", "/find", Permission.APP_LIST)
 async def list_apps_to_find(request: PageRequest) -> Response:
-    apps = await request.api.get("/app-statuses", into=list[AppStatus], query={"host_names": "1"})
+    apps = await request.api.send(LIST_APP_STATUSES(query={"host_names": "1"}))
     return request.render("find.html", apps=apps)

@@ -28,7 +28,7 @@ from discovery.wire.keepalive import enable_keepalive, limit_retransmission
 
 T = TypeVar("T")
 _CHUNK_BYTES = 256 * 1024
-_READ_TIMEOUT_S = 60.0
+READ_TIMEOUT_S = 60.0
 REUSE_WINDOW_S = 0.2
 """How long a connection may be idle and still be reused.
 
@@ -105,6 +105,9 @@ class SyncHttpClient:
         self.timeout_s = timeout_s
         self.tls = tls
         self.prefix = prefix
+        self.extra_headers: dict[str, str] = {}
+        self.response_headers = http.client.HTTPMessage()
+        """The headers of the last response."""
         self.connect_timeout_s = timeout_s
         self._idle = _IdleConnection()
         weakref.finalize(self, self._idle.replace, None)
@@ -166,7 +169,7 @@ class SyncHttpClient:
 
     def headers(self) -> dict[str, str]:
         """Return the headers that every request carries."""
-        headers = {"Host": urlsplit(self.address).netloc or "unix"}
+        headers = {"Host": urlsplit(self.address).netloc or "unix"} | self.extra_headers
         if self.key:
             headers["Authorization"] = "Basic " + base64.b64encode(f":{self.key}".encode()).decode()
         return headers
@@ -195,6 +198,7 @@ class SyncHttpClient:
             target = self.prefix + path + ("?" + urlencode(query) if query else "")
             connection.request(method, target, upload or payload, headers)
             with connection.getresponse() as response:  # A close-delimited response owns the socket.
+                self.response_headers = response.headers
                 if response.status >= 400:
                     raise error_from_response(response.status, response.read(), self.address)
                 yield response
@@ -268,14 +272,16 @@ class SyncHttpClient:
         into: type[T],
         query: dict[str, str] | None = None,
         *,
-        read_timeout_s: float = _READ_TIMEOUT_S,
+        method: str = "GET",
+        body: Any = None,
+        read_timeout_s: float = READ_TIMEOUT_S,
         upload: IO[bytes] | None = None,
     ) -> Generator[T, None, None]:
         """Yield the events of a Server-Sent Events endpoint. Fails if no data arrives for `read_timeout_s`.
 
         With `upload`, a seekable file, the request is a POST with that body.
         """
-        with self._response("POST" if upload else "GET", path, None, query, read_timeout_s, upload) as response:
+        with self._response("POST" if upload else method, path, body, query, read_timeout_s, upload) as response:
             is_error = False
             for line in response:
                 if not line.endswith(b"\n"):
@@ -288,8 +294,8 @@ class SyncHttpClient:
                     yield msgspec.json.decode(line[6:], type=into)
 
     def stream(self, path: str, query: dict[str, str] | None = None) -> Iterator[bytes]:
-        """Yield a response body as it arrives. Fails if no data arrives for `_READ_TIMEOUT_S`."""
-        with self._response("GET", path, None, query, _READ_TIMEOUT_S) as response:
+        """Yield a response body as it arrives. Fails if no data arrives for `READ_TIMEOUT_S`."""
+        with self._response("GET", path, None, query, READ_TIMEOUT_S) as response:
             while chunk := response.read1(_CHUNK_BYTES):
                 yield chunk
 

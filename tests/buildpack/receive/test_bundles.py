@@ -20,7 +20,7 @@ from buildpack.receive.repositories import Repositories
 from controller import tables
 from controller.blobstore import client as blobstore_client
 from controller.blobstore.client import BlobClient
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import Bundle, BundleChain
 from controller.state.store import ControllerStore
 from discovery.client import Store

@@ -23,8 +23,9 @@ from controller.admin.bootstrap import command
 from controller.admin.bootstrap.steps import BootstrapManifest, LogStep, SecretStep
 from controller.appliances import store_keys
 from controller.cli import config
-from controller.client import ControllerClient
-from controller.model.deployments import Deployment
+from controller.client.asynchronous import ControllerClient
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.deployments import GET_DEPLOYMENT, WATCH_DEPLOYMENT
 from controller.model.resources import MemberReport, MemberRole
 from controller.state.resources.inventory import InventoryStore
 from discovery.client import Store
@@ -43,7 +44,7 @@ from tests.support.memory_store import MemoryDiscovery
 from tests.support.waiting import async_wait_until
 
 manifest = test_bootstrap.manifest
-READ_DEPLOYMENT = ControllerClient.deployment
+SEND = ControllerClient.send
 NODE = NodeStatus(id="one", uuid="1", address="127.0.0.1")
 
 
@@ -109,11 +110,12 @@ def without_steps(manifest: BootstrapManifest, *ids: str) -> BootstrapManifest:
     return BootstrapManifest(steps=tuple(step for step in manifest.steps if step.id not in ids))
 
 
-async def finished_deployment(client: ControllerClient, id: str) -> Deployment:
+async def send_after_deployment(client: ControllerClient, call: JsonCall[Any], **options: Any) -> Any:
     """Answer a poll only at the end of the deployment, because each poll costs a TLS handshake."""
-    async for _ in client.deployment_events(id):
-        pass
-    return await READ_DEPLOYMENT(client, id)
+    if call.endpoint is GET_DEPLOYMENT:
+        async for _ in client.stream(WATCH_DEPLOYMENT(call.path.rpartition("/")[2])):
+            pass
+    return await SEND(client, call, **options)
 
 
 @pytest.fixture
@@ -133,7 +135,7 @@ async def host(
             return connect((NODE.address, port), *args)
 
         monkeypatch.setattr(socket, "create_connection", connect_to_router)
-        monkeypatch.setattr(ControllerClient, "deployment", finished_deployment)
+        monkeypatch.setattr(ControllerClient, "send", send_after_deployment)
         yield host
 
 

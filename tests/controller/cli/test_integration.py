@@ -12,10 +12,11 @@ import pytest
 
 from controller.model.apps import NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.errors import ReleaseOutdated
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
-from controller.model.releases import NewArtifact, ProcessType, Release, ReleaseRef
+from controller.model.releases import NewArtifact, ProcessType, ReleaseRef
 from controller.server.daemon import ControllerDaemon
 from discovery.wire.tls.certificates import create_self_signed
 from hostd.types import LayerRef, Resources, VolumeMount
@@ -239,8 +240,8 @@ async def test_change_based_on_an_outdated_release_is_rejected(
         with pytest.raises(ReleaseOutdated):
             await client.create_deployment("example", NewDeployment(release_id=outdated_release.id, base_id=""))
         with pytest.raises(ReleaseOutdated):
-            await client._request(
-                "PUT", "/apps/example/release", Release, ReleaseRef(release_id=outdated_release.id, base_id="")
+            await client.send(
+                SET_CURRENT_RELEASE("example", body=ReleaseRef(release_id=outdated_release.id, base_id=""))
             )
     assert (await flynn("env")).out == "FIRST=1\n"
 

@@ -16,6 +16,7 @@ from controller import tables
 from controller.loops import sleep
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange, Link, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.sleep import GET_SLEEP, SET_SLEEP
 from controller.model.errors import AppProtected
 from controller.model.events import Event
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S, Scale, SleepSettings, SleepStatus
@@ -48,7 +49,7 @@ LONGER_THAN_IDLE_S = 3.0
 
 
 async def set_sleep(client: FullControllerClient, app: App, after_s: float) -> SleepStatus:
-    return await client._request("PUT", f"/apps/{app.id}/sleep", SleepStatus, SleepSettings(after_s=after_s))
+    return await client.send(SET_SLEEP(app.id, body=SleepSettings(after_s=after_s)))
 
 
 async def report(store: Store, app: App, host_ip: str = "10.0.0.1", concurrent_requests: int = 0) -> None:
@@ -103,7 +104,7 @@ async def test_only_web_jobs_sleep_and_they_return_with_their_scale(
     await deploy(client, app, await new_release(client, app, processes=processes))
     await client.scale(app.id, Scale(processes={"web": 2, "worker": 1}))
     await put_to_sleep(client, raw_store, host, app)
-    assert await client._request("GET", "/apps/example/sleep", SleepStatus) == SleepStatus(after_s=1, is_asleep=True)
+    assert await client.send(GET_SLEEP("example")) == SleepStatus(after_s=1, is_asleep=True)
     assert len(host.running_jobs("worker")) == 1
     await raw_store.delete(SLEEP_STATES.key(app.id))
     await async_wait_until("the web jobs are back", lambda: len(host.running_jobs()) == 2)

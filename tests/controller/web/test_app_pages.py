@@ -15,9 +15,9 @@ from playwright.async_api import Page, expect
 
 from controller.loops import log_drains
 from controller.model.apps import NewApp
-from controller.model.audit import AuditPage
 from controller.model.auth import RoleGrant
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.jobs import NewJob
 from controller.model.logs import LogDrainInfo
 from controller.model.releases import ProcessType, Release
@@ -98,7 +98,7 @@ async def test_only_revealing_reads_secrets(
     web: PageClient, client: FullControllerClient, controller: ControllerDaemon
 ) -> None:
     async def reads() -> list[str]:
-        entries = (await client._request("GET", "/audit", AuditPage)).entries
+        entries = (await client.send(LIST_AUDIT_ENTRIES())).entries
         allowed = [entry for entry in entries if entry.outcome != "refused"]
         return [entry.actor for entry in allowed if "secret" in entry.action or "secret" in str(entry.details)]
 

@@ -6,7 +6,8 @@ import pytest
 from playwright.async_api import Page, expect
 from starlette.responses import HTMLResponse, Response
 
-from controller.model.apps import App, NewApp
+from controller.model.apps import NewApp
+from controller.model.endpoints.apps import CREATE_APP, LIST_APPS
 from controller.model.permissions import Permission
 from controller.web.pages import PageRequest, WebPage
 from controller.web.views import overview
@@ -35,12 +36,12 @@ TEMPLATE = """{% extends "layout.html" %}{% block title %}Components{% endblock 
 @pytest.fixture(autouse=True)
 def components_page(monkeypatch: pytest.MonkeyPatch) -> None:
     async def show(request: PageRequest) -> Response:
-        apps = await request.api.get("/apps", into=list[App])
+        apps = await request.api.send(LIST_APPS())
         template = request.templates.from_string(TEMPLATE)
         return HTMLResponse(template.render(request=request, me=True, app=None, notice="", apps=apps))
 
     async def create(request: PageRequest) -> Response:
-        app = await request.api.call("POST", "/apps", into=App, body=NewApp(name=request.text("name")))
+        app = await request.api.send(CREATE_APP(body=NewApp(name=request.text("name"))))
         return request.redirect("/", f"Created {app.name}.")
 
     added = [

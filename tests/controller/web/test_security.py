@@ -10,7 +10,7 @@ import pytest
 
 from controller.server.daemon import ControllerDaemon
 from controller.web import rendering
-from controller.web.api import fill_path
+from controller.web.pages import fill_path
 from controller.web.security import local_url
 from discovery.wire.errors import Invalid
 from tests.support.dashboard_client import PageClient

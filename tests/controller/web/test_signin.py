@@ -24,7 +24,8 @@ from controller.cli.auth.login import print_setup_link
 from controller.cli.main import main as flynn
 from controller.cli.session import Session
 from controller.model.audit import AuditPage
-from controller.model.auth import User
+from controller.model.auth import NewUser, User
+from controller.model.endpoints.users import ADD_USER
 from controller.model.errors import SigninExpired, SigninFailed
 from controller.model.signin import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
 from controller.server.auth.signin import links
@@ -147,7 +148,7 @@ async def test_invited_user_signs_in_the_cli_through_a_provider(
     await asyncio.to_thread(flynn, ["cluster", "add", "default", api_url, KEY])
     assert await asyncio.to_thread(flynn, ["login"]) != 0
     assert await asyncio.to_thread(flynn, ["logout"]) != 0
-    await asyncio.to_thread(Session().request, "POST", "/users", None, {"name": "bob"})
+    await asyncio.to_thread(Session().send, ADD_USER(body=NewUser(name="bob")))
     await asyncio.to_thread(print_setup_link, Session(), "bob")
     invitation = capsys.readouterr().out
     config.path().unlink()

@@ -6,10 +6,10 @@ import shlex
 
 from starlette.responses import Response
 
+from controller.model.endpoints.schedules import ADD_SCHEDULE, LIST_SCHEDULES, REMOVE_SCHEDULE, RUN_SCHEDULE
 from controller.model.permissions import Permission
-from controller.model.schedules import NewSchedule, Schedule
-from controller.web.api import fill_path
-from controller.web.pages import PageGroup, PageRequest
+from controller.model.schedules import NewSchedule
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Invalid
 
 _SHELL = ("/bin/sh", "-c")
@@ -19,7 +19,7 @@ pages = PageGroup()
 
 @pages.add("GET", "/apps/{app}/cron", Permission.SCHEDULE_READ)
 async def show_schedules(request: PageRequest) -> Response:
-    schedules = await request.api.get("/apps/{}/schedules", request.app.id, into=list[Schedule])
+    schedules = await request.api.send(LIST_SCHEDULES(request.app.id))
     commands = {item.name: item.args[-1] if item.args[:-1] == _SHELL else shlex.join(item.args) for item in schedules}
     runs = sorted(((item.name, run) for item in schedules for run in item.runs), key=lambda pair: -pair[1].due_at)
     return request.render("app/cron.html", schedules=schedules, commands=commands, runs=runs)
@@ -35,19 +35,19 @@ async def add_schedule(request: PageRequest) -> Response:
         args=(*_SHELL, command) if " " in command else (command,),
         time_zone=request.text("time_zone") or "UTC",
     )
-    await request.api.send("POST", "/apps/{}/schedules", request.app.id, body=new)
+    await request.api.send(ADD_SCHEDULE(request.app.id, body=new))
     return _back(request, f"Schedule {new.name} added.")
 
 
 @pages.add("POST", "/apps/{app}/cron/{name}/run", Permission.SCHEDULE_RUN)
 async def run_schedule(request: PageRequest) -> Response:
-    await request.api.send("POST", "/apps/{}/schedules/{}/runs", request.app.id, request.http.path["name"])
+    await request.api.send(RUN_SCHEDULE(request.app.id, request.http.path["name"]))
     return _back(request, "Run started.")
 
 
 @pages.add("POST", "/apps/{app}/cron/{name}/remove", Permission.SCHEDULE_WRITE)
 async def remove_schedule(request: PageRequest) -> Response:
-    await request.api.send("DELETE", "/apps/{}/schedules/{}", request.app.id, request.http.path["name"])
+    await request.api.send(REMOVE_SCHEDULE(request.app.id, request.http.path["name"]))
     return _back(request, "Schedule removed.")
 
 

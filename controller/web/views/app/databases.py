@@ -7,15 +7,25 @@ from contextlib import suppress
 
 from starlette.responses import Response
 
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App
-from controller.model.deployments import Deployment, NewDeployment
+from controller.model.deployments import NewDeployment
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, LIST_DEPLOYMENTS
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_CURRENT_RELEASE
+from controller.model.endpoints.resources import (
+    ADD_RESOURCE,
+    GET_BACKUPS,
+    GET_RESOURCE,
+    LIST_APP_RESOURCES,
+    REQUEST_BACKUP,
+)
 from controller.model.errors import DeploymentInProgress, ReleaseOutdated
-from controller.model.jobs import AppJob
 from controller.model.permissions import Permission
-from controller.model.releases import NewRelease, Release
-from controller.model.resources import BackupReport, NewResource, ResourceInfo
-from controller.web.api import SessionApi, fill_path
-from controller.web.pages import PageGroup, PageRequest
+from controller.model.releases import NewRelease
+from controller.model.resources import NewResource
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Conflict, Unavailable
 
 POLL_INTERVAL_S = 1.0
@@ -27,11 +37,11 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/databases", Permission.RESOURCE_LIST)
 async def show_databases(request: PageRequest) -> Response:
     api, app, awaited_names = request.api, request.app, set(request.tasks.names)
-    resources = await api.get("/apps/{}/resources", app.id, into=list[ResourceInfo])
+    resources = await api.send(LIST_APP_RESOURCES(app.id))
     attached = [item for item in resources if app.name in item.attachments]
-    reports = {item.name: await api.get("/resources/{}/backups", item.name, into=BackupReport) for item in attached}
-    deployments = await api.get("/apps/{}/deployments", app.id, into=list[Deployment])
-    jobs = await api.get("/apps/{}/jobs", app.id, into=list[AppJob])
+    reports = {item.name: await api.send(GET_BACKUPS(item.name)) for item in attached}
+    deployments = await api.send(LIST_DEPLOYMENTS(app.id))
+    jobs = await api.send(LIST_JOBS(app.id))
     # These times come from different nodes, so they only select a message.
     job_times = [job.created_at for job in jobs if job.type and job.state == "up"]
     return request.render(
@@ -54,9 +64,9 @@ async def add_database(request: PageRequest) -> Response:
         is_dedicated=bool(request.text("is_dedicated")),
     )
     hint = "To add another database, enter an unused variable."
-    existing = await api.get("/apps/{}/resources", app.id, into=list[ResourceInfo])
+    existing = await api.send(LIST_APP_RESOURCES(app.id))
     try:
-        name = (await api.call("POST", "/apps/{}/resources", app.id, into=ResourceInfo, body=new)).name
+        name = (await api.send(ADD_RESOURCE(app.id, body=new))).name
     except Conflict as error:
         raise Conflict(error.message, hint=hint) from error
     if any(item.name == name for item in existing):
@@ -73,17 +83,17 @@ async def restart_with_databases(request: PageRequest) -> Response:
 
 @pages.add("POST", "/apps/{app}/databases/{name}/backups", Permission.RESOURCE_ADMINISTER)
 async def back_up_database(request: PageRequest) -> Response:
-    await request.api.send("POST", "/resources/{}/backups", request.http.path["name"])
+    await request.api.send(REQUEST_BACKUP(request.http.path["name"]))
     return _back(request, "Backup requested. A test restore follows it.")
 
 
-async def _redeploy_when_ready(api: SessionApi, app: App, name: str) -> None:
+async def _redeploy_when_ready(api: ControllerClient, app: App, name: str) -> None:
     """Redeploy the app once a resource is ready. If this fails, the page finds the old jobs and offers a restart."""
     async with asyncio.timeout(READY_TIMEOUT_S):
         while True:
             state = ""
             with suppress(Unavailable):
-                state = (await api.get("/resources/{}", name, into=ResourceInfo)).state
+                state = (await api.send(GET_RESOURCE(name))).state
             if state in ("failed", "removed"):
                 return
             if state == "ready":
@@ -94,18 +104,18 @@ async def _redeploy_when_ready(api: SessionApi, app: App, name: str) -> None:
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
-async def _redeploy(api: SessionApi, app_id: str) -> None:
+async def _redeploy(api: ControllerClient, app_id: str) -> None:
     """Deploy a copy of the current release, if it has code, so that the jobs get the current resource variables."""
-    deployments = await api.get("/apps/{}/deployments", app_id, into=list[Deployment])
+    deployments = await api.send(LIST_DEPLOYMENTS(app_id))
     if any(deployment.status in ("pending", "running") for deployment in deployments):
         raise DeploymentInProgress("a deployment of this app is in progress", hint="try again when it has finished")
-    if not (await api.get("/apps/{}", app_id, into=App)).release_id:
+    if not (await api.send(GET_APP(app_id))).release_id:
         return
-    old = await api.get("/apps/{}/release", app_id, into=Release, query={"redact": "1"})
+    old = await api.send(GET_CURRENT_RELEASE(app_id, query={"redact": "1"}))
     if old.artifact_ids:
         copy = NewRelease(artifact_ids=old.artifact_ids, env=old.env, processes=old.processes, meta=old.meta)
-        new = await api.call("POST", "/apps/{}/releases", app_id, into=Release, body=copy, query={"redact": "1"})
-        await api.send("POST", "/apps/{}/deployments", app_id, body=NewDeployment(release_id=new.id, base_id=old.id))
+        new = await api.send(CREATE_RELEASE(app_id, body=copy, query={"redact": "1"}))
+        await api.send(CREATE_DEPLOYMENT(app_id, body=NewDeployment(release_id=new.id, base_id=old.id)))
 
 
 def _back(request: PageRequest, notice: str) -> Response:

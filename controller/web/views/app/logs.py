@@ -10,7 +10,8 @@ import msgspec
 from msgspec.structs import replace
 from starlette.responses import Response
 
-from controller.model.jobs import AppJob
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.logs import STREAM_LOG
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 from discovery import clock
@@ -38,7 +39,7 @@ class LogUpdate(msgspec.Struct, omit_defaults=True):
 @pages.add("GET", "/apps/{app}/logs", Permission.LOG_READ)
 async def show_logs(request: PageRequest) -> Response:
     search, moment = _search_of(request), _key_of(request, "at")
-    jobs = await request.api.get("/apps/{}/jobs", request.app.id, into=list[AppJob], query={"all": "1"})
+    jobs = await request.api.send(LIST_JOBS(request.app.id, query={"all": "1"}))
     processes = {job.type or "run" for job in jobs} | {request.http.query.get("process", "")}
     job_labels = {job.id: f"{job.type or 'run'}.{job.id[-10:]} ({job.state})" for job in reversed(jobs)}
     return request.render(
@@ -82,7 +83,7 @@ def _key_of(request: PageRequest, name: str) -> LogKey | None:
 def _read_lines(request: PageRequest, **query: str) -> AsyncGenerator[LogLine, None]:
     if process := request.http.query.get("process"):
         query["type"] = "" if process == "run" else process  # One-off jobs have no type.
-    return request.api.events("/apps/{}/log", request.app.id, into=LogLine, query=query)
+    return request.api.stream(STREAM_LOG(request.app.id, query=query))
 
 
 def _for_browser(line: LogLine) -> LogLine:

@@ -7,17 +7,21 @@ from collections import Counter
 
 from starlette.responses import Response
 
-from controller.model.alerts import Problem
 from controller.model.deployments import NewRestart
-from controller.model.formations import PROCESS_COUNT_MAX, AutoscaleStatus, Formation, Scale, SleepStatus
-from controller.model.jobs import AppJob
+from controller.model.endpoints.alerts import LIST_APP_PROBLEMS
+from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES
+from controller.model.endpoints.deployments import RESTART_JOBS
+from controller.model.endpoints.formations import GET_WAITING_REASONS, LIST_FORMATIONS, SCALE_APP
+from controller.model.endpoints.jobs import LIST_JOBS, STOP_JOB
+from controller.model.endpoints.maintenance import GET_MAINTENANCE
+from controller.model.endpoints.routes import LIST_URLS
+from controller.model.endpoints.sleep import GET_SLEEP
+from controller.model.formations import PROCESS_COUNT_MAX, Scale
 from controller.model.names import is_web
 from controller.model.permissions import Permission
 from controller.model.releases import RELEASE_PROCESS
-from controller.model.routes import Maintenance, RouteUrl
-from controller.web.api import fill_path
 from controller.web.history import AppHistory
-from controller.web.pages import PageGroup, PageRequest
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from controller.web.views.overview import if_available
 
 FAILURES_SHOWN_MAX = 5
@@ -30,13 +34,13 @@ pages = PageGroup()
 async def show_processes(request: PageRequest) -> Response:
     api, app = request.api, request.app
     async with asyncio.TaskGroup() as group:
-        problems = group.create_task(if_available(api.get("/apps/{}/problems", app.id, into=list[Problem])))
-        urls = group.create_task(if_available(api.get("/apps/{}/urls", app.id, into=list[RouteUrl])))
-        sleep = group.create_task(api.get("/apps/{}/sleep", app.id, into=SleepStatus))
-        maintenance = group.create_task(api.get("/apps/{}/maintenance", app.id, into=Maintenance))
-        waiting = group.create_task(api.get("/apps/{}/waiting-reasons", app.id, into=dict[str, str]))
-        formations = group.create_task(api.get("/apps/{}/formations", app.id, into=list[Formation]))
-        jobs = await api.get("/apps/{}/jobs", app.id, into=list[AppJob], query={"all": "1"})
+        problems = group.create_task(if_available(api.send(LIST_APP_PROBLEMS(app.id))))
+        urls = group.create_task(if_available(api.send(LIST_URLS(app.id))))
+        sleep = group.create_task(api.send(GET_SLEEP(app.id)))
+        maintenance = group.create_task(api.send(GET_MAINTENANCE(app.id)))
+        waiting = group.create_task(api.send(GET_WAITING_REASONS(app.id)))
+        formations = group.create_task(api.send(LIST_FORMATIONS(app.id)))
+        jobs = await api.send(LIST_JOBS(app.id, query={"all": "1"}))
         history = await AppHistory.load(request)
     counts = next((item.processes for item in formations.result() if item.release_id == app.release_id), {})
     if history.rollout and not history.rollout.restart:
@@ -63,25 +67,25 @@ async def show_processes(request: PageRequest) -> Response:
 @pages.add("GET", "/apps/{app}/autoscaling", Permission.FORMATION_READ)
 async def show_autoscaling(request: PageRequest) -> Response:
     """Render a fragment that loads after the page, because the controller measures the load for a second."""
-    statuses = await request.api.get("/apps/{}/autoscaling", request.app.id, into=list[AutoscaleStatus])
+    statuses = await request.api.send(LIST_AUTOSCALE_RULES(request.app.id))
     return request.render("app/autoscaling.html", rules=[status.rule for status in statuses])
 
 
 @pages.add("POST", "/apps/{app}/scale", Permission.FORMATION_SCALE)
 async def scale(request: PageRequest) -> Response:
     type, count = request.text("type"), request.integer("count", 0, PROCESS_COUNT_MAX)
-    await request.api.send("PUT", "/apps/{}/scale", request.app.id, body=Scale(processes={type: count}))
+    await request.api.send(SCALE_APP(request.app.id, body=Scale(processes={type: count})))
     return request.redirect(fill_path("/apps/{}", request.app.name), f"Scaling {type} to {count}.")
 
 
 @pages.add("POST", "/apps/{app}/restart", Permission.JOB_RESTART)
 async def restart(request: PageRequest) -> Response:
     target = request.text("target")
-    await request.api.send("POST", "/apps/{}/restart", request.app.id, body=NewRestart(target=target))
+    await request.api.send(RESTART_JOBS(request.app.id, body=NewRestart(target=target)))
     return request.redirect(fill_path("/apps/{}", request.app.name), f"Restarting {target or request.app.name}.")
 
 
 @pages.add("POST", "/apps/{app}/jobs/{job}/stop", Permission.JOB_STOP)
 async def stop_job(request: PageRequest) -> Response:
-    await request.api.send("DELETE", "/apps/{}/jobs/{}", request.app.id, request.http.path["job"])
+    await request.api.send(STOP_JOB(request.app.id, request.http.path["job"]))
     return request.redirect(fill_path("/apps/{}", request.app.name), "Stopping the job.")

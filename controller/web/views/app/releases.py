@@ -5,14 +5,15 @@ from __future__ import annotations
 from starlette.responses import Response
 
 from controller.model.deployments import NewDeployment
-from controller.model.jobs import AppJob
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
+from controller.model.endpoints.formations import GET_WAITING_REASONS
+from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.permissions import Permission
 from controller.model.redaction import has_hidden_values
 from controller.model.release_history import changed_variables
 from controller.model.releases import RELEASE_PROCESS, Release
-from controller.web.api import fill_path
 from controller.web.history import AppHistory
-from controller.web.pages import PageGroup, PageRequest
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Conflict
 
 RELEASES_SHOWN_MAX = 30
@@ -30,8 +31,8 @@ async def show_releases(request: PageRequest) -> Response:
         releases=releases,
         questions={release.id: _rollback_question(history.current, release) for release in releases},
         failed_at={item.new_release_id: item.finished_at for item in reversed(history.deployments) if item.error},
-        jobs=await api.get("/apps/{}/jobs", app.id, into=list[AppJob]) if history.rollout else [],
-        waiting=await api.get("/apps/{}/waiting-reasons", app.id, into=dict[str, str]) if history.rollout else {},
+        jobs=await api.send(LIST_JOBS(app.id)) if history.rollout else [],
+        waiting=await api.send(GET_WAITING_REASONS(app.id)) if history.rollout else {},
     )
 
 
@@ -53,5 +54,5 @@ async def roll_back(request: PageRequest) -> Response:
     new = NewDeployment(release_id=request.http.path["release"], base_id=request.text("base_id"))
     if new.release_id == request.app.release_id:
         raise Conflict("this is already the current release", hint="choose an earlier one")
-    await request.api.send("POST", "/apps/{}/deployments", request.app.id, body=new)
+    await request.api.send(CREATE_DEPLOYMENT(request.app.id, body=new))
     return request.redirect(fill_path("/apps/{}/releases", request.app.name), "The rollback has started.")

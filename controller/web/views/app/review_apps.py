@@ -10,18 +10,17 @@ from controller.model.apps import (
     REVIEW_PARENT_META_KEY,
     REVIEW_TEMPLATE_META_KEY,
     AppChange,
-    AppStatus,
 )
+from controller.model.endpoints.apps import LIST_APP_STATUSES, UPDATE_APP
 from controller.model.permissions import Permission
-from controller.web.api import fill_path
-from controller.web.pages import PageGroup, PageRequest
+from controller.web.pages import PageGroup, PageRequest, fill_path
 
 pages = PageGroup()
 
 
 @pages.add("GET", "/apps/{app}/review-apps", Permission.REVIEW_APP_READ)
 async def show_review_apps(request: PageRequest) -> Response:
-    statuses, meta = await request.api.get("/app-statuses", into=list[AppStatus]), request.app.meta
+    statuses, meta = await request.api.send(LIST_APP_STATUSES()), request.app.meta
     names = {"": ""} | {app.id: app.name for app in statuses}
     review_apps = [app for app in statuses if app.meta.get(REVIEW_PARENT_META_KEY) == request.app.id]
     return request.render(
@@ -47,5 +46,5 @@ async def disable_review_apps(request: PageRequest) -> Response:
 
 
 async def _set_meta(request: PageRequest, meta: dict[str, str], notice: str) -> Response:
-    await request.api.send("POST", "/apps/{}", request.app.id, body=AppChange(meta=meta))
+    await request.api.send(UPDATE_APP(request.app.id, body=AppChange(meta=meta)))
     return request.redirect(fill_path("/apps/{}/review-apps", request.app.name), notice)

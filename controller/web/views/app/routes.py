@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from starlette.responses import Response
 
+from controller.model.endpoints.certificates import LIST_CERTIFICATES
+from controller.model.endpoints.routes import ADD_ROUTE, LIST_ROUTES, LIST_URLS, REMOVE_ROUTE
 from controller.model.permissions import Permission
-from controller.model.routes import CertificateInfo, NewRoute, RouteUrl
-from controller.web.api import fill_path
-from controller.web.pages import PageGroup, PageRequest
+from controller.model.routes import NewRoute
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery import clock
-from router.types import RouteStatus
+from router.types import RouteKind
 
 pages = PageGroup()
 
@@ -17,11 +20,11 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/routes", Permission.ROUTE_READ)
 async def show_routes(request: PageRequest) -> Response:
     api, app = request.api, request.app
-    certificates = await api.get("/apps/{}/certificates", app.id, into=list[CertificateInfo])
+    certificates = await api.send(LIST_CERTIFICATES(app.id))
     return request.render(
         "app/routes.html",
-        routes=await api.get("/apps/{}/routes", app.id, into=list[RouteStatus]),
-        urls={url.route_id: url for url in await api.get("/apps/{}/urls", app.id, into=list[RouteUrl])},
+        routes=await api.send(LIST_ROUTES(app.id)),
+        urls={url.route_id: url for url in await api.send(LIST_URLS(app.id))},
         certificates={info.name: info for info in certificates},
         now_s=clock.now_s(),
     )
@@ -36,21 +39,22 @@ async def add_domain(request: PageRequest) -> Response:
         service=request.text("service"),
         redirect_host=request.text("redirect_host").lower(),
     )
-    await request.api.send("POST", "/apps/{}/routes", request.app.id, body=new)
+    await request.api.send(ADD_ROUTE(request.app.id, body=new))
     return _back(request, "Route added.")
 
 
 @pages.add("POST", "/apps/{app}/routes/ports", Permission.ROUTE_WRITE)
 async def add_port(request: PageRequest) -> Response:
     port = request.integer("port", 1, 65535) if request.text("port") else 0
-    new = {"kind": request.text("kind"), "port": port, "service": request.text("service")}
-    route = await request.api.call("POST", "/apps/{}/routes", request.app.id, into=RouteStatus, body=new)
+    kind = cast(RouteKind, request.text("kind"))  # The controller validates it.
+    new = NewRoute(kind=kind, port=port, service=request.text("service"))
+    route = await request.api.send(ADD_ROUTE(request.app.id, body=new))
     return _back(request, f"Route added for {route.kind.upper()} port {route.port}.")
 
 
 @pages.add("POST", "/apps/{app}/routes/{route}/remove", Permission.ROUTE_WRITE)
 async def remove_route(request: PageRequest) -> Response:
-    await request.api.send("DELETE", "/apps/{}/routes/{}", request.app.id, request.http.path["route"])
+    await request.api.send(REMOVE_ROUTE(request.app.id, request.http.path["route"]))
     return _back(request, "Route removed.")
 
 

@@ -9,7 +9,8 @@ import msgspec
 from starlette.responses import Response
 from starlette.websockets import WebSocket
 
-from controller.model.jobs import DEFAULT_SHELL, AppJob
+from controller.model.endpoints.jobs import EXEC_IN_JOB, LIST_JOBS
+from controller.model.jobs import DEFAULT_SHELL
 from controller.model.permissions import Permission
 from controller.state.jobs.service import relay
 from controller.web.pages import PageGroup, PageRequest
@@ -43,7 +44,7 @@ class _PacedBrowser:
 
 @pages.add("GET", "/apps/{app}/terminal", Permission.JOB_EXEC, allows_inline_styles=True)  # xterm.js generates styles.
 async def show_terminal(request: PageRequest) -> Response:
-    jobs = await request.api.get("/apps/{}/jobs", request.app.id, into=list[AppJob])
+    jobs = await request.api.send(LIST_JOBS(request.app.id))
     running_jobs = [job for job in jobs if job.state in ("up", "starting")]
     running_jobs.sort(key=lambda job: (job.type != "web", not job.type, job.type, job.state != "up"))
     return request.render("app/terminal.html", jobs=running_jobs)
@@ -64,7 +65,7 @@ async def relay_terminal(request: PageRequest) -> Response:
     # Accept first, because a script cannot read why a handshake was refused.
     async with (
         open_websocket(http) as browser,
-        request.api.websocket("/apps/{}/jobs/{}/exec", request.app.id, http.path["job"], query={"profile": "1"}) as job,
+        request.api.websocket(EXEC_IN_JOB(request.app.id, http.path["job"], query={"profile": "1"})) as job,
     ):
         await job.send_text(msgspec.json.encode(spec).decode())
         await relay(_PacedBrowser(browser), job, transport_of(browser).is_closing)

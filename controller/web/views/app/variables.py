@@ -10,13 +10,15 @@ from msgspec.structs import replace
 from starlette.responses import JSONResponse, Response
 
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, SET_CURRENT_RELEASE
+from controller.model.endpoints.resources import GET_RESOURCE_ENV
 from controller.model.envfile import check_value, parse_env_file
 from controller.model.errors import DeploymentInProgress
 from controller.model.permissions import Permission
-from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease, Release, ReleaseRef
-from controller.web.api import fill_path
+from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease, ReleaseRef
 from controller.web.history import REDACTED, AppHistory
-from controller.web.pages import PageGroup, PageRequest
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from discovery.wire.errors import Conflict, Invalid, NotFound
 
 _EDIT_PREFIX = "value:"
@@ -72,13 +74,13 @@ async def apply_variables(request: PageRequest) -> Response:
 
 async def _apply(request: PageRequest, new: NewRelease, base_id: str) -> Response:
     api, app = request.api, request.app
-    release = await api.call("POST", "/apps/{}/releases", app.id, into=Release, body=new, query=REDACTED)
+    release = await api.send(CREATE_RELEASE(app.id, body=new, query=REDACTED))
     if release.artifact_ids:
         deployment = NewDeployment(release_id=release.id, base_id=base_id)
-        await api.send("POST", "/apps/{}/deployments", app.id, body=deployment)
+        await api.send(CREATE_DEPLOYMENT(app.id, body=deployment))
         return request.redirect(fill_path("/apps/{}/releases", app.name), f"Created v{release.number}.")
     reference = ReleaseRef(release_id=release.id, base_id=base_id)
-    await api.send("PUT", "/apps/{}/release", app.id, body=reference, query=REDACTED)
+    await api.send(SET_CURRENT_RELEASE(app.id, body=reference, query=REDACTED))
     return request.redirect(fill_path("/apps/{}/variables", app.name), "Saved for the first deploy.")
 
 
@@ -108,8 +110,8 @@ def _env(release: NewRelease, type: str) -> dict[str, str]:
 async def _release(request: PageRequest, release_id: str, query: dict[str, str]) -> NewRelease:
     if not release_id:
         return _NO_RELEASE
-    return await request.api.get("/apps/{}/releases/{}", request.app.id, release_id, into=Release, query=query)
+    return await request.api.send(GET_RELEASE(request.app.id, release_id, query=query))
 
 
 async def _resource_env(request: PageRequest, query: dict[str, str]) -> dict[str, str]:
-    return await request.api.get("/apps/{}/resource-env", request.app.id, into=dict[str, str], query=query)
+    return await request.api.send(GET_RESOURCE_ENV(request.app.id, query=query))

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from starlette.responses import Response
 
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
+from controller.model.endpoints.volumes import (
+    ENABLE_VOLUME_BACKUPS,
+    LIST_VOLUME_BACKUPS,
+    LIST_VOLUMES,
+    REQUEST_VOLUME_BACKUP,
+)
 from controller.model.permissions import Permission
-from controller.model.releases import Release
-from controller.model.volume_backups import NewVolumeBackupPolicy, VolumeBackupReport
-from controller.model.volumes import AppVolume
-from controller.web.api import fill_path
-from controller.web.pages import PageGroup, PageRequest
+from controller.model.volume_backups import NewVolumeBackupPolicy
+from controller.web.pages import PageGroup, PageRequest, fill_path
 from hostd.types import VolumeMount
 
 pages = PageGroup()
@@ -18,12 +22,12 @@ pages = PageGroup()
 @pages.add("GET", "/apps/{app}/volumes", Permission.VOLUME_READ)
 async def show_volumes(request: PageRequest) -> Response:
     api, app = request.api, request.app
-    volumes = {volume.name: volume for volume in await api.get("/apps/{}/volumes", app.id, into=list[AppVolume])}
-    reports = await api.get("/apps/{}/volume-backups", app.id, into=list[VolumeBackupReport])
+    volumes = {volume.name: volume for volume in await api.send(LIST_VOLUMES(app.id))}
+    reports = await api.send(LIST_VOLUME_BACKUPS(app.id))
     mounts: dict[str, list[tuple[str, VolumeMount]]] = {name: [] for name in volumes}
     global_names = set()
     if app.release_id:
-        release = await api.get("/apps/{}/release", app.id, into=Release, query={"redact": "1"})
+        release = await api.send(GET_CURRENT_RELEASE(app.id, query={"redact": "1"}))
         for process_type, process in sorted(release.processes.items()):
             for mount in process.volumes:
                 name = mount.name.removeprefix(f"{app.id}.")
@@ -42,11 +46,11 @@ async def show_volumes(request: PageRequest) -> Response:
 @pages.add("POST", "/apps/{app}/volumes/{name}/backup-policy", Permission.VOLUME_WRITE)
 async def enable_volume_backups(request: PageRequest) -> Response:
     name, policy = request.http.path["name"], NewVolumeBackupPolicy()
-    await request.api.send("PUT", "/apps/{}/volumes/{}/backup-policy", request.app.id, name, body=policy)
+    await request.api.send(ENABLE_VOLUME_BACKUPS(request.app.id, name, body=policy))
     return request.redirect(fill_path("/apps/{}/volumes", request.app.name), "Backups enabled.")
 
 
 @pages.add("POST", "/apps/{app}/volumes/{name}/backups", Permission.VOLUME_WRITE)
 async def back_up_volume(request: PageRequest) -> Response:
-    await request.api.send("POST", "/apps/{}/volumes/{}/backups", request.app.id, request.http.path["name"])
+    await request.api.send(REQUEST_VOLUME_BACKUP(request.app.id, request.http.path["name"]))
     return request.redirect(fill_path("/apps/{}/volumes", request.app.name), "Backup requested.")

@@ -6,7 +6,8 @@ from typing import get_args
 
 from starlette.responses import Response
 
-from controller.model.audit import AuditOutcome, AuditPage
+from controller.model.audit import AuditOutcome
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.permissions import Permission
 from controller.web.pages import PageGroup, PageRequest
 from discovery import clock
@@ -29,7 +30,7 @@ async def show_audit_log(request: PageRequest) -> Response:
         query["since"] = str(clock.now_s() - PERIODS_S[period])
     return request.render(
         "people/audit.html",
-        page=await request.api.get("/audit", into=AuditPage, query=query),
+        page=await request.api.send(LIST_AUDIT_ENTRIES(query=query)),
         filters=filters,
         is_first_page=not query["before"],
         outcomes=[(outcome, outcome.capitalize()) for outcome in get_args(AuditOutcome)],

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from controller.model.apps import App
-from controller.model.auth import ROLES, GrantInfo, RoleChoice, Team
+from controller.model.auth import ROLES, GrantInfo, RoleChoice
+from controller.model.endpoints.apps import LIST_APPS
+from controller.model.endpoints.users import LIST_TEAMS
 from controller.web.pages import PageRequest
 from discovery.wire.errors import Invalid
 
 
 async def scope_options(request: PageRequest) -> list[tuple[str, str]]:
     """Return the value and label of each scope on which the user has a role to pass on."""
-    teams = await request.api.get("/teams", into=list[Team])
-    apps = await request.api.get("/apps", into=list[App])
+    teams = await request.api.send(LIST_TEAMS())
+    apps = await request.api.send(LIST_APPS())
     options = [("cluster", "Whole cluster")] if request.can("app_read") else []
     options += [(f"team:{team.name}", f"Team {team.name}") for team in teams]
     return options + sorted((f"app:{app.name}", f"App {app.name}") for app in apps if not app.meta.get("system"))

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from buildpack.receive.pipeline.types import BuildSettings, BuildSource
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App, NewApp
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.routes import PROBE_APP
 from controller.model.releases import NewArtifact
 from controller.model.routes import AppProbe
 from controller.server.daemon import ControllerDaemon
@@ -45,7 +47,9 @@ class ScriptedProbeClient(ControllerClient):
         super().__init__(address, PUSH_KEY)
         self._probes = list(probes)
 
-    async def probe(self, app: str) -> AppProbe:
+    async def send(self, call: JsonCall[Any], *, timeout_s: float | None = None) -> Any:
+        if call.endpoint is not PROBE_APP:
+            return await super().send(call, timeout_s=timeout_s)
         probe = self._probes.pop(0) if len(self._probes) > 1 else self._probes[0]
         if isinstance(probe, ServiceError):
             raise probe

@@ -23,7 +23,7 @@ from buildpack.receive.repositories import Repositories
 from controller import tables
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import App, AppSetup, BundleChain
 from controller.model.builds import (
     BUILD_COMMAND,

@@ -21,7 +21,7 @@ from buildpack.receive.repositories import Repositories
 from controller import tables
 from controller.blobstore import daemon as blobstore
 from controller.blobstore.client import BlobClient
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.loops.webhooks.builds import BUILD_SERVICE
 from controller.model.apps import App, Bundle, BundleChain
 from controller.model.auth import RoleGrant

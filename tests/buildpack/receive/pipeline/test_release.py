@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -17,9 +18,12 @@ from buildpack.receive.pipeline.verification import verify
 from buildpack.receive.review_resources import wait_for_resources
 from buildpack.receive.setup.first_deploy import set_up_app
 from buildpack.types import BuildResult
-from controller.client import ControllerClient
+from controller.client.asynchronous import ControllerClient
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, App, ReviewResource
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.review_apps import LIST_REVIEW_RESOURCES
 from controller.model.jobs import NewJob
 from controller.model.releases import (
     DETECTED_PORT_META_KEY,
@@ -53,7 +57,7 @@ def releaser(push_client: ControllerClient, settings: BuildSettings) -> Releaser
 async def built_image(client: ControllerClient, processes: dict[str, str], postdeploy: str = "") -> BuildOutput:
     image = ImageDefaults(entrypoint=("up-after", "1"), cmd=("default",), volumes=("/data",))
     result = BuildResult(buildpack="", processes=processes, image=image, image_digest=DIGEST)
-    artifact = await client.create_artifact(NewArtifact(kind="slug", layers=LAYERS, config=image))
+    artifact = await client.send(CREATE_ARTIFACT(body=NewArtifact(kind="slug", layers=LAYERS, config=image)))
     return BuildOutput(result, artifact, {}, postdeploy)
 
 
@@ -194,7 +198,8 @@ async def test_stream_is_resumed_until_the_controller_has_been_silent_for_a_minu
 @pytest.mark.parametrize("is_ready", [True, False])
 async def test_push_waits_for_resources_and_reports_each_change_once(report: ProgressLines, is_ready: bool) -> None:
     class SlowResourceClient(ControllerClient):
-        async def review_resources(self, review_app: str) -> list[ReviewResource]:
+        async def send(self, call: JsonCall[Any], *, timeout_s: float | None = None) -> Any:
+            assert call.endpoint is LIST_REVIEW_RESOURCES
             await asyncio.sleep(100)
             state = "ready" if is_ready and clock.monotonic_s() - started_s > 1000 else "copying"
             return [replace(cache, name="db", variable="DB", state=state, message="note"), cache]
