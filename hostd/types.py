@@ -320,7 +320,7 @@ class ImageDefaults(msgspec.Struct, frozen=True, kw_only=True):
         """Return the number of the stop signal, by default SIGTERM. Raises `Invalid` if it is not a signal."""
         text = self.stop_signal.upper().removeprefix("SIG") or "TERM"
         if match := re.fullmatch(r"RT(MIN|MAX)([+-][0-9]{1,2})?", text):
-            number = (signal.SIGRTMIN if match[1] == "MIN" else signal.SIGRTMAX) + int(match[2] or 0)
+            number = signal.Signals[f"SIGRT{match[1]}"] + int(match[2] or 0)
         else:
             number = int(text if re.fullmatch("[0-9]{1,3}", text) else signal.Signals.__members__.get(f"SIG{text}", 0))
         if not 1 <= number <= 64:

@@ -1,4 +1,4 @@
-"""Wrappers for system calls that Python's standard library lacks. This is the only module that uses ctypes.
+"""Wrappers for system calls that Python's standard library lacks. On Linux, no other module uses ctypes.
 
 The wrappers take their names and arguments from section 2 of the manual, and raise `KernelError` on failure. x86_64 and
 aarch64 are supported. Syscall numbers above 423 are the same on both.

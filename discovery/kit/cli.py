@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import errno
-import io
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +16,7 @@ from urllib.parse import SplitResult, urlsplit
 
 import click
 
-from discovery.kit.sanitize import sanitize_stdio
+from discovery.kit import stdio
 from discovery.wire.errors import Invalid, ServiceError, Unauthorized
 
 EXIT_STATUS_HELP = """\
@@ -26,6 +25,8 @@ Exit status:
   69 unavailable or timed out, 70 internal error, 73 already exists,
   74 I/O error, 75 conflict, 77 permission denied, 130 interrupted
 """
+EXIT_INTERNAL_ERROR = 70  # EX_SOFTWARE in sysexits.h
+EXIT_IO_ERROR = 74  # EX_IOERR
 EXIT_INTERRUPTED = 130  # 128 + SIGINT
 EXIT_BROKEN_PIPE = 141  # 128 + SIGPIPE
 HELP_OPTIONS = ("-h", "--help")
@@ -46,7 +47,7 @@ class CommandFailed(Exception):
 class WriteFailed(CommandFailed):
     """An output file could not be written. The exit status is 74."""
 
-    exit_code = os.EX_IOERR
+    exit_code = EXIT_IO_ERROR
 
     def __init__(self, path: Path, error: OSError) -> None:
         hint = f"check that {path.parent} is a writable directory with enough free space, or choose another path"
@@ -214,8 +215,8 @@ def run_cli(command: click.Command, args: Sequence[str] | None = None, *, obj: A
     program = str(command.name)
     debug_variable = _environment_variable(program, "DEBUG")
     try:
-        _prepare_streams()
-        status = _invoke(command, list(sys.argv[1:] if args is None else args), obj)
+        with stdio.prepared_streams():
+            status = _invoke(command, list(sys.argv[1:] if args is None else args), obj)
         if sys.stdout is not None:
             sys.stdout.flush()
     except (ServiceError, CommandFailed) as error:
@@ -224,20 +225,20 @@ def run_cli(command: click.Command, args: Sequence[str] | None = None, *, obj: A
         return _report_error(program, *_describe_usage_error(error), Invalid.exit_code)
     except (KeyboardInterrupt, click.Abort):
         return EXIT_INTERRUPTED
-    except BrokenPipeError:
-        _flush_or_discard_stdout()
-        return EXIT_BROKEN_PIPE
     except UnicodeEncodeError:
         return _report_error(program, "an argument is not valid UTF-8", "", Invalid.exit_code)
     except OSError as error:
+        if stdio.is_broken_pipe(error):
+            _flush_or_discard_stdout()
+            return EXIT_BROKEN_PIPE
         subject = f"{error.filename}: " if error.filename else ""
         hint = "free space on this machine; `df -h` shows the full disk" if error.errno == errno.ENOSPC else ""
-        return _report_error(program, f"{subject}{error.strerror or error}", hint, os.EX_IOERR)
+        return _report_error(program, f"{subject}{error.strerror or error}", hint, EXIT_IO_ERROR)
     except Exception as error:  # Users get a one-line report instead of a traceback.
         if os.environ.get(debug_variable):
             raise
         hint = f"set {debug_variable}=1 to see the traceback, and please report this bug"
-        return _report_error(program, f"internal error: {type(error).__name__}: {error}", hint, os.EX_SOFTWARE)
+        return _report_error(program, f"internal error: {type(error).__name__}: {error}", hint, EXIT_INTERNAL_ERROR)
     return status
 
 
@@ -266,14 +267,6 @@ def _environment_variable(program: str, suffix: str) -> str:
 
 def _completion_variable(program: str) -> str:
     return "_" + _environment_variable(program, "COMPLETE")
-
-
-def _prepare_streams() -> None:
-    """Print `?` for characters that the locale cannot encode, and escape control sequences on terminals."""
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):
-            stream.reconfigure(errors="replace")
-    sanitize_stdio()
 
 
 def _describe_usage_error(error: click.ClickException) -> tuple[str, str]:

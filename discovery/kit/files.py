@@ -10,12 +10,12 @@ def write_private(path: Path, text: str, *, sync: bool = False) -> None:
     """Replace a file atomically with one of mode 0600.
 
     With `sync`, a power failure leaves the old or the new content. Omit it only for files that are regenerated after a
-    reboot.
+    reboot. Windows ignores the mode, and gives the file the access rules of its directory.
     """
     temp_path = path.with_name(f".{path.name}.{os.urandom(6).hex()}")
     fd = os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        with os.fdopen(fd, "w") as file:
+        with os.fdopen(fd, "w", encoding="utf-8", newline="\n") as file:
             file.write(text)
             if sync:
                 file.flush()

@@ -7,6 +7,7 @@ clipboard, are shown in caret notation as `less` does (`^[` for escape). Output 
 from __future__ import annotations
 
 import io
+import os
 import re
 import sys
 from typing import TextIO
@@ -42,8 +43,8 @@ def sanitize_stdio() -> None:
         stream = getattr(sys, name)
         if isinstance(stream, io.TextIOWrapper) and not isinstance(stream, _SanitizedStream) and stream.isatty():
             stream.flush()
-            raw = io.FileIO(stream.fileno(), "w", closefd=False)
-            sanitized_stream = _SanitizedStream(io.BufferedWriter(raw), stream.encoding, "replace", line_buffering=True)
+            buffer = os.fdopen(stream.fileno(), "wb", closefd=False)  # Unlike `FileIO`, it supports Windows consoles.
+            sanitized_stream = _SanitizedStream(buffer, stream.encoding, "replace", line_buffering=True)
             setattr(sys, name, sanitized_stream)
 
 

@@ -3,26 +3,25 @@
 On a terminal, stdin is put into raw mode so that every key, including Ctrl-C, reaches the job. Window size changes
 are forwarded. Otherwise stdin is sent until EOF and the usual signals are forwarded.
 
-This is a single `poll` loop without threads or asyncio, to keep the commands' startup fast. It installs signal
-handlers, so it must run in the main thread.
+This is a single `select` loop without asyncio, to keep the commands' startup fast. Only this loop uses the connection,
+because a TLS socket is not thread-safe. It installs signal handlers, so it must run in the main thread.
 """
 
 from __future__ import annotations
 
-import errno
 import os
 import re
 import select
 import signal
 import socket
 import ssl
-import termios
-import tty
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 from discovery import clock
+from discovery.kit import stdio
 from discovery.wire.attach import frames
 from discovery.wire.attach.wsclient import WebSocketProtocol
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unavailable
@@ -30,7 +29,7 @@ from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.keepalive import is_peer_dead
 
 READ_BYTES = 32 * 1024
-"""At least one TLS record (16 KiB), so that no data remains in the TLS layer where `poll` cannot detect it."""
+"""At least one TLS record (16 KiB), so that no data remains in the TLS layer where `select` cannot detect it."""
 CONSECUTIVE_READS_MAX = 8
 """After this many reads, stdin and signals are polled, so that Ctrl-C reaches a job that floods its output."""
 OUTGOING_MAX_BYTES = 256 * 1024
@@ -42,10 +41,15 @@ SIGNAL_TIMEOUT_S = 5.0
 INTERRUPTS_TO_EXIT = 3
 DETACHED_STATUS = 256
 """Returned by `attach` instead of an exit status when the user detaches and leaves the job running."""
-BROKEN_PIPE_STATUS = 128 + signal.SIGPIPE
+BROKEN_PIPE_STATUS = 141  # 128 + SIGPIPE
+RESIZE_POLL_S = 0.25
+"""How often the window's size is read on Windows, which has no SIGWINCH."""
 
-_FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_WATCHED_SIGNALS = (*_FORWARDED_SIGNALS, signal.SIGWINCH, signal.SIGCONT)
+_JOB_SIGNALS = {"SIGHUP": 1, "SIGINT": 2, "SIGQUIT": 3, "SIGBREAK": 3, "SIGUSR1": 10, "SIGUSR2": 12, "SIGTERM": 15}
+"""The number on Linux of each forwarded signal. macOS has other numbers, and SIGBREAK is Ctrl-Break on Windows."""
+_WATCHED_SIGNALS: dict[int, str] = {
+    getattr(signal, name): name for name in (*_JOB_SIGNALS, "SIGWINCH", "SIGCONT") if hasattr(signal, name)
+}
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
@@ -96,14 +100,17 @@ def attach(
             on_open()
         if first_message:
             websocket.send_message(first_message)
-        session = _AttachSession(websocket, has_tty, stdin, _DetachScanner(detach_keys))
-        session.write_output, session.on_input = write_output or _write_all, on_input
+        session = _AttachSession(websocket, has_tty, stack.enter_context(_signal_socket()), _DetachScanner(detach_keys))
+        session.write_output, session.on_input = write_output or stdio.write_all, on_input
         if signal_path:
             session.post_signal = lambda number: _post_signal(client, signal_path, number)
-        session.signal_fd = stack.enter_context(_signal_pipe())
-        if has_tty and stdin is not None and os.isatty(stdin):
-            stack.enter_context(_raw_mode(stdin))
-            session.raw_fd = stdin
+        stack.enter_context(stdio.utf8_output())
+        if stdin is not None:
+            session.terminal_fd = 1 if stdio.is_terminal(1) else stdin
+            if has_tty and stdio.is_terminal(stdin):
+                stack.enter_context(stdio.raw_mode(stdin))
+                session.raw_fd = stdin
+            session.stdin = stack.enter_context(stdio.input_socket(stdin))
         return session.run()
 
 
@@ -208,18 +215,18 @@ class _AttachSession:
     """The event loop that connects the standard streams and signals to the WebSocket."""
 
     def __init__(
-        self, websocket: _AttachSocket, has_tty: bool, stdin: int | None, detach_scanner: _DetachScanner
+        self, websocket: _AttachSocket, has_tty: bool, signals: socket.socket, detach_scanner: _DetachScanner
     ) -> None:
         self.websocket = websocket
         self.has_tty = has_tty
-        self.stdin = stdin
-        self.terminal_fd = 1 if stdin is None or os.isatty(1) else stdin
+        self.signals = signals
+        self.stdin: socket.socket | None = None
+        self.terminal_fd = 1
         self.detach_scanner = detach_scanner
         self.post_signal: Callable[[int], None] | None = None
-        self.write_output: Callable[[int, bytes], None] = _write_all
+        self.write_output: Callable[[int, bytes], None] = stdio.write_all
         self.on_input: Callable[[int], None] | None = None
         self.last_window_size: tuple[int, int] | None = None
-        self.signal_fd = -1
         self.raw_fd: int | None = None
         self.interrupt_count = 0
         self.hung_up_at_s: float | None = None
@@ -246,29 +253,32 @@ class _AttachSession:
         if self.websocket.is_closed:
             raise OSError("the server closed it without sending the job's exit status")
         self.websocket.flush()
-        ready_fds = self._wait()
-        if self.websocket.sock.fileno() in ready_fds:  # Time spent blocked on stdout is not the server's silence.
+        ready_sockets = self._wait()
+        self._resize()  # SIGWINCH only ends the wait.
+        if self.websocket.sock in ready_sockets:  # Time spent blocked on stdout is not the server's silence.
             self.websocket.last_active_s = clock.monotonic_s()
-        if self.signal_fd in ready_fds:
-            for number in os.read(self.signal_fd, 512):
-                self._on_signal(number)
+        if self.signals in ready_sockets:
+            for number in self.signals.recv(512):
+                self._on_signal(_WATCHED_SIGNALS.get(number))
             if self.interrupt_count >= INTERRUPTS_TO_EXIT:
                 return 128 + signal.SIGINT
-        if self.stdin is not None and self.stdin in ready_fds:
+        if self.stdin is not None and self.stdin in ready_sockets:
             self._read_stdin(self.stdin)
             if self.detach_scanner.is_detached:
                 self.websocket.flush()
                 return DETACHED_STATUS
         return self._check_timeouts()
 
-    def _wait(self) -> set[int]:
-        poll = select.poll()
-        socket_fd = self.websocket.sock.fileno()
-        poll.register(socket_fd, select.POLLIN | (select.POLLOUT if self.websocket.outgoing else 0))
-        poll.register(self.signal_fd, select.POLLIN)
+    def _wait(self) -> list[socket.socket]:
+        readers = [self.websocket.sock, self.signals]
         if self.stdin is not None and len(self.websocket.outgoing) < OUTGOING_MAX_BYTES:
-            poll.register(self.stdin, select.POLLIN)
-        return {descriptor for descriptor, _ in poll.poll(1000 if self.hung_up_at_s is not None else 5000)}
+            readers.append(self.stdin)
+        writers = [self.websocket.sock] if self.websocket.outgoing else []
+        timeout_s = 1.0 if self.hung_up_at_s is not None else 5.0
+        if sys.platform == "win32" and self.has_tty:
+            timeout_s = RESIZE_POLL_S
+        readable, writable, _ = select.select(readers, writers, [], timeout_s)
+        return readable + writable
 
     def _check_timeouts(self) -> int | None:
         now_s = clock.monotonic_s()
@@ -284,19 +294,14 @@ class _AttachSession:
         self.has_sent_ping = idle_s > PING_AFTER_S
         return None
 
-    def _read_stdin(self, stdin: int) -> None:
-        try:
-            data = os.read(stdin, READ_BYTES)
-        except OSError as error:
-            if error.errno in (errno.EAGAIN, errno.EINTR):
-                return
-            data = b""  # EIO means that the terminal was closed. EBADF means that there is no stdin.
+    def _read_stdin(self, stdin: socket.socket) -> None:
+        data = stdin.recv(READ_BYTES)
         if self.on_input is not None:
             self.on_input(len(data))
         if not data:
             self.stdin = None
             if self.raw_fd is not None:  # The local terminal was closed. EOF on a pipe only ends the input.
-                self.websocket.send(frames.SignalFrame(signal.SIGHUP))
+                self.websocket.send(frames.SignalFrame(_JOB_SIGNALS["SIGHUP"]))
                 return
         elif self.raw_fd is not None:
             data = self.detach_scanner.filter(data)
@@ -305,15 +310,12 @@ class _AttachSession:
         self._resize()  # The SIGWINCH of a resize that preceded this input may still be unread.
         self.websocket.send(frames.DataFrame(frames.STDIN, data))
 
-    def _on_signal(self, number: int) -> None:
-        if number == signal.SIGWINCH:
-            self._resize()
-        elif number == signal.SIGCONT:
-            if self.raw_fd is not None:
-                tty.setraw(self.raw_fd, termios.TCSADRAIN)
-            self._resize()
-        else:
-            if number == signal.SIGINT:
+    def _on_signal(self, name: str | None) -> None:
+        if name == "SIGCONT" and self.raw_fd is not None:
+            stdio.resume_raw_mode(self.raw_fd)
+        elif name in _JOB_SIGNALS:
+            number = _JOB_SIGNALS[name]
+            if name == "SIGINT":
                 self.interrupt_count += 1
             if self.websocket.outgoing and self.post_signal is not None:
                 self.post_signal(number)
@@ -345,7 +347,7 @@ class _AttachSession:
         except OSError:
             # The reader has exited (`flynn run yes | head -1`). Hang up the job as a terminal would, then exit.
             self.hung_up_at_s = clock.monotonic_s()
-            self.websocket.send(frames.SignalFrame(signal.SIGHUP))
+            self.websocket.send(frames.SignalFrame(_JOB_SIGNALS["SIGHUP"]))
 
 
 def _post_signal(client: SyncHttpClient, path: str, number: int) -> None:
@@ -353,35 +355,13 @@ def _post_signal(client: SyncHttpClient, path: str, number: int) -> None:
         client.request("POST", path, body={"number": number}, timeout_s=SIGNAL_TIMEOUT_S)
 
 
-def _write_all(descriptor: int, payload: bytes) -> None:
-    view = memoryview(payload)
-    while view:
-        try:
-            view = view[os.write(descriptor, view) :]
-        except BlockingIOError:  # Another process set O_NONBLOCK.
-            poll = select.poll()
-            poll.register(descriptor, select.POLLOUT)
-            poll.poll()
-
-
 @contextmanager
-def _raw_mode(descriptor: int) -> Iterator[None]:
-    previous_attributes = termios.tcgetattr(descriptor)
-    tty.setraw(descriptor, termios.TCSADRAIN)  # Not TCSAFLUSH, which would discard type-ahead.
-    try:
-        yield
-    finally:
-        # The terminal may be closed. TCSANOW avoids blocking on a terminal that accepts no output.
-        with suppress(termios.error):
-            termios.tcsetattr(descriptor, termios.TCSANOW, previous_attributes)
-
-
-@contextmanager
-def _signal_pipe() -> Iterator[int]:
-    """Yield a descriptor from which each watched signal can be read as one byte, its number."""
-    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+def _signal_socket() -> Iterator[socket.socket]:
+    """Yield a socket from which each watched signal can be read as one byte, its local number."""
+    reader, writer = socket.socketpair()
+    writer.setblocking(False)
     previous_handlers: dict[int, Any] = {number: signal.getsignal(number) for number in _WATCHED_SIGNALS}
-    previous_wakeup_fd = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    previous_wakeup_fd = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
     try:
         for number in _WATCHED_SIGNALS:
             if previous_handlers[number] is not signal.SIG_IGN:  # Respect nohup and similar wrappers.
@@ -391,5 +371,5 @@ def _signal_pipe() -> Iterator[int]:
         for signum, handler in previous_handlers.items():
             signal.signal(signum, handler if handler is not None else signal.SIG_DFL)
         signal.set_wakeup_fd(previous_wakeup_fd)
-        os.close(reader)
-        os.close(writer)
+        reader.close()
+        writer.close()

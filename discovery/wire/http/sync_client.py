@@ -13,6 +13,7 @@ import os
 import selectors
 import socket
 import ssl
+import sys
 import threading
 import weakref
 from collections.abc import Generator, Iterator
@@ -34,6 +35,7 @@ REUSE_WINDOW_S = 0.2
 
 This covers consecutive requests. After a pause, a new handshake detects a frozen server before a request is sent.
 """
+_INTERRUPT_POLL_S = 0.25
 _TLS_HINT = "check that the certificate was issued by that host's CA and has not expired"
 
 
@@ -69,6 +71,26 @@ class _IdleConnection:
                 return sock
         sock.close()
         return None
+
+
+class _InterruptibleSocket(ssl.SSLSocket):
+    """Waits for a response in short steps, because Ctrl-C does not interrupt a socket call on Windows."""
+
+    def recv_into(self, *args: Any, **kwargs: Any) -> int:
+        timeout_s = self.gettimeout()
+        if not timeout_s:
+            return super().recv_into(*args, **kwargs)
+        deadline_s = clock.monotonic_s() + timeout_s
+        self.settimeout(min(timeout_s, _INTERRUPT_POLL_S))
+        try:
+            while True:
+                try:
+                    return super().recv_into(*args, **kwargs)
+                except TimeoutError as error:
+                    if error.errno or clock.monotonic_s() >= deadline_s:
+                        raise
+        finally:
+            self.settimeout(timeout_s)
 
 
 class SyncHttpClient:
@@ -138,6 +160,8 @@ class SyncHttpClient:
             limit_retransmission(tcp_socket)
         if context is None:
             return tcp_socket
+        if sys.platform == "win32":
+            context.sslsocket_class = _InterruptibleSocket
         try:
             tls_socket = context.wrap_socket(tcp_socket, server_hostname=parts.hostname)
         except (ssl.SSLError, OSError) as error:
@@ -301,6 +325,8 @@ class SyncHttpClient:
 
 
 def _connect_unix(path: str, timeout_s: float) -> socket.socket:
+    if sys.platform == "win32":
+        raise OSError("Python has no Unix sockets on Windows")
     sock = socket.socket(socket.AF_UNIX)
     try:
         sock.settimeout(timeout_s)

@@ -373,7 +373,7 @@ def test_slow_client_receives_all_output_of_a_job_that_left_its_stdin_unread(tls
 
 
 def test_time_blocked_on_stdout_does_not_count_toward_the_read_timeout(server: tuple[AttachTestServer, str]) -> None:
-    prelude = "from discovery.wire import terminal; terminal.READ_TIMEOUT_S = 1.5; terminal.CONSECUTIVE_READS_MAX = 1"
+    prelude = "from discovery.kit import terminal; terminal.READ_TIMEOUT_S = 1.5; terminal.CONSECUTIVE_READS_MAX = 1"
     command = client_command(server[1], "/instant?frames=16", "watch", prelude=prelude)
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
