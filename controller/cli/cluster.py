@@ -121,13 +121,16 @@ def _verify(cluster: config.ClusterProfile, *, has_explicit_git_address: bool) -
     return msgspec.structs.replace(cluster, git_address=info.git_address)
 
 
-@group.command("connect", example="flynn cluster connect default")
+@group.command("connect", example="flynn cluster connect default --config ~/.flynnrc")
 @click.argument("name", shell_complete=completion.clusters)
-def connect(name: str) -> None:
+@click.option("--config", "config_file", metavar="FILE", help="The configuration file that defines the cluster.")
+def connect(name: str, config_file: str | None) -> None:
     """Connect ssh to a reachable node.
 
     You do not need to run this. flynn sets it as ssh's ProxyCommand for the cluster's git address.
     """
+    if config_file:
+        os.environ["FLYNNRC"] = config_file
     cluster = config.load().find(name)
     client = ClusterClient(msgspec.structs.replace(cluster, host_socket=""))
     host, _, port = cluster.git_address.rpartition(":")
@@ -141,8 +144,12 @@ def connect(name: str) -> None:
         with socket.create_connection((host.strip("[]"), int(port)), VERIFY_TIMEOUT_S) as connection:
             connection.settimeout(None)
             enable_keepalive(connection)
-            with socket.socket(fileno=os.dup(1)) as ssh_socket:
-                socket.send_fds(ssh_socket, [b"\0"], [connection.fileno()])  # ProxyUseFdpass in ssh_config(5)
+            if sys.platform == "linux" and not config_file:
+                # The first push after an update: ssh has read the settings of 0.3.0, which have ProxyUseFdpass.
+                with socket.socket(fileno=os.dup(1)) as ssh_socket:
+                    socket.send_fds(ssh_socket, [b"\0"], [connection.fileno()])
+            else:
+                ssh.relay(connection)
     except OSError as error:
         raise Unavailable(
             f"cannot connect ssh to {host}:{port}: {error}", hint="run `hostd doctor` on that node"

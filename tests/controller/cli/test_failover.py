@@ -103,8 +103,19 @@ def test_post_that_may_have_been_executed_is_not_repeated(
     assert routers.post_paths == ["/apps"]
 
 
-def test_ssh_fails_over_and_trusts_the_current_host_key(
+def test_ssh_settings_apply_only_to_the_git_port(
     unconfigured_flynn: FlynnRunner, routers: FakeRouters, home: Path
+) -> None:
+    (home / ".gitconfig").write_text("[color]\nui = always\n")
+    routers.add_cluster(unconfigured_flynn, 2222)
+    for port, is_proxied in (("2222", True), ("22", False)):
+        settings = subprocess.check_output(["ssh", "-GTF", ".ssh/config", "-p", port, f"git@{FIRST_ADDRESS}"])
+        assert (b"cluster connect" in settings) is is_proxied
+
+
+@pytest.mark.parametrize("has_old_settings", [False, True], ids=["current", "linux-0.3.0"])
+def test_ssh_fails_over_and_trusts_the_current_host_key(
+    unconfigured_flynn: FlynnRunner, routers: FakeRouters, home: Path, has_old_settings: bool
 ) -> None:
     class NoAuthServer(asyncssh.SSHServer):
         def begin_auth(self, username: str) -> bool:
@@ -136,6 +147,9 @@ def test_ssh_fails_over_and_trusts_the_current_host_key(
         routers.add_cluster(unconfigured_flynn, listener.getsockname()[1])
         routers.host_key = secrets.ssh_key()
         routers.add_cluster(unconfigured_flynn, listener.getsockname()[1])
+        if has_old_settings:
+            settings = home / ".ssh/flynn_config"
+            settings.write_text(settings.read_text().replace(f" --config {home}/.flynnrc", "\nProxyUseFdpass yes"))
         routers.freeze(FIRST_ADDRESS)
         result = asyncio.run(run_ssh(listener))
     assert result.returncode == 7, result.stderr
