@@ -83,7 +83,7 @@ def add(
         sender=sender or (username if "@" in username else ""),
         username=username,
         password=_read_secret("Password: ") if username else "",
-        ca_pem=ca_file.read_text(errors="replace") if ca_file else "",
+        ca_pem=ca_file.read_text("utf-8-sig", "replace") if ca_file else "",
         skips_test=skips_test,
     )
     channel = session.send(ADD_ALERT_CHANNEL(body=new))

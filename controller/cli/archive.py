@@ -6,8 +6,10 @@ import gzip
 import hashlib
 import lzma
 import os
+import shutil
 import stat
 import subprocess
+import sys
 import tarfile
 import tempfile
 import zlib
@@ -83,21 +85,47 @@ class _DigestedFile:
 def directory_files(directory: Path, prefix: str = "") -> Iterator[SourceFile]:
     """Yield the files that `git add --all` would keep, including those of submodules. Raises `Invalid` or `OSError`."""
     root = directory.resolve(strict=True)
-    for name in _list_directory(root):
+    names = _list_directory(root)
+    index_modes = _index_modes(root)
+    for name in names:
         path = root / name
         # git also lists a tracked file that was deleted, or whose directory was replaced with a symlink.
         if not os.path.lexists(path) or path.parent.resolve() != path.parent:
             continue
         status = path.lstat()
         if stat.S_ISLNK(status.st_mode):
-            yield SourceFile(prefix + name, 0o777, status.st_mtime, target=str(path.readlink()))
+            yield SourceFile(prefix + name, 0o777, status.st_mtime, target=path.readlink().as_posix())
+        elif stat.S_ISREG(status.st_mode) and stat.S_ISLNK(index_modes.get(name, 0)):
+            # Where git cannot create a symlink, it checks out a file that contains the target.
+            yield SourceFile(prefix + name, 0o777, status.st_mtime, target=path.read_text("utf-8", "replace"))
         elif stat.S_ISREG(status.st_mode):
+            mode = index_modes.get(name) or (mode_from_content(path) if sys.platform == "win32" else status.st_mode)
             with path.open("rb") as content:
-                yield SourceFile(prefix + name, status.st_mode, status.st_mtime, status.st_size, content)
+                yield SourceFile(prefix + name, mode, status.st_mtime, status.st_size, content)
         elif (path / ".git").exists():
             yield from directory_files(path, f"{prefix}{name.rstrip('/')}/")
         elif path.is_dir() and not any(path.iterdir()):
             print_notice(f"flynn: warning: submodule {prefix}{name} is empty; run `git submodule update --init`")
+
+
+def mode_from_content(path: Path) -> int:
+    """Return a mode for a file on Windows, which has no executable bit. Scripts and Linux programs are executable."""
+    with path.open("rb") as file:
+        return 0o755 if file.read(4).startswith((b"#!", b"\x7fELF")) else 0o644
+
+
+def _index_modes(root: Path) -> dict[str, int]:
+    """Return the modes that git takes from its index, because the file system cannot store them. See git-config(1)."""
+    if not any((directory / ".git").exists() for directory in (root, *root.parents)) or not shutil.which("git"):
+        return {}
+    file_types = [
+        file_type
+        for setting, file_type in (("core.fileMode", stat.S_IFREG), ("core.symlinks", stat.S_IFLNK))
+        if _git(root, "config", "--bool", setting).strip() == "false"
+    ]
+    entries = _git(root, "ls-files", "-z", "--stage").split("\0") if file_types else []
+    modes = {entry.partition("\t")[2]: int(entry.partition(" ")[0], 8) for entry in entries if entry}
+    return {name: mode for name, mode in modes.items() if stat.S_IFMT(mode) in file_types}
 
 
 def _list_directory(root: Path) -> list[str]:
@@ -116,7 +144,7 @@ def _list_directory(root: Path) -> list[str]:
         paths = [path.relative_to(root) for path in root.rglob("*") if path.is_symlink() or path.is_file()]
         if is_in_repository or any(path.name == ".gitignore" for path in paths):
             raise Invalid("git is needed to apply .gitignore", hint="install git, or deploy a tarball") from error
-        return sorted(str(path) for path in paths if ".git" not in path.parts)
+        return sorted(path.as_posix() for path in paths if ".git" not in path.parts)
     return sorted(set(listing.split("\0")) - {""})
 
 

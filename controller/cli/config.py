@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -135,14 +136,15 @@ def load() -> ClientConfig:
 
     file = path()
     try:
-        config = msgspec.convert(tomllib.loads(file.read_text()), ClientConfig)
+        config = msgspec.convert(tomllib.loads(file.read_text("utf-8-sig")), ClientConfig)
     except FileNotFoundError:
         return ClientConfig()
     except (tomllib.TOMLDecodeError, UnicodeDecodeError, msgspec.ValidationError) as error:
         raise Invalid(f"{file}: {error}", hint="fix the file, or remove it and run `flynn cluster add`") from error
     except OSError as error:
         raise Invalid(f"cannot read {file}: {error.strerror}") from error
-    if config.clusters and file.stat().st_mode & 0o077:
+    # Windows has no modes. There, the access rules of the user's profile directory protect the file.
+    if sys.platform != "win32" and config.clusters and file.stat().st_mode & 0o077:
         print_notice(f"flynn: warning: {file} contains keys and is accessible to other users; run: chmod 600 {file}")
     return config
 

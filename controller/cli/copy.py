@@ -8,10 +8,12 @@ from __future__ import annotations
 import os
 import posixpath
 import re
+import sys
 import tarfile
 import tempfile
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -20,12 +22,14 @@ import click
 import msgspec
 
 from controller.cli import output
+from controller.cli.archive import mode_from_content
 from controller.cli.exec import select_job
-from controller.cli.extract import extract, merge
+from controller.cli.extract import extract, local_path, merge
 from controller.cli.options import user_option, with_app
 from controller.cli.session import Session
 from controller.model.endpoints.jobs import EXEC_IN_JOB
 from discovery.kit.cli import CliCommand, CommandFailed
+from discovery.kit.stdio import is_broken_pipe
 from discovery.wire.errors import Invalid, NotFound
 from hostd.errors import LaunchFailed
 from hostd.types import ExecSpec
@@ -69,7 +73,7 @@ def copy(session: Session, source: str, destination: str, user: str) -> None:
     Files outside a volume are lost when the job ends. A download skips special files, and links that lead outside the
     copied directory. The image must contain /bin/sh and tar.
     """
-    remote_source, remote_destination = _REMOTE_PATTERN.fullmatch(source), _REMOTE_PATTERN.fullmatch(destination)
+    remote_source, remote_destination = _match_remote(source), _match_remote(destination)
     remote = remote_source or remote_destination
     if remote is None or (remote_source and remote_destination) or not (source and destination):
         raise Invalid(
@@ -86,6 +90,20 @@ def copy(session: Session, source: str, destination: str, user: str) -> None:
     else:
         _upload(shell, source, path)
         print(f"Copied {source} to {shell.job_id}:{path}")
+
+
+def _match_remote(argument: str) -> re.Match[str] | None:
+    """Match TYPE:PATH or JOB:PATH. On Windows, a single letter is a drive."""
+    return None if Path(argument).drive else _REMOTE_PATTERN.fullmatch(argument)
+
+
+@contextmanager
+def _suppress_broken_pipe() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if not is_broken_pipe(error):
+            raise
 
 
 @dataclass(frozen=True)
@@ -134,7 +152,7 @@ def _base_name(path: str) -> str:
 def _download(shell: _JobShell, source: str, destination: str) -> None:
     name, target = _base_name(source), Path(destination).resolve()
     if target.is_dir():
-        target /= name
+        target = local_path(target, name)
     parent = target if target.is_dir() else target.parent
     if not parent.is_dir():
         raise NotFound(f"there is no directory {parent}", hint="create it first")
@@ -142,7 +160,7 @@ def _download(shell: _JobShell, source: str, destination: str) -> None:
         content, (reader, writer) = Path(staging, "content"), os.pipe()
         extraction = pool.submit(_extract_pipe, reader, content, name)
         try:
-            with suppress(BrokenPipeError), os.fdopen(writer, "wb") as stream:
+            with _suppress_broken_pipe(), os.fdopen(writer, "wb") as stream:
                 shell.run(PACK_SCRIPT, source, stdout=stream)
             skipped_names = extraction.result()
         except CommandFailed:
@@ -151,11 +169,12 @@ def _download(shell: _JobShell, source: str, destination: str) -> None:
             raise
         except tarfile.TarError as error:
             raise CommandFailed(f"{shell.job_id} sent an invalid archive: {error}", "nothing was copied") from error
-        if content.is_file() and destination.endswith("/") and not Path(destination).is_dir():
+        if content.is_file() and destination.endswith(("/", os.sep)) and not Path(destination).is_dir():
             raise NotFound(f"there is no directory {destination}", hint="create it first")
         merge(content, target)
+    link = "a link" if sys.platform == "win32" else "a link that leads outside the directory"
     for skipped_name in skipped_names:
-        output.print_notice(f"Skipped {skipped_name!r}: a special file, or a link that leads outside the directory")
+        output.print_notice(f"Skipped {skipped_name!r}: a special file, or {link}")
 
 
 def _extract_pipe(descriptor: int, root: Path, name: str) -> list[str]:
@@ -171,15 +190,22 @@ def _upload(shell: _JobShell, source: str, destination: str) -> None:
     with ThreadPoolExecutor(1) as pool:
         packing = pool.submit(pack, Path(source), os.fdopen(writer, "wb"))
         try:
-            shell.run(UNPACK_SCRIPT, destination, _base_name(source), stdin=reader)
+            shell.run(UNPACK_SCRIPT, destination, _base_name(source.replace(os.sep, "/")), stdin=reader)
         finally:
             os.close(reader)
-            with suppress(BrokenPipeError):  # Any other error explains why the job received too little.
+            with _suppress_broken_pipe():  # Any other error explains why the job received too little.
                 packing.result()
 
 
 def pack(source: Path, stream: BinaryIO) -> None:
     """Write the archive that `UNPACK_SCRIPT` expects, and close the stream."""
+
+    def from_windows(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        path = source / Path(member.name).relative_to("content")
+        member.mode = mode_from_content(path) if member.isreg() or member.islnk() else 0o755
+        member.linkname = member.linkname.replace(os.sep, "/")
+        return member
+
     with stream, tarfile.open(fileobj=stream, mode="w|", format=tarfile.GNU_FORMAT) as archive:
-        archive.add(source.resolve(), "content")
+        archive.add(source.resolve(), "content", filter=from_windows if sys.platform == "win32" else None)
         archive.addfile(tarfile.TarInfo("complete"))  # tar accepts an archive that is cut off between two entries.

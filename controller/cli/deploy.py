@@ -97,7 +97,7 @@ def source_digest(directory: Path) -> str:
 
 
 def _pack_stream(tarball: IO[bytes], label: str, destination: IO[bytes]) -> UploadInfo:
-    if tarball.seekable():
+    if sys.platform != "win32" and tarball.seekable():  # On Windows, a pipe also claims to be seekable.
         return archive.pack_tarball(tarball, label, destination)
     with tempfile.TemporaryFile() as copy:
         shutil.copyfileobj(tarball, copy)

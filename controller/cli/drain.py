@@ -54,9 +54,14 @@ def list_drains(session: Session, is_cluster_wide: bool, is_json: bool) -> None:
 
 @group.command("add", example="flynn drain add syslog+tls://logs.example.com:6514")
 @click.argument("url", metavar="URL", help="syslog+tls://HOST[:PORT] or http[s]://HOST/PATH. - reads it from stdin.")
-@click.option("--ca", type=click.File(errors="replace"), metavar="FILE", help="Trust only this CA (PEM).")
 @click.option(
-    "--headers", type=click.File(errors="replace"), metavar="FILE", help="Send these HTTP headers (NAME: VALUE lines)."
+    "--ca", type=click.File(encoding="utf-8-sig", errors="replace"), metavar="FILE", help="Trust only this CA (PEM)."
+)
+@click.option(
+    "--headers",
+    type=click.File(encoding="utf-8-sig", errors="replace"),
+    metavar="FILE",
+    help="Send these HTTP headers (NAME: VALUE lines).",
 )
 @_all_apps_option
 @with_app

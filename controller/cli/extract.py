@@ -4,13 +4,18 @@ Nothing is written outside the new root. Names cannot contain `..`, and symbolic
 and directories, so no write follows one. A link's target may ascend only at its start, through real directories, and
 not above the root. Every chain of links therefore stays inside as well. `tarfile`'s own filters have had several
 escapes (CVE-2025-4517), and Python 3.11.2 lacks them.
+
+On Windows, a name must not denote a drive, a device, a stream or another directory, and no symbolic link is created.
 """
 
 from __future__ import annotations
 
 import os
 import posixpath
+import re
 import shutil
+import stat
+import sys
 import tarfile
 from collections.abc import Iterator
 from contextlib import suppress
@@ -18,6 +23,11 @@ from pathlib import Path, PurePosixPath
 from typing import BinaryIO
 
 from discovery.kit.cli import CommandFailed
+
+WINDOWS_RESERVED_NAME_PATTERN = re.compile(
+    r'[\x00-\x1f\\:*?"<>|]|[. ]$|^(CON|CONIN\$|CONOUT\$|PRN|AUX|NUL|(COM|LPT)[0-9¹²³]) *(\.|$)', re.IGNORECASE
+)
+"""Source: "Naming Files, Paths, and Namespaces" in Microsoft's manual."""
 
 
 def extract(stream: BinaryIO, root: Path, file_name: str) -> list[str]:
@@ -35,23 +45,35 @@ def extract(stream: BinaryIO, root: Path, file_name: str) -> list[str]:
                 if not ((member.isdir() and not parts) or (member.isreg() and parts == (file_name,))):
                     raise _unexpected_entry(member.name)
                 parts = ()
-            path = root.joinpath(*parts)
+            path = local_path(root, *parts)
             if member.issparse() or not path.parent.is_dir():
                 raise _unexpected_entry(member.name)
             target = PurePosixPath(posixpath.normpath(member.linkname))
+            stays_inside = not target.is_absolute() and target.parts.count("..") < len(parts)
             if member.isdir():
                 path.mkdir(mode=member.mode & 0o777 | 0o700)
             elif member.isreg():
                 _write_file(archive, member, path)
-            elif member.islnk() and (original := root.joinpath(*_parts(member.linkname))).is_file():
+            elif member.islnk() and (original := local_path(root, *_parts(member.linkname))).is_file():
                 path.hardlink_to(original)
-            elif member.issym() and not target.is_absolute() and target.parts.count("..") < len(parts):
+            elif member.issym() and stays_inside and sys.platform != "win32":
                 links[path] = str(target)
             else:
                 skipped_names.append(member.name)
     for path, link_target in links.items():
         path.symlink_to(link_target)
     return skipped_names
+
+
+def local_path(directory: Path, *names: str) -> Path:
+    """Append the names of a job's files to a directory. Raises `CommandFailed` if this system reserves one."""
+    for name in names:
+        if sys.platform == "win32" and WINDOWS_RESERVED_NAME_PATTERN.search(name):
+            raise CommandFailed(
+                f"Windows does not allow the file name {name[:200]!r}",
+                "nothing was copied; copy that file to another name, or pack the directory with tar first",
+            )
+    return directory.joinpath(*names)
 
 
 def _parts(name: str) -> tuple[str, ...]:
@@ -83,8 +105,14 @@ def merge(source: Path, destination: Path) -> None:
         old.replace(new)
 
 
+def _is_real_directory(path: Path) -> bool:
+    if sys.platform == "win32" and path.is_dir() and path.lstat().st_reparse_tag == stat.IO_REPARSE_TAG_MOUNT_POINT:
+        return False  # A junction is a link, too.
+    return path.is_dir() and not path.is_symlink()
+
+
 def _moves(source: Path, destination: Path) -> Iterator[tuple[Path, Path]]:
-    are_directories = [path.is_dir() and not path.is_symlink() for path in (source, destination)]
+    are_directories = [_is_real_directory(path) for path in (source, destination)]
     if all(are_directories):
         for child in source.iterdir():
             yield from _moves(child, destination / child.name)

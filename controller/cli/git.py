@@ -51,6 +51,8 @@ def remove_remote(name: str) -> None:
 
 def _git(*arguments: str) -> subprocess.CompletedProcess[str] | None:
     try:
-        return subprocess.run(["git", *arguments], capture_output=True, text=True, timeout=10, check=False)
+        return subprocess.run(
+            ["git", *arguments], capture_output=True, encoding="utf-8", errors="replace", timeout=10, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         return None

@@ -119,7 +119,9 @@ def _default_key() -> str:
     if files := sorted(directory.glob("id_*.pub"), key=lambda path: (path.name != "id_ed25519.pub", path.name)):
         return read_public_key(str(files[0]))
     try:
-        result = subprocess.run(["ssh-add", "-L"], capture_output=True, text=True, timeout=5, check=False)
+        result = subprocess.run(
+            ["ssh-add", "-L"], capture_output=True, encoding="utf-8", errors="replace", timeout=5, check=False
+        )
     except (OSError, subprocess.TimeoutExpired):
         result = None
     if result is not None and result.returncode == 0 and result.stdout.strip():

@@ -140,7 +140,7 @@ def read_pem(file: str) -> str:
     """Return the text of a PEM file. Raises `NotFound` or `Invalid`."""
     try:
         path = os.path.expanduser(file)  # noqa: PTH111 - `Path.expanduser` raises for an unknown user.
-        text = Path(path).read_text()
+        text = Path(path).read_text("utf-8-sig")
     except OSError as error:
         raise NotFound(f"cannot read {file}: {error.strerror}", hint="pass the path of a PEM file") from error
     except UnicodeDecodeError as error:

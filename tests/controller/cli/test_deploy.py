@@ -57,6 +57,14 @@ def test_gitignore_is_never_skipped_for_lack_of_git(home: Path, monkeypatch: pyt
         names()
 
 
+def test_index_supplies_the_modes_that_the_file_system_cannot_store() -> None:
+    shell("git init -q; mkdir api; cd api; touch plain run; chmod +x run; ln -s run link; git add .")
+    shell("git config core.fileMode false; git config core.symlinks false")
+    shell("cd api; rm link; git checkout -q link; test ! -L link; chmod -x run; chmod +x plain")
+    files = [(file.name, file.mode & 0o777, file.target) for file in archive.directory_files(Path("api"))]
+    assert files == [("link", 0o777, "run"), ("plain", 0o644, ""), ("run", 0o755, "")]
+
+
 def test_digest_covers_content_names_and_modes_but_not_times(home: Path) -> None:
     digests = []
     for change in ("echo 1 >a", "touch -d 2001-01-01 a", "echo 2 >a", "mv a b", "chmod +x b"):
