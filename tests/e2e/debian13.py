@@ -49,15 +49,15 @@ exec "$@"
 """
 
 
-def rootfs_archive() -> Path:
+def rootfs_archive(packages: tuple[str, ...] = PACKAGES) -> Path:
     """Return the path of the root file system's tar archive, and build it if it is missing."""
-    archive = CACHE_DIR / f"{'+'.join((SUITE, *PACKAGES))}.tar"
+    archive = CACHE_DIR / f"{'+'.join((SUITE, *packages))}.tar"
     if not archive.exists():
         CACHE_DIR.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE_DIR) as directory:
             new_archive = Path(directory) / "files.tar"
             sh(
-                "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(PACKAGES)}",
+                "mmdebstrap", "--quiet", "--variant=minbase", "--mode=root", f"--include={','.join(packages)}",
                 *(f"--aptopt={line}" for line in sources.apt_options()),
                 SUITE, str(new_archive), *(source.line() for source in sources.suite_sources(SUITE)),
                 timeout_s=1200,
