@@ -24,7 +24,7 @@ CLIENT_CODE_PATHS = (
     "controller/model/**/*.py",
     "discovery/clock.py",
     *(f"{package}/{name}.py" for package in ("discovery", "hostd", "router") for name in ("errors", "types")),
-    *(f"discovery/kit/{name}.py" for name in ("cli", "files", "sanitize", "terminal")),
+    *(f"discovery/kit/{name}.py" for name in ("cli", "files", "sanitize", "stdio", "terminal", "win32")),
     *(f"discovery/wire/{name}.py" for name in ("errors", "fields", "keepalive", "limits", "version")),
     *(f"discovery/wire/attach/{name}.py" for name in ("frames", "tunnel", "wsclient")),
     "discovery/wire/http/sync_client.py",
