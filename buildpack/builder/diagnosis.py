@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import re
+import textwrap
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -70,8 +71,9 @@ def recognize(lines: Iterable[str], memory_bytes: int) -> str:
         return f"The build needs {name}. If the app has no such database yet: flynn resource add {provider}"
     for line in text.splitlines():
         if _NETWORK_ERROR.search(line) and not _LOOPBACK.search(line):
+            excerpt = textwrap.shorten(line, 400, break_on_hyphens=False)  # Half of a secret could not be masked.
             return (
-                f"The build could not reach a server over the network:\n  {line.strip()[:400]}\n"
+                f"The build could not reach a server over the network:\n  {excerpt}\n"
                 "Check the address and the node's DNS, firewall and proxy settings, then deploy again."
             )
     return ""

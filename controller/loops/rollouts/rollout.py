@@ -22,6 +22,7 @@ from controller.model.apps import App
 from controller.model.deployments import Deployment, NewDeployment
 from controller.model.errors import ArtifactNotFound
 from controller.model.formations import Formation
+from controller.model.masking import shorten_output
 from controller.model.names import is_web
 from controller.model.releases import Release
 from controller.state.deployments import DeploymentStore
@@ -411,7 +412,8 @@ class Rollout:
         with suppress(ServiceError, TimeoutError):
             host = self._hosts.host_of(job.spec.id)
             async with asyncio.timeout(5.0):
-                lines = [line.text[:300] async for line in host.client.log(job.spec.id, lines=LOG_TAIL_LINES)]
+                tail = host.client.log(job.spec.id, lines=LOG_TAIL_LINES)
+                lines = [shorten_output(line.text, 300) async for line in tail]
         return "its last lines:" + "".join(f"\n  {line}" for line in lines) if lines else "it wrote no output"
 
     async def _describe_timeout(self, release_id: str, type: str) -> str:

@@ -46,6 +46,7 @@ from controller.server.api.endpoints.edge import (
 from controller.server.api.endpoints.operations import alerts, deletion, metrics, nodes, quotas
 from controller.server.api.endpoints.operations import audit as audit_log
 from controller.server.api.fairness import RequestFlow
+from controller.server.api.masking import MaskingApplication, call_masked
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.server.api.targets import resolve_target
 from controller.server.auth.authenticator import Authenticator
@@ -128,7 +129,7 @@ def create_application(backend: ApiBackend, authenticator: Authenticator) -> App
         http_routes += routes_of(
             Endpoint(endpoint.method, endpoint.path, handler, endpoint.summary, kind=endpoint.kind)
         )
-    application = Application(http_routes)
+    application = MaskingApplication(http_routes)
     application.headers += [(API_VERSION_HEADER, str(API_VERSION)), (SERVER_VERSION_HEADER, VERSION)]
     return application
 
@@ -183,6 +184,8 @@ async def _serve_in_flow(
 
 async def _call(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
     handler = partial(auditing.call_handler, endpoint)
+    if request.is_masked:
+        handler = partial(call_masked, handler, is_stream=endpoint.kind != "json")
     if endpoint.kind != "json" and request.principal.token_id:
         return await revocation.call_while_allowed(handler, endpoint.permission, request)
     return await handler(request)

@@ -142,6 +142,11 @@ class ApiRequest(Generic[BodyT]):
         return self.audit.address
 
     @property
+    def is_masked(self) -> bool:
+        """Whether the client asked to hide secrets even in job output (`controller.server.api.masking`)."""
+        return "is_masked" in self.http.raw.scope
+
+    @property
     def app(self) -> App:
         """Return the target app of an endpoint that always has one."""
         assert self.target_app is not None
@@ -197,7 +202,8 @@ class ApiRequest(Generic[BodyT]):
 
     def disclose_secrets(self) -> bool:
         """Return whether the response may contain the app's secrets. If so, the audit log records that it does."""
-        is_disclosed = self.can(Permission.SECRET_READ, self.app) and not self.http.query_flag("redact")
+        is_redacted = self.is_masked or self.http.query_flag("redact")
+        is_disclosed = self.can(Permission.SECRET_READ, self.app) and not is_redacted
         self.audit.discloses_secrets |= is_disclosed
         return is_disclosed
 

@@ -1,0 +1,104 @@
+"""Replace secrets in the output of jobs. All functions are pure.
+
+Only a whole secret matches. If a prefix matched too, a caller that can make an app log text of its choice could learn a
+secret one character at a time, by observing what is replaced.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator
+from urllib.parse import quote, quote_plus, unquote
+
+from controller.model.auth import TOKEN_PREFIX
+from controller.model.releases import HIDDEN_VALUE
+from discovery.wire.errors import Conflict
+
+MASKED_PREFIX = "/masked"
+"""The path prefix that asks for masked output. Unlike a header, an older controller cannot ignore it."""
+MASKED_TEXT_CHARS_MAX = 8000
+VALUE_CHARS_MIN, CREDENTIAL_CHARS_MIN = 8, 4
+"""Shorter values, such as `true` or a port, occur everywhere. The lower minimum applies to passwords and keys."""
+SECRETS_MAX, SECRETS_CHARS_MAX = 20_000, 4 * 1024 * 1024
+
+_CREDENTIAL_NAME = re.compile("PASS|PWD|SECRET|TOKEN|KEY|PIN|AUTH|TICKET|CREDENTIAL", re.IGNORECASE)
+_URL_PASSWORD = re.compile(r"://[^\s/:@]{0,256}:([^\s/]{1,1024})@")
+_ACCESS_TOKEN = re.compile(rf"({TOKEN_PREFIX}[0-9a-f]{{16}}_[0-9a-f]{{1,64}})")
+_PATTERN_CHARS_MAX = 2048
+_SETTING = re.compile(r"""(?<![\w.-])([\w.-]{1,64})["']? ?[=:] ?(?:"([^"\n]+)"|'([^'\n]+)'|([^\s&;,?"'{\[]+))""")
+"""A setting inside a value: in JSON, YAML, a dotenv file, a query or a connection string."""
+
+
+class SecretMask:
+    """A growing set of secrets. Passwords in URLs and the platform's tokens are recognized without being added."""
+
+    def __init__(self) -> None:
+        self._names_by_secret: dict[str, str] = {}
+        self._total_chars = 0
+
+    @property
+    def secret_count(self) -> int:
+        return len(self._names_by_secret)
+
+    def add(self, name: str, value: str) -> None:
+        """Add the value of a variable or the content of a file. Raises `Conflict` if the mask would be too large."""
+        for part in _secret_parts(name, value):
+            for secret in _encodings(part) - self._names_by_secret.keys():
+                self._names_by_secret[secret] = name[:64]
+                self._total_chars += len(secret)
+            if self.secret_count > SECRETS_MAX or self._total_chars > SECRETS_CHARS_MAX:
+                raise Conflict(
+                    "the app's releases have too many variables and files to hide them in its output",
+                    hint="use the `flynn` command or the dashboard for this app",
+                )
+
+    def apply(self, text: str) -> str:
+        """Return the start of `text` with `(hidden:NAME)` for each secret, including one that crosses the cut."""
+        pieces, position = [], 0
+        for start, end, replacement in sorted(self._matches(text), key=lambda match: (match[0], -match[1])):
+            if position <= start < MASKED_TEXT_CHARS_MAX:
+                pieces += [text[position:start], replacement]
+            if start < MASKED_TEXT_CHARS_MAX:
+                position = max(position, end)
+        pieces.append(text[position:MASKED_TEXT_CHARS_MAX])
+        return "".join(pieces) + (" [truncated]" if len(text) > max(position, MASKED_TEXT_CHARS_MAX) else "")
+
+    def _matches(self, text: str) -> Iterator[tuple[int, int, str]]:
+        """Yield the start, end and replacement of each occurrence. Occurrences of different secrets may overlap."""
+        for secret, name in self._names_by_secret.items():
+            end = 0
+            while (start := text.find(secret, end, MASKED_TEXT_CHARS_MAX + len(secret))) >= 0:
+                end = start + len(secret)
+                yield start, end, f"(hidden:{name})"
+        for pattern in (_URL_PASSWORD, _ACCESS_TOKEN):
+            for match in pattern.finditer(text, 0, MASKED_TEXT_CHARS_MAX + _PATTERN_CHARS_MAX):
+                yield *match.span(1), HIDDEN_VALUE
+
+
+def _secret_parts(name: str, value: str) -> Iterator[str]:
+    """Yield the value, and the parts that a program may print separately: its lines and the credentials in it."""
+    chars_min = CREDENTIAL_CHARS_MIN if _CREDENTIAL_NAME.search(name) else VALUE_CHARS_MIN
+    parts = {value, *map(str.strip, value.splitlines())}
+    yield from (part for part in parts if len(part.strip()) >= chars_min)
+    credentials = _URL_PASSWORD.findall(value)
+    credentials += ["".join(forms) for key, *forms in _SETTING.findall(value) if _CREDENTIAL_NAME.search(key)]
+    for credential in credentials:
+        parts = {credential, unquote(credential), *credential.split("\\n")}
+        yield from (part for part in parts if len(part) >= CREDENTIAL_CHARS_MIN)
+
+
+def _encodings(secret: str) -> set[str]:
+    quoted_forms = (json.dumps(secret), json.dumps(secret, ensure_ascii=False), repr(secret))
+    url_forms = (quote(secret), quote(secret, safe=""), quote_plus(secret))
+    base64_form = base64.b64encode(secret.encode()).decode().rstrip("=")
+    return {secret, base64_form, *url_forms, *(form[1:-1] for form in quoted_forms)}
+
+
+def shorten_output(line: str, chars_max: int) -> str:
+    """Shorten a line of job output between two words, because a mask would not recognize half of a secret."""
+    if len(line) <= chars_max:
+        return line
+    end = max(line.rfind(separator, 0, chars_max) for separator in ' \t"')
+    return line[: end + 1] + "[...]"
