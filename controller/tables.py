@@ -12,6 +12,7 @@ from controller.model.apps import App, BundleChain, DeletedApp, ParkedRecord, Po
 from controller.model.audit import SegmentSummary, unpack_entries
 from controller.model.auth import AccessToken, Team, User
 from controller.model.builds import StoredUpload
+from controller.model.changes import ChangeEvent, ChangeJournal, StoredChange
 from controller.model.ci import DeliveryQueue, Webhook
 from controller.model.cluster import ClusterCa, StoredRegistry, bucket_of
 from controller.model.deployments import Deployment, DeploymentEvent
@@ -119,6 +120,16 @@ REGISTRIES = CATALOG.add(
 )
 CLUSTER_CA = CATALOG.add(Table("/controller/cluster_ca", ClusterCa, owner=Owner.CLUSTER, backup=INCLUDE))
 """The CA for routed names. Deleting the record replaces the CA."""
+
+# Changes, by ID. A change can concern several apps, or one that does not exist yet.
+CHANGES = CATALOG.add(Table("/controller/changes/records/", StoredChange, owner=Owner.CLUSTER, backup=OMIT))
+CHANGE_INPUTS = CATALOG.add(
+    Table("/controller/changes/inputs/", bytes, owner=Owner.CLUSTER, backup=OMIT, is_json=False)
+)
+"""The request, with its secrets. It is deleted when the change ends."""
+CHANGE_JOURNALS = CATALOG.add(Table("/controller/changes/journals/", ChangeJournal, owner=Owner.CLUSTER, backup=OMIT))
+CHANGE_EVENTS = CATALOG.add(Table("/controller/changes/events/", ChangeEvent, owner=Owner.CLUSTER, backup=OMIT))
+"""By `CHANGE_ID/NUMBER`."""
 
 # Users and sign-in
 AUTH_VERSION = CATALOG.add(Table("/controller/auth/version", str, owner=Owner.CLUSTER, backup=INCLUDE, is_derived=True))

@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 import msgspec
 
 from controller.model.apps import Link
 from controller.model.formations import NewAutoscaleRule
-from controller.model.releases import Release
+from controller.model.releases import PROCESS_FILES_MAX, PROCESS_TYPES_MAX, Release
 from controller.model.routes import NewRoute
 from controller.model.schedules import NewSchedule
 from controller.model.volume_backups import NewVolumeBackupPolicy
-from hostd.types import Port, Resources, SecretFile, VolumeMount
+from discovery.wire.limits import LineStr, Metadata, NameStr, TextStr, max_entries, max_items
+from hostd.types import JOB_PORTS_MAX, LINKS_MAX, ArgumentList, Port, Resources, SecretFile, VolumeMount
 
 NO_RELEASE = Release(artifact_ids=(), app_id="", number=0)
 """The settings of an app that has no release."""
 PRUNABLE_SECTIONS = ("env", "processes", "routes", "links", "cron")
 """The sections whose entries can be removed without losing data."""
+ConfigVariables = Annotated[dict[str, TextStr | None], max_entries(4096)]
 
 
 class SourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The code of an app: either an image reference, or a directory to build."""
 
-    image: str = ""
-    directory: str = ""
+    image: LineStr = ""
+    directory: LineStr = ""
 
 
 class ProcessConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -36,19 +38,19 @@ class ProcessConfig(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     count: int | None = None
-    command: tuple[str, ...] | None = None
-    entrypoint: tuple[str, ...] | None = None
-    user: str = "0"
-    working_dir: str = ""
-    hostname: str = ""
-    env: dict[str, str | None] = {}
+    command: ArgumentList | None = None
+    entrypoint: ArgumentList | None = None
+    user: LineStr = "0"
+    working_dir: LineStr = ""
+    hostname: NameStr = ""
+    env: ConfigVariables = {}
     limits: Resources = Resources()
-    ports: tuple[Port, ...] = ()
-    volumes: tuple[VolumeMount, ...] = ()
-    files: tuple[SecretFile, ...] = ()
+    ports: Annotated[tuple[Port, ...], max_items(JOB_PORTS_MAX)] = ()
+    volumes: Annotated[tuple[VolumeMount, ...], max_items(64)] = ()
+    files: Annotated[tuple[SecretFile, ...], max_items(PROCESS_FILES_MAX)] = ()
     stop_grace_s: float = 30.0
     restart: Literal["never", "always"] = "never"
-    tags: dict[str, str] = {}
+    tags: Metadata = {}
     is_global: bool = False
     is_singleton: bool = False
     autoscale: NewAutoscaleRule | None = None
@@ -57,8 +59,8 @@ class ProcessConfig(msgspec.Struct, frozen=True, kw_only=True):
 class ResourceConfig(msgspec.Struct, frozen=True, kw_only=True):
     """A database. Apps that give the same `name` share it. A limit of 0 keeps the current or the default value."""
 
-    provider: str
-    name: str = ""
+    provider: NameStr
+    name: NameStr = ""
     is_dedicated: bool = False
     memory_bytes: int = 0
     volume_bytes: int = 0
@@ -68,8 +70,8 @@ class ReviewConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of review apps: the name of their template app, and the variable of the resource they copy."""
 
     is_enabled: bool = True
-    template: str = ""
-    copy_data: str = ""
+    template: NameStr = ""
+    copy_data: NameStr = ""
 
 
 class AppConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,15 +84,15 @@ class AppConfig(msgspec.Struct, frozen=True, kw_only=True):
         volume_backups: By volume name.
     """
 
-    name: str = ""
+    name: NameStr = ""
     source: SourceConfig | None = None
-    env: dict[str, str | None] = {}
-    processes: dict[str, ProcessConfig] = {}
-    resources: dict[str, ResourceConfig] = {}
-    routes: tuple[NewRoute, ...] = ()
-    links: tuple[Link, ...] = ()
-    cron: tuple[NewSchedule, ...] = ()
-    volume_backups: dict[str, NewVolumeBackupPolicy] = {}
+    env: ConfigVariables = {}
+    processes: Annotated[dict[str, ProcessConfig], max_entries(PROCESS_TYPES_MAX)] = {}
+    resources: Annotated[dict[str, ResourceConfig], max_entries(64)] = {}
+    routes: Annotated[tuple[NewRoute, ...], max_items(2200)] = ()
+    links: Annotated[tuple[Link, ...], max_items(LINKS_MAX)] = ()
+    cron: Annotated[tuple[NewSchedule, ...], max_items(256)] = ()
+    volume_backups: Annotated[dict[str, NewVolumeBackupPolicy], max_entries(256)] = {}
     review_apps: ReviewConfig | None = None
     sleep_after_s: float | None = None
     deploy_timeout_s: float | None = None
@@ -105,5 +107,42 @@ class ConfigChange(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     detail: str = ""
 
+    @property
+    def key(self) -> str:
+        """What the user confirms: the action and the path."""
+        return f"{self.action} {self.path}"
+
     def __str__(self) -> str:
-        return f"{self.action} {self.path}" + (f": {self.detail}" if self.detail else "")
+        return self.key + (f": {self.detail}" if self.detail else "")
+
+
+class ApplyRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A configuration to plan or to apply.
+
+    Attributes:
+        request_id: A request that repeats it returns the change that the first one created.
+        app: The name or ID of an app that gets the configuration in place of `config.name`.
+        team: The team of the app, if it has to be created.
+        prunes: Whether to remove the entries of `PRUNABLE_SECTIONS` that the configuration does not list.
+        source_digest: The digest of the files in `source.directory`.
+        upload_id: The upload of those files, if the plan needs one.
+        confirmed: Each `ConfigChange.key` that the user has seen. If it is set, any other difference is refused.
+    """
+
+    config: AppConfig
+    request_id: NameStr = ""
+    app: NameStr = ""
+    team: NameStr = ""
+    prunes: bool = False
+    source_digest: NameStr = ""
+    upload_id: NameStr = ""
+    confirmed: Annotated[tuple[TextStr, ...], max_items(16384)] | None = None
+
+
+class PlanSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """What applying a configuration to the app with this name would do. It has no secret values."""
+
+    app: str
+    changes: tuple[ConfigChange, ...]
+    notes: tuple[str, ...]
+    needs_upload: bool

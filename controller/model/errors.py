@@ -18,6 +18,25 @@ class AppNotFound(NotFound):
     code = "app_not_found"
 
 
+class ChangeNotFound(NotFound):
+    code = "change_not_found"
+
+
+class ChangeFailed(Conflict):
+    """The request was valid, but what it started did not succeed."""
+
+    code = "change_failed"
+    exit_code = 1
+
+
+class ChangeCancelled(ChangeFailed):
+    code = "change_cancelled"
+
+
+class DeploymentRolledBack(ChangeFailed):
+    code = "deployment_rolled_back"
+
+
 class AppExists(AlreadyExists):
     code = "app_exists"
 

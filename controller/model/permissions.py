@@ -57,6 +57,8 @@ class Permission(StrEnum):
     """Add git accesses to the audit log, in the name of any SSH key."""
     BACKUP_KEY_READ = auto()
     """Read the passphrases that decrypt the backups of all apps."""
+    CHANGE_MANAGE = auto()
+    """Submit or cancel a change. Each of its steps needs its own permission."""
     CLUSTER_DRAIN_MANAGE = auto()
     """List, add or remove the drains that receive the logs of all apps."""
     PROVIDER_READ = auto()
@@ -203,6 +205,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
 _UNSCOPED_PERMISSIONS = {
     Permission.APP_LIST,
     Permission.CALLER_READ,
+    Permission.CHANGE_MANAGE,
     Permission.CLUSTER_READ,
     Permission.OWN,
     Permission.PROVIDER_READ,

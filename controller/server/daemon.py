@@ -28,6 +28,7 @@ import socket
 from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from functools import partial
 
 from controller.loops import log_drains
 from controller.loops.alerts.dispatcher import AlertDispatcher
@@ -49,9 +50,14 @@ from controller.loops.sleep import SleepManager
 from controller.loops.trash import TrashManager
 from controller.loops.webhooks.builds import BuildClient
 from controller.loops.webhooks.runner import DeliveryRunner
+from controller.model.changes import Submitter
 from controller.server.api.app import create_application
+from controller.server.api.local import LocalApi
 from controller.server.api.routing import ApiBackend
 from controller.server.auth.authenticator import Authenticator, parse_keys
+from controller.server.changes import patch
+from controller.server.changes.appconfig import apply
+from controller.server.changes.executor import ChangeExecutor
 from controller.state.desired import DesiredState
 from controller.state.domains import AliasDomains
 from controller.state.fleet.hosts import HostTracker
@@ -75,6 +81,8 @@ from hostd.types import MIB, TERMINAL_JOB_STATUSES, VOLUME_MAX_BYTES, VOLUME_MIN
 from router.routes import Routes
 
 log = logging.getLogger(__name__)
+
+CHANGE_FUNCTIONS = {patch.KIND: patch.run_patch, apply.KIND: apply.run_apply}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -145,6 +153,7 @@ class ControllerDaemon:
             self.jobs,
             self.routes,
             builds=BuildClient(services, next(iter(settings.push_keys), ""), settings.tls),
+            open_api=partial(self._open_api, has_seat=True),
             health=self.health,
             controller_id=settings.controller_id,
             domain=settings.domain,
@@ -160,8 +169,11 @@ class ControllerDaemon:
             routes=self.routes,
             audit=self.backend.audit,
         )
-        authenticator = Authenticator(self.backend.directory, settings.keys, settings.push_keys)
-        self.application = create_application(self.backend, authenticator)
+        self._authenticator = Authenticator(self.backend.directory, settings.keys, settings.push_keys)
+        self.application = create_application(self.backend, self._authenticator)
+
+    def _open_api(self, submitter: Submitter, *, has_seat: bool = False) -> LocalApi:
+        return LocalApi(self.backend, self._authenticator, submitter, has_seat=has_seat)
 
     def _has_ended(self, job_id: str) -> bool:
         job = self.hosts.job(job_id)
@@ -228,6 +240,7 @@ class ControllerDaemon:
             self._start_edge(supervisor, informers, scheduler)
             self._start_resources(supervisor, informers)
             self._start_reporting(supervisor, informers)
+            ChangeExecutor(self.store.raw, self.tasks, self._open_api, CHANGE_FUNCTIONS).start(supervisor, informers)
             await term.lost.wait()
 
     def _start_scheduling(self, supervisor: Supervisor, informers: Informers) -> Scheduler:

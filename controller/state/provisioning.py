@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import UNSET
 from msgspec.structs import replace
 
@@ -38,7 +40,9 @@ class AppProvisioner:
         settings = await read_settings(self._store.raw)
         return replace(settings, domain=settings.domain or self._initial_domain)
 
-    async def create_app(self, new: NewApp, parent: App | None = None, *, team_id: str = "") -> App:
+    async def create_app(
+        self, new: NewApp, parent: App | None = None, *, team_id: str = "", is_dry_run: bool = False
+    ) -> App:
         """Create an app with its default route. It gets the team, route users and allowed networks of `parent`.
 
         Raises:
@@ -55,7 +59,7 @@ class AppProvisioner:
                 await self._add_default_route(transaction, app, domain, parent)
             return stored
 
-        return await transact(self._store.raw, create)
+        return await (create(Transaction(self._store.raw)) if is_dry_run else transact(self._store.raw, create))
 
     async def add_route(self, app: App, new: NewRoute) -> Route:
         """Add a route to an app. Raises `RouteExists`, with the name of the owner in `detail["app"]`."""
@@ -66,6 +70,10 @@ class AppProvisioner:
             return await self._add(transaction, route, is_default=False)
 
         return await transact(self._store.raw, add)
+
+    async def check_route(self, app: App, new: NewRoute) -> None:
+        """Raise what `add_route` would raise, in a transaction that is not committed."""
+        await self._add(Transaction(self._store.raw), validation.build_route(new, app, clock.now_s()), is_default=False)
 
     async def _add(self, transaction: Transaction, route: Route, *, is_default: bool) -> Route:
         try:
@@ -116,16 +124,16 @@ class AppProvisioner:
         routes = [route for route in await self._routes.list(app.id, kind="http") if route.path == "/"]
         defaults = [r for r in routes if canonical_name(r.domain, settings) == f"{app.name}.{settings.domain}"]
         if not defaults:
-            await self._require_readable_routes(app, settings)
+            await self.require_readable_routes(app, lambda route: (route.kind, route.path) == ("http", "/"))
         return next((route for route in defaults or routes if route.basic_auth or route.allowed_networks), None)
 
-    async def _require_readable_routes(self, app: App, settings: EdgeSettings) -> None:
-        """Raise `RecordUnreadable` for a route for `/` that may be the app's. A domain has only one owner."""
-        listing = await ROUTES.list(self._store.raw)
-        owner_ids = {route.domain: route.owner for route in listing.readable.values()}
+    async def require_readable_routes(self, app: App, matters: Callable[[Route], bool] = lambda _: True) -> None:
+        """Raise `RecordUnreadable` for a route that may be the app's. A domain has only one owner."""
+        listing, settings = await ROUTES.list(self._store.raw), await self.edge_settings()
+        owner_ids = {route.domain: route.owner for route in listing.readable.values() if route.domain}
         for name, error in listing.unreadable.items():
             route = placeholder_route(name)
-            if route is None or (route.kind, route.path) != ("http", "/"):
+            if route is None or not matters(route):
                 continue
             owner_id = owner_ids.get(route.domain)
             app_name, _, suffix = route.domain.partition(".")

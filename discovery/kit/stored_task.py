@@ -144,6 +144,13 @@ def with_outcome(task: StoredTask, outcome: AttemptEnded) -> StoredTask:
     return replace(task, state=task.stop_reason or ("pending" if may_retry else "failed"))
 
 
+def with_cancellation(task: StoredTask | None) -> StoredTask | None:
+    """Return a task that has been asked to end."""
+    if task is None or task.has_ended or task.stop_reason:
+        return task
+    return replace(task, stop_reason="cancelled")
+
+
 @dataclass
 class _TaskTimers:
     """What one leader measures for a task, on its monotonic clock."""
@@ -203,13 +210,7 @@ class TaskRunner:
 
     async def cancel(self, name: str) -> None:
         """Ask a task to end. Its attempt may run until the task has ended."""
-
-        def request_stop(task: StoredTask | None) -> StoredTask | None:
-            if task is None or task.has_ended or task.stop_reason:
-                return task
-            return replace(task, stop_reason="cancelled")
-
-        await self._table.update(self._store, name, request_stop)
+        await self._table.update(self._store, name, with_cancellation)
 
     async def remove(self, name: str) -> None:
         """Delete a task unless it is running."""

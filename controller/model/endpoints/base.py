@@ -47,10 +47,13 @@ class UrlPath(Generic[*SegmentsT]):
     def __init__(self, template: LiteralString) -> None:
         self.template = template
 
+    def by_placeholder(self, *segments: *SegmentsT) -> dict[str, str]:
+        return dict(zip(_PLACEHOLDER.findall(self.template), map(str, segments), strict=True))
+
     def fill(self, *segments: *SegmentsT) -> str:
         """Replace each placeholder with one quoted segment. Raises `Invalid`."""
-        names = _PLACEHOLDER.findall(self.template)
-        return self.template.format_map(dict(zip(names, map(quote_segment, segments), strict=True)))
+        values = self.by_placeholder(*segments)
+        return self.template.format_map({name: quote_segment(text) for name, text in values.items()})
 
 
 class EndpointDefinition(Generic[*SegmentsT]):
@@ -90,6 +93,7 @@ class EndpointCall(Generic[ResultT_co]):
         self.endpoint: EndpointDefinition[*tuple[Any, ...]] = endpoint
         self.method = endpoint.method
         self.path = endpoint.path.fill(*segments)
+        self.segments = endpoint.path.by_placeholder(*segments)
         self.query = dict(query)
         self.body = body
         self.result_type: type[ResultT_co] = endpoint.result_type

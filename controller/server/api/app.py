@@ -11,13 +11,15 @@ import msgspec
 from starlette.responses import PlainTextResponse, Response
 
 from controller.model.api_version import API_VERSION, API_VERSION_HEADER, SERVER_VERSION_HEADER
-from controller.model.auth import PrincipalKind
+from controller.model.auth import Principal, PrincipalKind
 from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
 from controller.model.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
 from controller.server.api import auditing, push_access, revocation, suspension, tenancy
 from controller.server.api.endpoints import (
+    app_config,
     apps,
     artifacts,
+    changes,
     cluster,
     deployments,
     events,
@@ -93,6 +95,8 @@ _RESOURCE_ENDPOINTS = (
     *review_apps.endpoints,
     *artifacts.endpoints,
     *releases.endpoints,
+    *changes.endpoints,
+    *app_config.endpoints,
     *formations.endpoints,
     *autoscaling.endpoints,
     *deployments.endpoints,
@@ -138,21 +142,26 @@ async def _dispatch(
     backend: ApiBackend, authenticator: Authenticator, endpoint: ApiEndpoint, http: RequestContext
 ) -> object:
     """Authorize a request, call its handler, and record the outcome in the audit log."""
-    audit = auditing.new_draft(endpoint, http, backend.dashboard_keys)
+    audit = auditing.new_draft(endpoint, http, auditing.client_address(http, backend.dashboard_keys))
     async with audit.recorded(backend.audit):
         is_public = endpoint.permission is Permission.PUBLIC
         principal = ANONYMOUS if is_public else await authenticator.authenticate(http.raw.headers)
         audit.actor, audit.credential = principal.name.partition("/")[0], principal.token_id
         request = ApiRequest(principal=principal, target=None, body=None, http=http, backend=backend, audit=audit)
-        # Cluster admins and git-receive have no share, so that they can always act. Sign-in has its own limits.
-        if principal.token_id and not has_role(principal, ROOT_GRANT):
-            with backend.flows.open(principal.user_id or principal.token_id) as flow:
+        if name := flow_name(principal):
+            with backend.flows.open(name) as flow:
                 return await _serve_in_flow(flow, authenticator, endpoint, request)
         raw_body = b""
         if endpoint.body_type:
-            await _check_target(endpoint, request)
+            await check_target(endpoint, request)
             raw_body = await _read_body(request)
-        return await _call(endpoint, await _authorize(authenticator, endpoint, request, raw_body))
+        return await call_endpoint(endpoint, await _authorize(authenticator, endpoint, request, raw_body))
+
+
+def flow_name(principal: Principal) -> str:
+    """Cluster admins and git-receive have no share, so that they can always act. Sign-in has its own limits."""
+    has_share = principal.token_id and not has_role(principal, ROOT_GRANT)
+    return (principal.user_id or principal.token_id) if has_share else ""
 
 
 async def _serve_in_flow(
@@ -166,23 +175,23 @@ async def _serve_in_flow(
             size_bytes = BODY_MAX_BYTES if "transfer-encoding" in headers else int(headers.get("content-length", 0))
             prepaid_bytes = min(size_bytes, BODY_MAX_BYTES)
             flow.charge_body(prepaid_bytes)
-            await _check_target(endpoint, request)
+            await check_target(endpoint, request)
         raw_body = await _read_body(request)
         flow.charge_body(len(raw_body) - prepaid_bytes)
         flow.charge_structure(raw_body)
     async with flow.seat():
         request = await _authorize(authenticator, endpoint, request, raw_body)
         if endpoint.kind == "json":
-            response = await _call(endpoint, request)
+            response = await call_endpoint(endpoint, request)
             if response is not None and not isinstance(response, Response):
                 response = json_response(response)
                 flow.charge_message(len(response.body))
             return response
     paced_http = replace(request.http, send=flow.paced(request.http.send))
-    return await _call(endpoint, replace(request, http=paced_http, flow=flow))
+    return await call_endpoint(endpoint, replace(request, http=paced_http, flow=flow))
 
 
-async def _call(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
+async def call_endpoint(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
     handler = partial(auditing.call_handler, endpoint)
     if request.is_masked:
         handler = partial(call_masked, handler, is_stream=endpoint.kind != "json")
@@ -191,7 +200,7 @@ async def _call(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
     return await handler(request)
 
 
-async def _check_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> ApiRequest[Any]:
+async def check_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> ApiRequest[Any]:
     """Check the permission on the object in the path, which needs no body. Return the request with that target."""
     request = replace(request, target=await resolve_target(endpoint, request))
     check_permission(request.principal, endpoint.permission, request.target)
@@ -204,7 +213,11 @@ async def _authorize(
     """Authorize and decode a request. Earlier checks are repeated, because a client can delay it past a revocation."""
     if request.principal.token_id:
         request = replace(request, principal=await authenticator.authenticate(request.http.raw.headers))
-    request = await _check_target(endpoint, request)
+    return await check_content(endpoint, await check_target(endpoint, request), raw_body)
+
+
+async def check_content(endpoint: ApiEndpoint, request: ApiRequest[Any], raw_body: bytes) -> ApiRequest[Any]:
+    """Decode the body of a request that has passed `check_target`, and check what else it refers to."""
     if endpoint.body_type:
         request = replace(request, body=decode_request(raw_body, endpoint.body_type))
     if request.principal is not ANONYMOUS:  # A user may have typed a password into any field.

@@ -28,12 +28,12 @@ def client_address(http: RequestContext, dashboard_keys: Sequence[str]) -> str:
     return stated_address or forwarded.client_address(http.raw)
 
 
-def new_draft(endpoint: ApiEndpoint, http: RequestContext, dashboard_keys: Sequence[str]) -> AuditDraft:
+def new_draft(endpoint: ApiEndpoint, http: RequestContext, address: str) -> AuditDraft:
     """Describe a request that has not been authenticated yet."""
     return AuditDraft(
         action=endpoint.handler.__name__,
         kind="read" if endpoint.method == "GET" and endpoint.kind != "websocket" else "change",
-        address=client_address(http, dashboard_keys),
+        address=address,
         details={name.removeprefix("deleted_"): value for name, value in http.path.items()},
     )
 

@@ -36,6 +36,7 @@ _IGNORED_PREFIXES = (
 _PER_APP_PREFIXES = (
     *(table.prefix for table in tables.CATALOG if table.owner is Owner.APP),
     *(table.prefix for table in (tables.DEPLOYMENTS, tables.EVENTS, tables.CURRENT_PROBLEMS, tables.ALERTS)),
+    "/controller/changes/",
 )
 """Records whose key or value contains the ID of each app that they concern. Any other record may concern all apps."""
 

@@ -11,7 +11,8 @@ A handler runs only after the request was authenticated, decoded and authorized.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from types import NoneType
@@ -29,6 +30,7 @@ from controller.loops.webhooks.builds import BuildClient
 from controller.loops.webhooks.webhooks import WebhookService
 from controller.model.apps import App
 from controller.model.auth import Principal, Team
+from controller.model.changes import Submitter
 from controller.model.endpoints.base import (
     BodyT,
     EndpointDefinition,
@@ -46,6 +48,7 @@ from controller.server.auth.admission import UnfinishedBodies
 from controller.server.auth.authenticator import token_principal
 from controller.server.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.server.auth.signin.service import SigninService
+from controller.server.changes.caller import CallerApi
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
 from controller.state.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
@@ -78,6 +81,7 @@ class ApiBackend:
         routes: Routes,
         *,
         builds: BuildClient,
+        open_api: Callable[[Submitter], CallerApi],
         health: TaskHealth,
         controller_id: str,
         domain: str,
@@ -90,6 +94,7 @@ class ApiBackend:
         self.admission = jobs.admission
         self.routes = routes
         self.builds = builds
+        self.open_api = open_api
         self.health = health
         self.controller_id = controller_id
         self.failing_tasks = partial(job_task_conditions, health, "controller", controller_id)
@@ -135,6 +140,19 @@ class ApiRequest(Generic[BodyT]):
     """The request's entry in the audit log. A handler may add details, and a public one names the actor."""
     flow: RequestFlow | None = None
     """For a stream, the share of its caller. Cluster admins and git-receive have none."""
+    on_event: Callable[[Any], object] | None = None
+    """For a stream within this process, the receiver of its events."""
+
+    @property
+    def submitter(self) -> Submitter:
+        caller = self.principal
+        return Submitter(
+            name=caller.name, user_id=caller.user_id, token_id=caller.token_id, address=self.client_address
+        )
+
+    def as_caller(self) -> CallerApi:
+        """Return the API with the caller's rights, for use during this request."""
+        return self.backend.open_api(self.submitter)
 
     @property
     def client_address(self) -> str:
@@ -209,7 +227,13 @@ class ApiRequest(Generic[BodyT]):
 
     async def send_events(self, events: AsyncIterator[ResultT]) -> SentEvents[ResultT]:
         """Respond with Server-Sent Events, until `events` ends or the client disconnects."""
-        await send_events(self.http, events)
+        if self.on_event is None:
+            await send_events(self.http, events)
+        else:
+            async with aclosing(events) if isinstance(events, AsyncGenerator) else nullcontext():
+                async for event in events:
+                    for item in event if isinstance(event, list) else [event]:
+                        self.on_event(item)
         return SentEvents()
 
 

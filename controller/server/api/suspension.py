@@ -13,8 +13,8 @@ from controller.server.api.tenancy import is_root_transfer
 from controller.state.validation import is_system
 from hostd.tables import SUSPENSIONS
 
-_UNAFFECTED_PERMISSIONS = {Permission.MEMBER_WRITE, Permission.RESOURCE_ADMINISTER}
-"""Access must stay revocable, and a database may also serve other apps."""
+_UNAFFECTED_PERMISSIONS = {Permission.CHANGE_MANAGE, Permission.MEMBER_WRITE, Permission.RESOURCE_ADMINISTER}
+"""Changes must stay cancellable, access must stay revocable, and a database may also serve other apps."""
 _REPAIR_PERMISSIONS = {
     Permission.APP_DELETE,
     Permission.APP_MOVE,

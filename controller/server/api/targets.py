@@ -8,11 +8,13 @@ from typing import Any
 from controller import tables
 from controller.loops.trash import deleted_app_not_found
 from controller.model.apps import App
-from controller.model.auth import Team
+from controller.model.auth import PrincipalKind, Team
+from controller.model.changes import StoredChange
 from controller.model.permissions import AccessTarget, Permission
 from controller.model.resources import Resource
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.auth.directory import team_not_found
+from controller.server.changes.records import change_not_found, read_change
 from controller.state.deployments import deployment_not_found
 from controller.state.resources.records import find_resource, resource_not_found
 from controller.state.store import ControllerStore, app_not_found
@@ -43,6 +45,10 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
         if stored is None:
             raise deployment_not_found(name)
         return stored, deployment_not_found(name)
+    if name := path.get("change"):
+        record = await read_change(backend.store.raw, name)
+        app = await app_by_id(backend.store, record.change.app_id) if record.change.app_id else None
+        return app, None if can_see_change(request, record, app) else change_not_found(name)
     if name := path.get("team"):
         return (await backend.directory.read()).team(name), team_not_found(name)
     if name := path.get("resource"):
@@ -52,6 +58,19 @@ async def _find_target(endpoint: ApiEndpoint, request: ApiRequest[Any]) -> tuple
     if "app" in endpoint.query and (name := request.http.query.get("app")):
         return await backend.store.app(name), app_not_found(name)
     return None, None
+
+
+def is_own_change(request: ApiRequest[Any], record: StoredChange) -> bool:
+    """Return whether the caller submitted a change. An API token may have fewer rights than its user's other ones."""
+    caller, submitter = request.principal, record.submitter
+    if caller.kind is PrincipalKind.USER:
+        return caller.user_id == submitter.user_id
+    return (caller.name, caller.token_id) == (submitter.name, submitter.token_id)
+
+
+def can_see_change(request: ApiRequest[Any], record: StoredChange, app: App | None) -> bool:
+    """A change is visible with its app. One without an app is visible to its submitter and to cluster-wide roles."""
+    return request.can(Permission.APP_READ, app) or (app is None and is_own_change(request, record))
 
 
 async def resource_owners(store: ControllerStore, resource: Resource) -> list[App | None]:

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from controller.model.auth import TOKEN_PREFIX, Principal, PrincipalKind, User
+from controller.model.changes import Submitter
 from controller.model.errors import TlsRequired
 from controller.model.permissions import ROOT_GRANT
 from controller.server.auth.directory import ROOT_NAME, DirectorySnapshot, UserDirectory, hash_secret
@@ -99,11 +100,24 @@ class Authenticator:
             )
         return matches[0]
 
-    async def _authenticate_token(self, secret: str) -> Principal:
-        token_id = secret.removeprefix(TOKEN_PREFIX).partition("_")[0]
+    async def principal_of(self, submitter: Submitter) -> Principal:
+        """Return the submitter of a change with the current grants. Raises `Unauthorized` or `Unavailable`."""
+        if submitter.token_id:
+            return token_principal(await self._directory_for(submitter.token_id), submitter.token_id)
+        for principal in self._principals.values():
+            if principal.name == submitter.name:
+                return principal
+        raise Unauthorized("the key that submitted the change has been replaced", hint="repeat it with the new key")
+
+    async def _directory_for(self, token_id: str) -> DirectorySnapshot:
         snapshot = await self._directory.read(SNAPSHOT_AGE_MAX_S)
         if token_id not in snapshot.tokens:  # Another controller may have just created it.
             snapshot = await self._directory.read()
+        return snapshot
+
+    async def _authenticate_token(self, secret: str) -> Principal:
+        token_id = secret.removeprefix(TOKEN_PREFIX).partition("_")[0]
+        snapshot = await self._directory_for(token_id)
         token = snapshot.tokens.get(token_id)
         if token is None or not hmac.compare_digest(hash_secret(secret), token.secret_sha256):
             raise _invalid_token()

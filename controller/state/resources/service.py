@@ -140,6 +140,19 @@ class ResourceService:
             Invalid: An option is out of range, or the source has no backup of the requested time.
             Conflict: The variable or name is in use, the source cannot be copied, or the app has `attachments_max`.
         """
+        name = await self._update_within_quota([app.id], await self._addition(app, new, attachments_max))
+        await self._record_event("resource", app, name)
+        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+
+    async def check_addition(self, app: App, new: NewResource) -> None:
+        """Raise what `add` would raise, without changing anything."""
+        add, inventory = await self._addition(app, new, math.inf), copy_inventory(await self.inventory.read())
+        add(inventory)
+        async with self._jobs.admission.changing_databases([app.id]) as check:
+            check(inventory)
+
+    async def _addition(self, app: App, new: NewResource, attachments_max: float) -> Callable[[Inventory], str]:
+        """Check a request, and return the function that adds the resource to an inventory and returns its name."""
         provider = find_provider(new.provider)
         if new.name:
             records.check_name(new.name)
@@ -164,9 +177,7 @@ class ResourceService:
             check_database_ports(before, current, team_app_ids)
             return added_name
 
-        name = await self._update_within_quota([app.id], add_within_share)
-        await self._record_event("resource", app, name)
-        return await self._wait_until_applied(name, ADD_TIMEOUT_S)
+        return add_within_share
 
     async def _check_memory(self, memory_bytes: int) -> None:
         if memory_bytes:

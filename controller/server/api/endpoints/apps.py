@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import UNSET, json
 from msgspec.structs import replace
 
@@ -75,6 +77,11 @@ async def _all_statuses(request: ApiRequest[None]) -> list[AppStatus]:
 @endpoints.add(CREATE_APP)
 async def create_app(request: ApiRequest[NewApp]) -> App:
     """Create an app."""
+    return await request.backend.provisioner.create_app(request.body, team_id=await admit_app(request))
+
+
+async def admit_app(request: ApiRequest[NewApp]) -> str:
+    """Check that the caller may create an app, and return the ID of its team."""
     team = await request.find_team(request.body.team) if request.body.team else await _default_team(request)
     check_permission(request.principal, Permission.APP_CREATE, team)
     team_id = team.id if team else ""
@@ -87,7 +94,7 @@ async def create_app(request: ApiRequest[NewApp]) -> App:
         if members and all((app.team_id or "") != team_id for app in members):
             hint = "choose another project name, or set FLYNN_TEAM to that team"
             raise Conflict(f"compose project {project[:60]} belongs to another team", hint=hint)
-    return await request.backend.provisioner.create_app(request.body, team_id=team_id)
+    return team_id
 
 
 async def _default_team(request: ApiRequest[NewApp]) -> Team | None:
@@ -110,6 +117,11 @@ async def get_app(request: ApiRequest[None]) -> App:
 @endpoints.add(UPDATE_APP)
 async def update_app(request: ApiRequest[AppChange]) -> App:
     """Update an app's metadata, deploy timeout or links."""
+    return await request.backend.store.change_app(request.app.id, await admit_app_change(request))
+
+
+async def admit_app_change(request: ApiRequest[AppChange]) -> Callable[[App], App]:
+    """Check a change, and return the function that applies it and checks the result."""
     change = request.body
     validation.check_links(change.links or ())
     await check_new_links(request.backend.store, request.app, change.links or ())
@@ -138,7 +150,7 @@ async def update_app(request: ApiRequest[AppChange]) -> App:
             request.backend.admission.check_team_bytes(app.team_id or "", is_listed=True)
         return changed
 
-    return await request.backend.store.change_app(request.app.id, apply_change)
+    return apply_change
 
 
 @endpoints.add(SET_UP_APP)

@@ -40,6 +40,11 @@ async def list_releases(request: ApiRequest[None]) -> list[Release]:
 @endpoints.add(CREATE_RELEASE)
 async def create_release(request: ApiRequest[NewRelease]) -> Release:
     """Create a release without deploying it."""
+    return _for_caller(request, await request.backend.store.create_release(await admit_release(request)))
+
+
+async def admit_release(request: ApiRequest[NewRelease]) -> Release:
+    """Check a new release, and return it as it will be stored."""
     store, app = request.backend.store, request.app
     request.check_stored_bytes()
     current = await current_release(store, app) if app.release_id else None
@@ -57,7 +62,7 @@ async def create_release(request: ApiRequest[NewRelease]) -> Release:
     reason = release_history.creation_reason(release, current)
     variables = release_history.changed_variables(current or replace(release, env={}), release)
     request.audit.details["changes"] = ", ".join(variables) or reason
-    return _for_caller(request, await store.create_release(replace(release, reason=reason)))
+    return replace(release, reason=reason)
 
 
 @endpoints.add(GET_RELEASE)

@@ -125,7 +125,7 @@ async def purge_resource(request: ApiRequest[None]) -> None:
 @endpoints.add(RESIZE_RESOURCE)
 async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
     """Change the memory limit or the volume size of a resource's server."""
-    await _check_server_access(request)
+    await check_server_access(request)
     return await _for_caller(
         request, await request.backend.resources.resize(request.http.path["resource"], request.body)
     )
@@ -134,7 +134,7 @@ async def resize_resource(request: ApiRequest[ApplianceResize]) -> ResourceInfo:
 @endpoints.add(PROMOTE_LAST_MEMBER)
 async def promote_last_member(request: ApiRequest[None]) -> ResourceInfo:
     """Make the last member of a resource's server the primary, although it may lack the newest commits."""
-    await _check_server_access(request)
+    await check_server_access(request)
     return await _for_caller(request, await request.backend.resources.promote(request.http.path["resource"]))
 
 
@@ -195,7 +195,7 @@ async def _for_caller(request: ApiRequest[Any], info: ResourceInfo) -> ResourceI
     return replace(info, attachments={name: variable for name, variable in info.attachments.items() if name in names})
 
 
-async def _check_server_access(request: ApiRequest[Any]) -> None:
+async def check_server_access(request: ApiRequest[Any]) -> None:
     """Raise `Forbidden` unless the resource has its own server, or the caller administers the whole cluster."""
     name = request.http.path["resource"]
     if not request.can(Permission.RESOURCE_ADMINISTER) and not (await request.backend.resources.get(name)).is_dedicated:

@@ -55,6 +55,10 @@ class ConfigPlan:
     notes: list[str]
 
     @property
+    def needs_upload(self) -> bool:
+        return self.deploys_source and self.target.source is not None and bool(self.target.source.directory)
+
+    @property
     def has_early_changes(self) -> bool:
         """Whether anything changes before the deployment, and would therefore remain if that fails."""
         sections = ("app", "routes", "links", "resources", "deploy_timeout_s", "build_memory_bytes")

@@ -9,7 +9,9 @@ import msgspec
 from msgspec import inspect
 
 from controller.model.apps import NewApp
+from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
 from controller.model.releases import ProcessType
 from controller.model.resources import NewResource
 from controller.server.api.routing import ApiEndpoint
@@ -87,7 +89,10 @@ async def add_tenant(controller: ControllerDaemon, client: FullControllerClient,
         return (await controller.backend.deployments.get(deployment.id)).status == "complete"
 
     await async_wait_until("the app is deployed", is_deployed)
+    change = await client.send(PATCH_CONFIG(app.id, body=ConfigPatch(env=EnvEdit(values={"KEY": SECRET}))))
+    assert [event async for event in client.stream(WATCH_CHANGE(change.id))]
     return {
+        "change": change.id,
         "team": team.id,
         "app": app.id,
         "deleted_app": deleted.app_id,

@@ -26,7 +26,7 @@ RANKS = {"viewer": 1, "deployer": 2, "admin": 3}
 
 
 def object_kind(endpoint: ApiEndpoint) -> str:
-    match = re.search(r"\{(app|team|deleted_app|deployment|resource)\}", endpoint.path)
+    match = re.search(r"\{(app|team|deleted_app|deployment|change|resource)\}", endpoint.path)
     return match[1] if match else ""
 
 

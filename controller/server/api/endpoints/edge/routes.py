@@ -87,6 +87,19 @@ async def probe_app(request: ApiRequest[None]) -> AppProbe:
 @endpoints.add(ADD_ROUTE)
 async def add_route(request: ApiRequest[NewRoute]) -> Route:
     """Add a route."""
+    backend, app, new = request.backend, request.app, await admit_route(request)
+    record = None
+    if new.certificate or new.private_key:
+        record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
+    route = await backend.provisioner.add_route(app, replace(new, certificate="", private_key=""))
+    if record:
+        await backend.certificates.put(record, await backend.routes.list(app.id))
+    await _record_event(backend.store, "route", route)
+    return _redact(route)
+
+
+async def admit_route(request: ApiRequest[NewRoute]) -> NewRoute:
+    """Check that the app may have a route, and return it with a normalized domain."""
     request.check_stored_bytes(is_listed=True)
     backend, app, new = request.backend, request.app, request.body
     await backend.store.check_services(app, {new.service} - {""})
@@ -99,14 +112,7 @@ async def add_route(request: ApiRequest[NewRoute]) -> Route:
         new = replace(new, domain=normalize_host(new.domain))
         await backend.provisioner.check_domain(app, new.domain)
         await _check_operator_name(request, new.domain)
-    record = None
-    if new.certificate or new.private_key:
-        record = await _validate_certificate(backend, app, new, new.certificate, new.private_key)
-    route = await backend.provisioner.add_route(app, replace(new, certificate="", private_key=""))
-    if record:
-        await backend.certificates.put(record, await backend.routes.list(app.id))
-    await _record_event(backend.store, "route", route)
-    return _redact(route)
+    return new
 
 
 @endpoints.add(UPDATE_ROUTE)

@@ -1,0 +1,97 @@
+"""Changes: requests that the controller stores, and that its leader carries out in several steps."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from discovery.wire.errors import ErrorBody
+
+ChangeState = Literal["running", "succeeded", "failed", "cancelled"]
+
+
+class ChangeOutcome(msgspec.Struct, frozen=True, kw_only=True):
+    """How a change ended. Unless it succeeded, it has an `error`, and the other fields describe its steps.
+
+    `interrupted` is a step that had begun. It may have taken effect, or may still do so.
+    """
+
+    error: ErrorBody | None = None
+    changed: tuple[str, ...] = ()
+    interrupted: str = ""
+    unchanged: tuple[str, ...] = ()
+
+    def report(self) -> list[str]:
+        """Return the lines that say what was and was not changed."""
+        sections = {
+            "Changed:": self.changed,
+            "Begun, and may have taken effect:": (self.interrupted,) if self.interrupted else (),
+            "Not changed:": self.unchanged,
+        }
+        lines = []
+        for title, steps in sections.items():
+            if steps:
+                lines += [title, *(f"  {step}" for step in steps)]
+        return lines
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """A change. It is `running` also while it waits for its turn. `app_id` is set if it is of one existing app."""
+
+    id: str
+    kind: str
+    summary: str
+    actor: str
+    app: str = ""
+    app_id: str = ""
+    state: ChangeState = "running"
+    outcome: ChangeOutcome | None = None
+    created_at: float = 0
+    finished_at: float = 0
+
+
+class ChangeLine(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A line of progress. A notice belongs on stderr. A line about a job has a `timestamp`."""
+
+    text: str
+    is_notice: bool = False
+    timestamp: float = 0
+
+
+class ChangeEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """Progress of a change, numbered from 1. A gap means that older output was dropped. The last has the `outcome`."""
+
+    number: int
+    lines: tuple[ChangeLine, ...] = ()
+    outcome: ChangeOutcome | None = None
+
+
+class Submitter(msgspec.Struct, frozen=True, kw_only=True):
+    """The credential with which a change acts, without its secret. A cluster key is identified by its `name`."""
+
+    name: str
+    user_id: str = ""
+    token_id: str = ""
+    address: str = ""
+
+
+class StoredChange(msgspec.Struct, frozen=True, kw_only=True):
+    """The record of a change. It is written again only at its end, so its revision is its position in the `queues`.
+
+    `size_bytes` is the size of its input while it runs, and that of its output afterwards.
+    """
+
+    change: Change
+    submitter: Submitter
+    queues: tuple[str, ...] = ()
+    size_bytes: int = 0
+
+
+class ChangeJournal(msgspec.Struct, frozen=True, kw_only=True):
+    """What one attempt of a change leaves to the next. `pending` is by app name, and includes the `active` step."""
+
+    done: tuple[str, ...] = ()
+    active: str = ""
+    pending: dict[str, tuple[str, ...]] = {}
+    values: dict[str, str] = {}

@@ -1,0 +1,28 @@
+"""Endpoints that edit an app's settings, and that list, follow and cancel changes."""
+
+from __future__ import annotations
+
+from controller.model.changes import Change, ChangeEvent
+from controller.model.config_patch import ConfigPatch
+from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath
+from controller.model.permissions import Permission
+
+PATCH_CONFIG = JsonEndpoint(
+    "PATCH", UrlPath[str]("/apps/{app}/config"), Permission.RELEASE_CREATE, body=ConfigPatch, response=Change
+)
+LIST_CHANGES = JsonEndpoint(
+    "GET",
+    UrlPath[()]("/recent-changes"),
+    Permission.APP_LIST,
+    response=list[Change],
+    query={"app": "list only the changes of this app"},
+)
+GET_CHANGE = JsonEndpoint("GET", UrlPath[str]("/changes/{change}"), Permission.APP_LIST, response=Change)
+WATCH_CHANGE = StreamEndpoint(
+    "GET",
+    UrlPath[str]("/changes/{change}/events"),
+    Permission.APP_LIST,
+    event=ChangeEvent,
+    query={"after": "the number of the last event that the client has"},
+)
+CANCEL_CHANGE = JsonEndpoint("PUT", UrlPath[str]("/changes/{change}/cancellation"), Permission.CHANGE_MANAGE)

@@ -1,0 +1,174 @@
+"""Serve the calls of a change within this process, through the same checks and handlers as a client's requests."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, aclosing, nullcontext
+from typing import Any, cast
+
+import msgspec
+from starlette.requests import Request, empty_send
+
+from controller.model.apps import App, AppChange, NewApp
+from controller.model.builds import NewBuild
+from controller.model.changes import Submitter
+from controller.model.deployments import Deployment
+from controller.model.endpoints.apps import CREATE_APP
+from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
+from controller.model.endpoints.releases import CREATE_RELEASE
+from controller.model.permissions import AccessTarget, Permission, check_permission, is_allowed
+from controller.model.releases import NewRelease
+from controller.model.resources import ApplianceResize, NewResource
+from controller.model.routes import NewRoute
+from controller.server.api import auditing
+from controller.server.api.app import ENDPOINTS, call_endpoint, check_content, check_target, flow_name
+from controller.server.api.endpoints import apps, releases, resources
+from controller.server.api.endpoints.edge import routes
+from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest
+from controller.server.auth.authenticator import Authenticator
+from controller.server.uploads import find_upload
+from controller.state import validation
+from controller.state.admission.usage import AppFootprint
+from discovery.wire.errors import ServiceError
+from discovery.wire.http.server import RequestContext
+
+_ENDPOINTS_BY_PATH = {(endpoint.method, endpoint.path): endpoint for endpoint in ENDPOINTS}
+
+
+class LocalApi:
+    """The implementation of `controller.server.changes.caller.CallerApi`.
+
+    `has_seat` is set within a request, which already pays for the calls. Waiting for another seat could deadlock.
+    """
+
+    def __init__(
+        self, backend: ApiBackend, authenticator: Authenticator, submitter: Submitter, *, has_seat: bool = False
+    ) -> None:
+        self.store = backend.store
+        self.write_count = 0
+        self._backend = backend
+        self._authenticator = authenticator
+        self._submitter = submitter
+        self._has_seat = has_seat
+
+    async def send(self, call: JsonCall[ResultT]) -> ResultT:
+        return cast(ResultT, await self._serve(call, None))
+
+    async def follow(self, call: StreamCall[ResultT], on_event: Callable[[ResultT], object]) -> None:
+        await self._serve(call, on_event)
+
+    async def can(self, permission: Permission, target: AccessTarget) -> bool:
+        return is_allowed(await self._authenticator.principal_of(self._submitter), permission, target)
+
+    async def _new_request(self, call: EndpointCall[Any]) -> tuple[ApiEndpoint, ApiRequest[Any]]:
+        endpoint, submitter = _ENDPOINTS_BY_PATH[call.method, call.endpoint.path.template], self._submitter
+        raw = Request({"type": "http", "method": call.method, "path": call.path, "headers": []})
+        http = RequestContext(call.segments, call.query, None, raw, empty_send)
+        audit = auditing.new_draft(endpoint, http, submitter.address)
+        audit.actor, audit.credential = submitter.name.partition("/")[0], submitter.token_id
+        principal = await self._authenticator.principal_of(submitter)
+        return endpoint, ApiRequest(
+            principal=principal, target=None, body=None, http=http, backend=self._backend, audit=audit
+        )
+
+    async def _serve(self, call: EndpointCall[Any], on_event: Callable[[Any], object] | None) -> object:
+        endpoint, request = await self._new_request(call)
+        async with request.audit.recorded(self._backend.audit), AsyncExitStack() as stack:
+            name = "" if self._has_seat else flow_name(request.principal)
+            flow = stack.enter_context(self._backend.flows.open(name)) if name else None
+            async with flow.seat() if flow else nullcontext():
+                principal = await self._authenticator.principal_of(self._submitter)  # The wait may have been long.
+                request = await check_target(endpoint, dataclasses.replace(request, principal=principal))
+                request = await check_content(endpoint, request, msgspec.json.encode(call.body))
+                if on_event is None:
+                    return await self._call(endpoint, request)
+            return await self._call(endpoint, dataclasses.replace(request, on_event=on_event, flow=flow))
+
+    async def _call(self, endpoint: ApiEndpoint, request: ApiRequest[Any]) -> object:
+        # A release has no effect until it is deployed.
+        is_write = endpoint.method != "GET" and endpoint.permission is not Permission.RELEASE_CREATE
+        self.write_count += is_write
+        try:
+            return await call_endpoint(endpoint, request)
+        except ServiceError as error:
+            if endpoint.kind == "json" and error.http_status < 500:
+                self.write_count -= is_write
+            raise
+
+    async def _authorized(self, call: EndpointCall[Any], app: App | None) -> ApiRequest[Any]:
+        """Authorize a call without serving it. `app` is not looked up, because it may not exist yet."""
+        endpoint, request = await self._new_request(call)
+        if "app" in call.segments:
+            check_permission(request.principal, endpoint.permission, app)
+            request = dataclasses.replace(request, target=app)
+        else:
+            request = await check_target(endpoint, request)
+        return await check_content(endpoint, request, msgspec.json.encode(call.body))
+
+    async def check(self, call: EndpointCall[Any], app: App) -> None:
+        request = await self._authorized(call, app)
+        match request.body:
+            case AppChange():
+                apply_change = await apps.admit_app_change(request)
+                apply_change(app)
+            case NewBuild() if request.body.upload_id:
+                await find_upload(self.store.raw, request.principal, request.body.upload_id)
+            case NewRoute():
+                await self._backend.provisioner.check_route(app, await routes.admit_route(request))
+            case NewResource():
+                await self._backend.resources.check_addition(app, request.body)
+            case ApplianceResize():
+                await resources.check_server_access(request)
+
+    async def check_new_app(self, new: NewApp) -> App:
+        team_id = await apps.admit_app(await self._authorized(CREATE_APP(body=new), None))
+        return await self._backend.provisioner.create_app(new, team_id=team_id, is_dry_run=True)
+
+    async def check_release(
+        self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
+    ) -> None:
+        release = await releases.admit_release(await self._authorized(CREATE_RELEASE(app.id, body=new), app))
+
+        def deployed(old: AppFootprint) -> AppFootprint:
+            formations, old_id = dict(old.counts), old.app.release_id
+            old_counts = formations.pop(old_id, {})
+            if old.deployment:  # The change will wait for it, and then start from its result.
+                old_counts = old.deployment.old_processes | old.deployment.processes
+                formations.pop(old.deployment.new_release_id, None)
+            wanted = {**old_counts, **counts}
+            processes = {
+                type: min(wanted[type], validation.process_count_max(process))
+                for type, process in release.processes.items()
+                if wanted.get(type)
+            }
+            deployment = Deployment(
+                id="",
+                app_id=app.id,
+                old_release_id=old_id,
+                new_release_id=release.id,
+                status="pending",
+                timeout_s=0,
+                processes=processes,
+            )
+            return dataclasses.replace(
+                old,
+                counts=formations,
+                deployment=deployment,
+                autoscale_counts=old.autoscale_counts if autoscale_counts is None else autoscale_counts,
+                is_deleted=False,
+            )
+
+        async with self._backend.admission.changing(app, deployed, release):
+            pass
+
+    async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
+        try:
+            async with asyncio.timeout(timeout_s), aclosing(self._backend.changes.notices(app_id)) as notices:
+                await anext(notices)
+                while not await predicate():
+                    await anext(notices)
+        except TimeoutError:
+            return False
+        return True

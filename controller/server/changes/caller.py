@@ -1,0 +1,48 @@
+"""The controller's API as a change sees it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Protocol
+
+from controller.model.apps import App, NewApp
+from controller.model.endpoints.base import EndpointCall, JsonCall, ResultT, StreamCall
+from controller.model.permissions import AccessTarget, Permission
+from controller.model.releases import NewRelease
+from controller.state.store import ControllerStore
+
+
+class CallerApi(Protocol):
+    """Calls endpoints with the rights that one credential has at that moment. Its methods raise `ServiceError`.
+
+    A change writes only through this, so it is authorized, admitted and audited like the requests that it replaces.
+    The `check` methods change nothing. Their `app` may be one that `check_new_app` has returned.
+    """
+
+    store: ControllerStore
+    """For reads whose result does not reach the caller."""
+    write_count: int
+    """The number of calls so far that may have affected an app."""
+
+    async def send(self, call: JsonCall[ResultT]) -> ResultT:
+        """Call an endpoint."""
+
+    async def follow(self, call: StreamCall[ResultT], on_event: Callable[[ResultT], object]) -> None:
+        """Pass each event of a stream to `on_event`, until the stream ends."""
+
+    async def can(self, permission: Permission, target: AccessTarget) -> bool:
+        """Return whether the caller holds a permission."""
+
+    async def check(self, call: EndpointCall[Any], app: App) -> None:
+        """Raise the error with which a call would be refused."""
+
+    async def check_new_app(self, new: NewApp) -> App:
+        """Check that an app can be created, and return it with a provisional ID."""
+
+    async def check_release(
+        self, app: App, new: NewRelease, counts: Mapping[str, int], autoscale_counts: Mapping[str, int] | None = None
+    ) -> None:
+        """Check that a release can be created, and can run with the app's counts as changed by `counts`."""
+
+    async def wait_until(self, app_id: str, predicate: Callable[[], Awaitable[bool]], timeout_s: float | None) -> bool:
+        """Call `predicate` now and after changes that may concern the app. Return `False` on timeout."""

@@ -1,0 +1,181 @@
+"""The operations that changes share. Each waits for its result, prints its progress and raises `ServiceError`."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+
+from controller import tables
+from controller.model import progress
+from controller.model.apps import COMPOSE_PROJECT_META_KEY
+from controller.model.builds import BuildEvent, NewBuild
+from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.builds import CREATE_BUILD
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, WATCH_DEPLOYMENT
+from controller.model.endpoints.formations import GET_WAITING_REASONS, SCALE_APP
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, SET_CURRENT_RELEASE
+from controller.model.endpoints.resources import GET_RESOURCE, LIST_SERVER_JOBS, RESIZE_RESOURCE
+from controller.model.endpoints.routes import PROBE_APP
+from controller.model.errors import ChangeFailed, DeploymentRolledBack
+from controller.model.formations import Scale
+from controller.model.quotas import format_amount
+from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
+from controller.model.resources import ApplianceResize, ResourceInfo
+from controller.model.routes import AppProbe
+from controller.server.changes.caller import CallerApi
+from controller.server.changes.run import ChangeRun
+from discovery import clock
+from discovery.wire.errors import ServiceError
+
+WITHOUT_SECRETS = {"redact": ""}
+WARM_UP_S = 15.0
+RESOURCE_UNAVAILABLE_TIMEOUT_S = 120.0
+RESOURCE_RESTART_TIMEOUT_S = 900.0
+
+
+async def wait_for_deployments(run: ChangeRun, app_id: str) -> None:
+    """Wait until no deployment of an app is in progress. Another one may start at any time afterwards."""
+
+    async def is_idle() -> bool:
+        return await tables.DEPLOYMENT_LOCKS.get(run.api.store.raw, app_id) is None
+
+    if not await is_idle():
+        run.print("Waiting for the deployment in progress", is_notice=True)
+        await run.api.wait_until(app_id, is_idle, None)
+
+
+async def deploy_release(run: ChangeRun, app_id: str, current: Release, new: NewRelease) -> None:
+    """Create a release and deploy it in place of `current`. One without code only becomes the current release."""
+    api, deployment = run.api, None
+    release = await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS))
+    if release.artifact_ids:
+        body = NewDeployment(release_id=release.id, base_id=current.id, processes=initial_counts(release, current))
+        deployment = await api.send(CREATE_DEPLOYMENT(app_id, body=body))
+    else:
+        reference = ReleaseRef(release_id=release.id, base_id=current.id)
+        await api.send(SET_CURRENT_RELEASE(app_id, body=reference, query=WITHOUT_SECRETS))
+    run.print(f"Created release v{release.number}")
+    if deployment:
+        await follow_deployment(run, deployment)
+
+
+async def follow_deployment(run: ChangeRun, deployment: Deployment) -> None:
+    """Follow a deployment from its start to its end."""
+
+    def print_event(event: DeploymentEvent) -> None:
+        for line in progress.deployment_lines(event):
+            run.print(line, timestamp=event.timestamp)
+
+    await run.api.follow(WATCH_DEPLOYMENT(deployment.id), print_event)
+    deployment = await run.api.send(GET_DEPLOYMENT(deployment.id))
+    app = await run.api.send(GET_APP(deployment.app_id))
+    release = await run.api.send(GET_RELEASE(app.id, deployment.new_release_id, query=WITHOUT_SECRETS))
+    run.print(deployment_result(deployment, release.number, is_compose_app=COMPOSE_PROJECT_META_KEY in app.meta))
+
+
+def deployment_result(deployment: Deployment, number: int, *, is_compose_app: bool = False) -> str:
+    """Describe the finished deployment of the release with this number. Raises `DeploymentRolledBack`."""
+    if deployment.status != "complete":
+        raise DeploymentRolledBack(
+            f"deploying v{number} failed: {deployment.error or 'no reason given'}",
+            hint="the previous release and its settings remain active; see `flynn log -n 50`",
+        )
+    if not deployment.processes:
+        return f"v{number} is current, but no processes are running"
+    # A compose project counts as deployed only at its end, once the services have started and answered.
+    verb = "Rolled out" if is_compose_app else "Deployed"
+    return f"{verb} v{number} in {max(0, deployment.finished_at - deployment.created_at):.1f} s"
+
+
+async def deploy_build(
+    run: ChangeRun, app: str, build: NewBuild, on_line: Callable[[str], object] | None = None
+) -> None:
+    """Pull or build code, and deploy it. `on_line` receives the output in place of the change."""
+
+    def print_event(event: BuildEvent) -> None:
+        for line in event.lines:
+            (on_line or run.print)(line)
+
+    try:
+        await run.api.follow(CREATE_BUILD(app, body=build), print_event)
+    except ServiceError as error:
+        error.retry = False  # A build is costly, and its release command may not be safe to repeat.
+        raise
+
+
+async def scale_and_wait(run: ChangeRun, release: Release, counts: dict[str, int], timeout_s: float) -> None:
+    """Scale an app's current release, and wait until its jobs match."""
+    api, app_id, started_s = run.api, release.app_id, clock.monotonic_s()
+    list_jobs = LIST_JOBS(app_id, query={"all": ""})
+    old_jobs = await api.send(list_jobs)
+    formation = await api.send(SCALE_APP(app_id, body=Scale(processes=counts)))
+    global_types = {name for name, process in release.processes.items() if process.is_global}
+    scale = progress.ScaleProgress(formation.release_id, counts, global_types, old_jobs)
+
+    async def is_reached() -> bool:
+        jobs, reasons = await api.send(list_jobs), await api.send(GET_WAITING_REASONS(app_id))
+        for line in (*scale.job_lines(jobs), *scale.waiting_lines(reasons)):
+            run.print(line, timestamp=clock.now_s())
+        if scale.is_reached(jobs):
+            return True
+        scale.check_failures()
+        return False
+
+    if not await api.wait_until(app_id, is_reached, timeout_s):
+        raise progress.scale_not_reached(timeout_s)
+    run.print(f"scale completed in {clock.monotonic_s() - started_s:.2f} s")
+
+
+async def wait_until_ready(run: ChangeRun, app_id: str, name: str) -> None:
+    """Wait until a resource of an app is ready."""
+    deadline_s, last_message = math.inf, ""
+
+    async def is_ready() -> bool:
+        nonlocal deadline_s, last_message
+        resource, now_s = await run.api.send(GET_RESOURCE(name)), clock.monotonic_s()
+        is_down = resource.state == "unavailable"
+        deadline_s = min(deadline_s, now_s + RESOURCE_UNAVAILABLE_TIMEOUT_S) if is_down else math.inf
+        if resource.state in ("failed", "removed") or now_s > deadline_s:
+            raise progress.resource_not_ready(resource)
+        if resource.state != "ready" and resource.message not in ("", last_message):
+            last_message = resource.message
+            run.print(f"  {resource.message}", is_notice=True)
+        return resource.state == "ready"
+
+    await run.api.wait_until(app_id, is_ready, None)
+
+
+async def resize_resource(run: ChangeRun, app_id: str, old: ResourceInfo, limits: ApplianceResize) -> None:
+    """Change the limits of a resource's server, and wait until it has restarted."""
+    api, name = run.api, old.name
+    old_jobs = await api.send(LIST_SERVER_JOBS(name))
+    new = await api.send(RESIZE_RESOURCE(name, body=limits))
+
+    async def has_restarted() -> bool:
+        return progress.are_replaced(old_jobs, await api.send(LIST_SERVER_JOBS(name)))
+
+    if old_jobs and (new.memory_bytes, new.volume_bytes) != (old.memory_bytes, old.volume_bytes):
+        run.print(f"Restarting {new.appliance}", is_notice=True)
+        if not await api.wait_until(old_jobs[0].app_id, has_restarted, RESOURCE_RESTART_TIMEOUT_S):
+            raise ChangeFailed("the restart has not finished yet", hint="check the members with `flynn resource info`")
+    await wait_until_ready(run, app_id, name)
+    memory, disk = format_amount("memory_bytes", new.memory_bytes), format_amount("disk_bytes", new.volume_bytes)
+    run.print(f"{name} has memory {memory} and disk {disk}")
+
+
+async def probe_app(api: CallerApi, app: str) -> AppProbe:
+    """Probe an app. If it answers with an error, give it `WARM_UP_S` to recover."""
+    deadline_s = clock.monotonic_s() + WARM_UP_S
+    while True:
+        probe = await api.send(PROBE_APP(app))
+        if not probe.problem or not probe.url or clock.monotonic_s() > deadline_s:
+            return probe
+        await asyncio.sleep(1)
+
+
+def not_serving(app_name: str, problem: str) -> ChangeFailed:
+    """Return the error for an app that does not count as deployed."""
+    return ChangeFailed(f"{app_name} is not serving: {problem}", hint=f"see the cause with: flynn -a {app_name} log")

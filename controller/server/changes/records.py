@@ -1,0 +1,222 @@
+"""Store, read and end changes. Every controller does this, and only the leader runs them.
+
+An *account* is a user, or else a token or key of root. A change's ID starts with a digest of its account. One range
+therefore holds what counts against that account's budget, and no other account can occupy a request's ID.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncIterator, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+
+import msgspec
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import App
+from controller.model.changes import Change, ChangeEvent, ChangeJournal, ChangeOutcome, StoredChange, Submitter
+from controller.model.errors import BudgetExceeded, ChangeCancelled, ChangeFailed, ChangeNotFound
+from controller.state.store import new_id
+from discovery import clock
+from discovery.client import Store, compare_missing
+from discovery.kit.stored_task import StoredTask, with_cancellation
+from discovery.kit.table import Transaction, transact
+from discovery.types import Delete, Put
+from discovery.wire.errors import ErrorBody, Invalid
+from hostd import cluster_version
+from hostd.types import MIB
+
+TASK_KIND = "change"
+INPUT_MAX_BYTES = 900 * 1024
+ACCOUNT_RUNNING_MAX, ACCOUNT_CHANGES_MAX, ACCOUNT_MAX_BYTES = 100, 500, 16 * MIB
+ATTEMPT_TIMEOUT_S = 6 * 3600
+ATTEMPTS_MAX = 8
+UPDATE_INPUT_TTL_S = 3600
+"""Release 0.3.0 runs no changes. If the cluster returns to it, an update weeks later must not apply one."""
+_ACCOUNT_CHARS = 10
+_SUMMARY_CHARS_MAX = 200
+_REPORTED_STEPS_MAX = 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewChange:
+    """A validated change. Only `input` may hold secrets.
+
+    It waits for the earlier changes of its `app`, and of the apps and projects that `queues` names. A change that
+    consists of one step can give its `summary` as that step, with `is_one_step`, which saves a write.
+    """
+
+    summary: str
+    input: msgspec.Struct
+    app: App | None = None
+    queues: tuple[str, ...] = ()
+    is_one_step: bool = False
+
+
+class AttemptResult(msgspec.Struct, frozen=True):
+    """The error of a failed attempt."""
+
+    error: ErrorBody | None = None
+
+
+def digest(text: str, chars: int) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:chars]
+
+
+def change_id(submitter: Submitter, scope: str, request_id: str) -> str:
+    """Return the ID of a request's change. It is random unless the request has an ID."""
+    account = digest(submitter.user_id or submitter.token_id or submitter.name, _ACCOUNT_CHARS)
+    return account + digest(f"{submitter.token_id} {scope} {request_id or new_id()}", 12)
+
+
+def account_of(id: str) -> str:
+    return id[:_ACCOUNT_CHARS]
+
+
+def task_name(id: str) -> str:
+    return f"{TASK_KIND}/{id}"
+
+
+def event_name(id: str, number: int) -> str:
+    return f"{id}/{number:09d}"
+
+
+def step_label(app_name: str, description: str) -> str:
+    return f"{app_name}: {description[:_SUMMARY_CHARS_MAX]}"
+
+
+def change_not_found(id: str) -> ChangeNotFound:
+    return ChangeNotFound(f"change {id[:64]!r} not found", hint="run `flynn change` to list the recent changes")
+
+
+async def read_change(store: Store, id: str) -> StoredChange:
+    """Return a change. Raises `ChangeNotFound`."""
+    record = await tables.CHANGES.get(store, id)
+    if record is None:
+        raise change_not_found(id)
+    return record
+
+
+async def store_change(
+    store: Store, id: str, new: NewChange, *, kind: str, submitter: Submitter, queues: Sequence[str]
+) -> Change:
+    """Store a change with its task in one write, unless it exists. Raises `Invalid` or `BudgetExceeded`."""
+    content = msgspec.json.encode(new.input)
+    await _check_budget(store, id, len(content))
+    change = Change(
+        id=id,
+        kind=kind,
+        summary=new.summary[:_SUMMARY_CHARS_MAX],
+        actor=submitter.name,
+        app=new.app.name if new.app else "",
+        app_id=new.app.id if new.app else "",
+        created_at=clock.now_s(),
+    )
+    record = StoredChange(change=change, submitter=submitter, queues=tuple(queues), size_bytes=len(content))
+    task = StoredTask(inputs={"change": id}, timeout_s=ATTEMPT_TIMEOUT_S, attempts_max=ATTEMPTS_MAX)
+    step = step_label(change.app, new.summary)
+    journal = ChangeJournal(active=step, pending={change.app: (step,)}) if new.is_one_step else ChangeJournal()
+    is_updating = await cluster_version.current(store) < cluster_version.TOLERANT_RECORDS
+    writes = [
+        Put(tables.CHANGES.key(id), tables.CHANGES.encode(record)),
+        Put(tables.CHANGE_INPUTS.key(id), content, await store.lease_grant(UPDATE_INPUT_TTL_S) if is_updating else 0),
+        Put(tables.CHANGE_JOURNALS.key(id), tables.CHANGE_JOURNALS.encode(journal)),
+        Put(tables.TASKS.key(task_name(id)), tables.TASKS.encode(task)),
+    ]
+    is_new = (await store.txn([compare_missing(tables.CHANGES.key(id))], writes)).succeeded
+    return change if is_new else (await read_change(store, id)).change
+
+
+async def _check_budget(store: Store, id: str, size_bytes: int) -> None:
+    """Concurrent requests can exceed the budget, by as many changes as their caller has seats."""
+    if size_bytes > INPUT_MAX_BYTES:
+        raise Invalid(
+            f"the change is larger than {INPUT_MAX_BYTES // 1024} KiB", hint="use smaller variables and files"
+        )
+    records = (await tables.CHANGES.list(store, account_of(id))).readable.values()
+    if (
+        len(records) >= ACCOUNT_CHANGES_MAX
+        or sum(record.change.state == "running" for record in records) >= ACCOUNT_RUNNING_MAX
+        or sum(record.size_bytes for record in records) + size_bytes > ACCOUNT_MAX_BYTES
+    ):
+        hint = "wait a few minutes, or cancel some that `flynn change` lists"
+        raise BudgetExceeded("your running and recent changes have reached their budget", hint=hint)
+
+
+async def cancel_change(store: Store, id: str) -> None:
+    """Ask the leader to stop a change, unless it has ended."""
+    await tables.TASKS.update(store, task_name(id), with_cancellation)
+
+
+async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[ChangeEvent]:
+    """Yield the events with a higher number than `after`, and always the outcome."""
+    table = tables.CHANGE_EVENTS
+    async with aclosing(store.watch(table.key(f"{id}/"))) as writes:
+        async for write in writes:
+            if write.value is None:
+                await read_change(store, id)  # It may have been removed.
+                continue
+            event = table.decode(write.key.removeprefix(table.prefix), write.value)
+            if event.number > after or event.outcome:
+                yield event
+            if event.outcome:
+                return
+
+
+async def event_sizes(store: Store, id: str) -> dict[int, int]:
+    """Return the bytes of each stored event by its number, in order."""
+    items = (await store.range(tables.CHANGE_EVENTS.key(f"{id}/"))).items
+    return {int(item.key.rpartition("/")[2]): len(item.key) + len(item.value) for item in items}
+
+
+async def finish_change(store: Store, id: str) -> None:
+    """If a change's task has ended, record the outcome, and delete the input, the journal and the task."""
+
+    async def finish(transaction: Transaction) -> None:
+        task = await transaction.get(tables.TASKS, task_name(id)) or StoredTask(state="failed", error="it was lost")
+        if not task.has_ended:
+            return
+        record = await transaction.get(tables.CHANGES, id)
+        if record is None or record.change.outcome:
+            return
+        outcome = _outcome(task, await transaction.get(tables.CHANGE_JOURNALS, id) or ChangeJournal())
+        sizes = await event_sizes(store, id)
+        event = ChangeEvent(number=max(sizes, default=0) + 1, outcome=outcome)
+        state = "failed" if task.state == "timed_out" else task.state
+        change = replace(record.change, state=state, outcome=outcome, finished_at=clock.now_s())
+        size_bytes = sum(sizes.values()) + 2 * len(tables.CHANGE_EVENTS.encode(event))
+        await transaction.put(tables.CHANGES, id, replace(record, change=change, size_bytes=size_bytes))
+        await transaction.put(tables.CHANGE_EVENTS, event_name(id, event.number), event)
+        transaction.delete(tables.CHANGE_INPUTS, id)
+        transaction.delete(tables.CHANGE_JOURNALS, id)
+        transaction.delete(tables.TASKS, task_name(id))
+
+    await transact(store, finish)
+
+
+def _outcome(task: StoredTask, journal: ChangeJournal) -> ChangeOutcome:
+    if task.state == "succeeded":
+        return ChangeOutcome()
+    hint = "repeat the command to apply what remains"
+    if task.state == "cancelled":
+        error = ChangeCancelled("the change was cancelled", hint=hint).to_body()
+    elif task.state == "timed_out":
+        error = ChangeFailed(f"the change did not finish in {ATTEMPT_TIMEOUT_S // 3600} hours", hint=hint).to_body()
+    else:
+        fallback = ChangeFailed(f"the change failed: {task.error}", hint=hint)
+        error = task.result_as(AttemptResult).error or fallback.to_body()
+    active = journal.active if task.attempt.id else ""
+    pending = [step for steps in journal.pending.values() for step in steps if step != active]
+    return ChangeOutcome(error=error, changed=_listed(journal.done), interrupted=active, unchanged=_listed(pending))
+
+
+def _listed(steps: Sequence[str]) -> tuple[str, ...]:
+    excess_count = len(steps) - _REPORTED_STEPS_MAX
+    return (*steps[:_REPORTED_STEPS_MAX], f"and {excess_count} more") if excess_count > 0 else tuple(steps)
+
+
+async def remove_change(store: Store, id: str) -> None:
+    """Delete a change that has ended."""
+    await store.txn([], [Delete(tables.CHANGES.key(id)), Delete(tables.CHANGE_EVENTS.key(f"{id}/"), is_prefix=True)])
