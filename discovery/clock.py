@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 _wall: Callable[[], float] = time.time  # noqa: TID251 — the only permitted use
@@ -35,3 +35,16 @@ def replaced(wall: Callable[[], float], monotonic: Callable[[], float]) -> Itera
         yield
     finally:
         _wall, _monotonic = previous
+
+
+class AgeTracker:
+    """Measure the age of objects on the local monotonic clock, because their timestamps come from other nodes."""
+
+    def __init__(self) -> None:
+        self._first_seen_s: dict[str, float] = {}
+
+    def older_than(self, age_s: float, ids: Iterable[str]) -> set[str]:
+        """Return the IDs that were passed to every call for at least `age_s`. Stop tracking IDs that are absent."""
+        now_s = monotonic_s()
+        self._first_seen_s = {id: self._first_seen_s.get(id, now_s) for id in ids}
+        return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}

@@ -119,6 +119,9 @@ class SleepState(msgspec.Struct, frozen=True, kw_only=True):
     phase: Literal["draining", "asleep", "failing"]
 
 
+DRAINING, ASLEEP, FAILING = SleepState(phase="draining"), SleepState(phase="asleep"), SleepState(phase="failing")
+
+
 class ServiceLoad(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One router's traffic to a service. A WebSocket or a connection on a TCP route counts as one request."""
 

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from controller.admin import rootcommand
 from controller.admin.rootcommand import print_line
 from controller.cli.output import print_fields, print_json, print_table
-from controller.loops.certificates.acme import planning
-from controller.loops.certificates.acme.names import select_names
+from controller.state.certificates.acme import planning
+from controller.state.certificates.acme.names import select_names
 from discovery import clock
 from discovery.kit.cli import CliGroup, parse_url
 from discovery.wire.errors import Conflict, ErrorBody, Internal, Invalid, Unavailable

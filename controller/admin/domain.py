@@ -23,11 +23,10 @@ from controller.admin.bootstrap import dashboard
 from controller.admin.bootstrap.command import parse_domain
 from controller.admin.rootcommand import print_line
 from controller.cli import output
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.state.dashboard import DASHBOARD, dashboard_app, dashboard_origins
 from controller.state.domains import PLACEHOLDER_DOMAINS, external_address, with_aliases
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery import clock
 from discovery.client import Store, compare_revision
 from discovery.kit.cli import CliGroup

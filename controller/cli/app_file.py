@@ -31,10 +31,10 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
     certificates or route passwords.
     """
     from controller.cli.apply import read_snapshot
+    from controller.model.apps import check_changeable
     from controller.server.changes.appconfig.diff import without_secrets
     from controller.server.changes.appconfig.document import format_config, to_document
     from controller.server.changes.appconfig.snapshot import exported_config
-    from controller.state.validation import check_changeable
 
     app = session.send(GET_APP(session.app))
     check_changeable(app)

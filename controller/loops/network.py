@@ -16,7 +16,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.apps import APPLIANCE_META_KEY, App
+from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.model.errors import ReleaseNotFound
 from controller.model.resources import BACKUP_PROVIDER, Appliance, Inventory
 from controller.state.desired import DesiredState
@@ -24,7 +24,6 @@ from controller.state.fleet.hosts import HostTracker
 from controller.state.network_access import admitted_clients, app_client, clients_of
 from controller.state.resources.inventory import INVENTORY_TABLES, cached_inventory
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor

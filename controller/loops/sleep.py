@@ -18,7 +18,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 
 from controller import tables
-from controller.loops.scheduler.loop import startable_artifacts
 from controller.model.names import is_web
 from controller.state.desired import DesiredState
 from controller.state.fleet.backoff import CrashHistory
@@ -26,7 +25,7 @@ from controller.state.fleet.diff import ACTIVE_STATES, JobGroup
 from controller.state.fleet.hosts import HostTracker
 from controller.state.load import AppLoad, LoadTracker
 from controller.state.ownership import linked_app_names
-from controller.state.store import ControllerStore, event_put
+from controller.state.store import ControllerStore, event_put, startable_artifacts
 from discovery import clock
 from discovery.client import Services
 from discovery.errors import RecordUnreadable
@@ -36,7 +35,7 @@ from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Invalid, NotFound
 from router.tables import LOAD_REPORTS, POLICIES, ROUTES, SLEEP_STATES
-from router.types import AppPolicy, Route, SleepState
+from router.types import ASLEEP, DRAINING, FAILING, AppPolicy, Route, SleepState
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +48,6 @@ FAILING_WINDOW_S = 60.0
 """How long a crash counts. It exceeds the scheduler's longest restart delay."""
 START_GRACE_S = 600.0
 """How long a starting job keeps its app awake. Sleep then stops a job that hangs, so that a wake replaces it."""
-DRAINING, ASLEEP, FAILING = SleepState(phase="draining"), SleepState(phase="asleep"), SleepState(phase="failing")
 
 
 def wakeable_app_ids(routes: Collection[Route]) -> set[str]:

@@ -6,9 +6,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from controller.model.errors import AppProtected
 from controller.model.releases import PROCESS_TYPES_MAX
 from discovery.wire.limits import LineStr, Metadata, NameStr, max_entries, max_items
 from hostd.types import LINKS_MAX, Variables
+
+SYSTEM_META_KEY = "system"
 
 REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
@@ -216,3 +219,17 @@ class AppRestored(msgspec.Struct, frozen=True, kw_only=True):
 
     app: App
     skipped_routes: tuple[str, ...] = ()
+
+
+def is_system(app: App) -> bool:
+    """Return whether the app is part of the platform."""
+    return app.meta.get(SYSTEM_META_KEY) == "true"
+
+
+def check_changeable(app: App) -> None:
+    """Raise `AppProtected` for a system app, which cannot be changed through the API."""
+    if is_system(app):
+        raise AppProtected(
+            f"{app.name} is part of the platform and cannot be deleted or changed through the API",
+            hint="to update it, run `hostd bootstrap` as root on a node",
+        )

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import ipaddress
+import re
+from contextlib import suppress
 from typing import Annotated, Literal
 
 import msgspec
 
-from discovery.wire.errors import NotFound
+from discovery.wire.errors import Invalid, NotFound
 from discovery.wire.limits import LineStr, NameStr, TextStr
+
+_URL_PATTERN = re.compile(r"(?P<scheme>https?)://(?P<host>\w[\w.-]{0,252})(:\d{1,5})?/[\w.~%+/-]{1,500}", re.ASCII)
+_FORBIDDEN_IN_BRANCH = re.compile(r"[ ~^:?*\[\\]|\.\.|@\{|//|(^|/)\.|\.lock(/|$)|[/.]$|^[/-]|^refs/")
+"""The rules of git-check-ref-format(1). A full ref name is not a branch name either."""
 
 DEPLOY_JOB_TIMEOUT_S = 1800.0
 """The time limit of each job of a deploy: fetch, pull, build, release command and postdeploy script."""
@@ -132,3 +139,29 @@ class RegistryChange(msgspec.Struct, frozen=True, kw_only=True):
     mirror: LineStr | None = None
     is_insecure: bool | None = None
     ca_pem: TextStr | None = None
+
+
+def is_branch(name: str) -> bool:
+    """Return whether `name` is a valid name for a git branch."""
+    return 0 < len(name) <= 240 and name.isprintable() and not _FORBIDDEN_IN_BRANCH.search(name)
+
+
+def check_git_branch(git: GitBranch) -> None:
+    """Raise `Invalid` unless the branch can be fetched safely. Messages omit the URL, which may contain a password."""
+    if not (match := _URL_PATTERN.fullmatch(git.url)):
+        raise Invalid(
+            "the repository URL must have the form https://HOST/OWNER/NAME.git",
+            hint="use the HTTPS clone URL without credentials, and pass a token separately",
+        )
+    if not is_branch(git.branch):
+        raise Invalid(f"invalid branch name {git.branch[:60]!r}", hint="use a short name, such as main")
+    if not re.fullmatch(r"[!-~]{0,2000}", git.token):
+        raise Invalid("the token must be at most 2000 ASCII characters without spaces")
+    if git.token and match["scheme"] == "http" and not _is_private_address(match["host"]):
+        raise Invalid("refusing to send the token unencrypted", hint="use an https:// URL or a private IP address")
+
+
+def _is_private_address(host: str) -> bool:
+    with suppress(ValueError):
+        return not ipaddress.ip_address(host).is_global
+    return False

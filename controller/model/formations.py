@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import msgspec
@@ -93,3 +94,18 @@ class SleepStatus(SleepSettings, frozen=True, kw_only=True):
 
     is_asleep: bool = False
     obstacle: str = ""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LoadSample:
+    """One measurement of a process type. `time_s` is on the monotonic clock.
+
+    `count` is the desired number of jobs, and `serving_count` the number that share the `load`. The load is their sum,
+    in the unit of the rule's target. `is_complete` is false if a node or router that should have reported did not.
+    """
+
+    time_s: float
+    count: int
+    serving_count: int
+    load: float
+    is_complete: bool = True

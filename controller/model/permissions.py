@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import StrEnum, auto
 
-from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App
+from controller.model.apps import APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, App, check_changeable, is_system
 from controller.model.auth import ROLES, AccessRole, Principal, PrincipalKind, RoleChoice, RoleGrant, Team
-from controller.state import validation
 from discovery.wire.errors import Forbidden
 
 ANONYMOUS = Principal(PrincipalKind.ANONYMOUS, "anonymous")
@@ -326,7 +325,7 @@ def check_permission(principal: Principal, permission: Permission, target: Acces
         hint = _denial_hint(principal, permission, target)
         raise Forbidden(f"{principal.name} lacks the permission {permission}{scope}", hint=hint)
     if isinstance(target, App) and _is_protected(permission, target):
-        validation.check_changeable(target)
+        check_changeable(target)
 
 
 def has_role(principal: Principal, needed: RoleChoice, target: AccessTarget = None) -> bool:
@@ -355,7 +354,7 @@ def covers(grant: RoleGrant, target: AccessTarget) -> bool:
 
 def _required_role(permission: Permission, target: AccessTarget) -> RoleChoice:
     role: AccessRole = next((role for role, held in _PERMISSIONS_BY_ROLE.items() if permission in held), "admin")
-    if role == "deployer" and isinstance(target, App) and validation.is_system(target):
+    if role == "deployer" and isinstance(target, App) and is_system(target):
         role = "admin"
     return RoleChoice(role=role, can_read_secrets=permission in _SECRET_PERMISSIONS)
 
@@ -364,7 +363,7 @@ def _holds(principal: Principal, permission: Permission, target: AccessTarget) -
     if permission is Permission.PUBLIC or principal.kind is PrincipalKind.ANONYMOUS:
         return permission is Permission.PUBLIC
     if principal.kind is PrincipalKind.PUSH_KEY:
-        is_system_app = isinstance(target, App) and validation.is_system(target)
+        is_system_app = isinstance(target, App) and is_system(target)
         return permission is Permission.APP_READ if is_system_app else permission in _PUSH_PERMISSIONS
     if _needs_sign_in(principal, permission) or permission is Permission.AUDIT_REPORT:
         return False
@@ -388,7 +387,7 @@ def _needs_sign_in(principal: Principal, permission: Permission) -> bool:
 
 
 def _is_protected(permission: Permission, target: AccessTarget) -> bool:
-    if not isinstance(target, App) or not validation.is_system(target):
+    if not isinstance(target, App) or not is_system(target):
         return False
     if permission is Permission.VOLUME_MOVE:
         return APPLIANCE_META_KEY not in target.meta

@@ -8,9 +8,9 @@ from starlette.websockets import WebSocket
 from controller.model.apps import App
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
-from controller.state.jobs.service import relay
 from controller.state.store import ControllerStore, event_put
 from discovery.wire.errors import Forbidden, Unavailable
+from discovery.wire.http.relay import relay
 from discovery.wire.http.server import receive_first_message, transport_of
 from hostd.types import ExecSpec, Job
 

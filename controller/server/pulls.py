@@ -23,9 +23,9 @@ from controller.model.builds import (
 )
 from controller.model.cluster import StoredRegistry
 from controller.model.jobs import NewJob
+from controller.server.registries import parse_host, read_registries
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
-from controller.state.registries import parse_host, read_registries
 from controller.state.store import ControllerStore
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 from discovery.wire.fields import DECODE_ERRORS

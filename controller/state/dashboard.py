@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.model.errors import AppNotFound
 from controller.state import domains
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery.wire.errors import NotFound
 from hostd.client import NodeRecords
 from router.names import host_names

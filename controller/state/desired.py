@@ -12,13 +12,12 @@ from typing import Any
 import msgspec
 
 from controller import tables
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.model.deployments import Deployment
 from controller.model.formations import Formation
 from controller.model.names import is_web
 from controller.state import ownership
 from controller.state.fleet.diff import JobGroup
-from controller.state.validation import is_system
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import ChangeNotifier, Subscribers
 from discovery.kit.table import Owner, Table

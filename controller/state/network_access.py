@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from controller.model.apps import App, Link
+from controller.model.apps import App, Link, is_system
 from controller.model.errors import AppNotFound
 from controller.state.ownership import service_owner
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery.wire.errors import Conflict
 
 

@@ -18,12 +18,19 @@ from weakref import WeakValueDictionary
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from controller.model.apps import REVIEW_BRANCH_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
+from controller.model.apps import (
+    REVIEW_BRANCH_META_KEY,
+    REVIEW_PARENT_META_KEY,
+    REVIEW_TEMPLATE_META_KEY,
+    App,
+    NewApp,
+    check_changeable,
+)
 from controller.model.errors import AppNotFound
 from controller.model.formations import DEFAULT_SLEEP_AFTER_S
 from controller.model.names import APP_NAME_LENGTH_MAX, service_name
 from controller.model.releases import NewRelease, Release
-from controller.state import ownership, validation
+from controller.state import ownership
 from controller.state.admission import specs
 from controller.state.store import ControllerStore
 from discovery import clock
@@ -132,7 +139,7 @@ class ReviewApps:
             raise Conflict(
                 "the template for review apps was deleted", hint="choose another with `flynn review enable --from APP`"
             ) from error
-        validation.check_changeable(app)  # The variables of a system app contain the cluster's keys.
+        check_changeable(app)  # The variables of a system app contain the cluster's keys.
         if app.team_id != parent.team_id:
             hint = "choose an app of the same team with `flynn review enable --from APP`"
             raise Conflict("the template for review apps belongs to another team", hint=hint)

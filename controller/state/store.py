@@ -40,10 +40,13 @@ from discovery.client import Store, compare_exists, compare_missing
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Owner, Table, Transaction, transact
 from discovery.types import Delete, Put, WriteOperation
-from discovery.wire.errors import Conflict
+from discovery.wire.errors import Conflict, Invalid
 from hostd.tables import VOLUMES
 from hostd.types import MIB, VolumeMount, VolumeRecord
 from router.tables import SLEEP_STATES
+
+STARTABLE_LAYERS_MAX = 500
+"""The limit of overlayfs (OVL_MAX_STACK). Version 0.3.0 stored releases of any size, which can never start."""
 
 T = TypeVar("T")
 CountsChange = Callable[[dict[str, int]], dict[str, int]]
@@ -641,3 +644,15 @@ class ControllerStore:
                 event = _readable_event(change.key, change.value, change.revision)
                 if event and app_id in ("", event.app_id):
                     yield event
+
+
+async def startable_artifacts(store: ControllerStore, release: Release) -> list[Artifact]:
+    """Return a release's artifacts. Raises `ArtifactNotFound`, or `Invalid` as soon as they have too many layers."""
+    artifacts, layer_count = [], 0
+    for artifact_id in release.artifact_ids:
+        artifacts.append(await store.artifact(artifact_id))
+        layer_count += len(artifacts[-1].layers)
+        if max(layer_count, len(release.artifact_ids)) > STARTABLE_LAYERS_MAX:
+            message = f"release v{release.number} has more than {STARTABLE_LAYERS_MAX} layers; deploy a smaller one"
+            raise Invalid(message)
+    return artifacts

@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from controller.model.apps import App, Link, NewApp
+from controller.model.apps import SYSTEM_META_KEY, App, Link, NewApp, is_system
 from controller.model.builds import BUILD_COMMAND, BUILD_MEMORY_META_KEY, PULL_COMMAND
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.errors import AppProtected, NoRelease, ReleaseOutdated, UnknownProcessType
@@ -54,7 +54,6 @@ RELEASE_PORTS_MAX = 256
 APP_RECORD_MAX_BYTES = 32 * 1024
 """Every list of apps reads all of their records."""
 SSH_KEY_CHARS_MAX = 4096  # enough for RSA with 16384 bits, the most that OpenSSH accepts
-SYSTEM_META_KEY = "system"
 _ID_PATTERN = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,62}[a-z0-9])?")
 _ENV_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,254}")
 _DIGEST_PATTERN = re.compile(r"sha256:[0-9a-f]{64}")
@@ -86,20 +85,6 @@ _ADJECTIVES = (
     "wild",
 )
 _NOUNS = ("brook", "cloud", "dawn", "field", "fog", "lake", "leaf", "meadow", "moon", "pine", "river", "snow", "star")
-
-
-def is_system(app: App) -> bool:
-    """Return whether the app is part of the platform."""
-    return app.meta.get(SYSTEM_META_KEY) == "true"
-
-
-def check_changeable(app: App) -> None:
-    """Raise `AppProtected` for a system app, which cannot be changed through the API."""
-    if is_system(app):
-        raise AppProtected(
-            f"{app.name} is part of the platform and cannot be deleted or changed through the API",
-            hint="to update it, run `hostd bootstrap` as root on a node",
-        )
 
 
 def checked_id(text: str) -> str:

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-from controller.loops.certificates import cluster_ca, signer
+from controller.daemon import ControllerDaemon, ControllerSettings
 from controller.loops.rollouts import rollout
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.formations import Scale
 from controller.model.releases import NewArtifact, NewRelease, ProcessType, Release
-from controller.server.daemon import ControllerDaemon, ControllerSettings
+from controller.state.certificates import cluster_ca, signer
 from controller.state.leader import FencedStore
 from controller.state.store import ControllerStore
 from discovery.client import Services, Store

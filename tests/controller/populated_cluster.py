@@ -12,11 +12,11 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.resources import ImageStatus, MemberReport
-from controller.server.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.wire.errors import ServiceError

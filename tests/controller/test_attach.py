@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 from uvicorn.config import Config
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.jobs import NewJob
-from controller.server.daemon import ControllerDaemon
-from controller.state.jobs import service as jobs
 from discovery.wire.attach import frames
 from discovery.wire.errors import Unavailable
 from discovery.wire.http import protocol
+from discovery.wire.http.relay import relay
 from discovery.wire.http.server import iter_frames
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
@@ -108,5 +108,5 @@ async def test_exit_status_is_relayed_after_the_host_stops_accepting_input() -> 
             await asyncio.sleep(0.01)
             received_frames.append(data)
 
-    assert await jobs.relay(SlowClientWebSocket(), ClosedHostWebSocket(), lambda: False) is None
+    assert await relay(SlowClientWebSocket(), ClosedHostWebSocket(), lambda: False) is None
     assert received_frames == [b"output", b"exit"]

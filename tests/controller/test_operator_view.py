@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.errors import AppJobNotFound
 from controller.model.routes import NewRoute
 from controller.server import logs
-from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS

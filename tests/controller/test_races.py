@@ -8,17 +8,17 @@ from collections.abc import Awaitable, Callable, Sequence
 import pytest
 
 from controller import tables
-from controller.loops.rollouts.rename import begin_rename
-from controller.loops.trash import AppTrash
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import AppExists, AppNotFound, DeploymentInProgress, ReleaseNotFound, ReleaseOutdated
 from controller.model.formations import Scale
 from controller.model.routes import NewRoute
-from controller.server.daemon import ControllerDaemon
 from controller.state.fleet.hosts import SINGLETON_GRACE_S
 from controller.state.provisioning import AppProvisioner
+from controller.state.rename import begin_rename
 from controller.state.store import ControllerStore
+from controller.state.trash import AppTrash
 from discovery.client import Services, Store
 from discovery.types import Compare, Instance, KeyValue, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict, Unavailable

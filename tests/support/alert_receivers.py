@@ -18,8 +18,8 @@ from aiosmtpd.smtp import SMTP, AuthResult, Envelope
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from starlette.responses import Response
 
-from controller.loops.alerts.send import send
 from controller.model.alerts import SendRequest
+from controller.state.alerts.send import send
 from discovery.wire.http.server import Application, Endpoint, RequestContext, listen_tcp, routes_of
 from discovery.wire.tls import certificates
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant, User
-from controller.server.daemon import ControllerDaemon
 from controller.state.store import new_id
 
 

@@ -8,7 +8,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.rollouts import rollout
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.formations import Formation
@@ -17,6 +16,7 @@ from controller.state import validation
 from controller.state.deployments import DeploymentStore
 from controller.state.provisioning import AppProvisioner
 from controller.state.review_apps import initial_release
+from controller.state.rollout import begin, plan
 from controller.state.store import ControllerStore, new_id
 from discovery import clock
 from discovery.client import Services, Store
@@ -57,7 +57,7 @@ class AppCopies:
         new = replace(initial_release(app, template, copy_env=True), artifact_ids=(*image_ids, slug.id))
         release = await self._records.create_release(validation.validate_release(new, app, clock.now_s()))
         request = NewDeployment(release_id=release.id, processes={"web": 1})
-        deployment = await rollout.begin(self._records, app, release, request)
+        deployment = await begin(self._records, app, release, request)
         events = [event async for event in DeploymentStore(self._records).watch_events(deployment.id)]
         assert events[-1].status == "complete", events[-1].error
 
@@ -89,7 +89,7 @@ async def store_stopped_copies(store: Store, source_name: str, count: int) -> No
         slug = replace(await records.artifact(slug_id), id=new_id())
         new = replace(initial_release(app, template, copy_env=True), artifact_ids=(*image_ids, slug.id))
         release = replace(validation.validate_release(new, app, now_s), number=1)
-        deployment = rollout.plan(app, release, (), NewDeployment(release_id=release.id), id=new_id(), now_s=now_s)
+        deployment = plan(app, release, (), NewDeployment(release_id=release.id), id=new_id(), now_s=now_s)
         route = validate_route(validation.build_route(NewRoute(domain=f"{app.name}.{domain}"), app, now_s))
         entries: list[tuple[Table[Any], str, object]] = [
             (tables.APPS, app.id, replace(app, release_id=release.id)),

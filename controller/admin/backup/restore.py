@@ -42,10 +42,10 @@ from controller.admin.bootstrap.dashboard import release_names
 from controller.admin.bootstrap.steps import BootstrapManifest, DeployDashboard, GenRandom, SecretStep
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.admin.rotate import configure_clis
+from controller.model.apps import is_system
 from controller.state.dashboard import DASHBOARD
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery.kit.cli import CliCommand
 from discovery.kit.table import INCLUDE
 from discovery.wire.errors import Conflict, Unavailable

@@ -41,13 +41,13 @@ from controller.admin.backup.selection import BackupRecord, volumes_by_entry
 from controller.admin.domain import current_settings
 from controller.admin.rootcommand import BLOB_UPLOAD_TIMEOUT_S, RootClients, print_line
 from controller.blobstore.client import BlobClient
-from controller.loops.cron import next_due_at
 from controller.model.apps import RestoreJournal
 from controller.model.formations import Formation
 from controller.state import ownership
 from controller.state.admission.usage import mount_sizes
 from controller.state.fleet.volumes import new_volume_id
 from controller.state.missing_blobs import find_missing, needed_blobs
+from controller.state.schedules import next_due_at
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.client import compare_exists, compare_missing, compare_revision

@@ -19,7 +19,7 @@ from controller.admin.backup.records import ArchiveEntries
 from controller.admin.backup.selection import BackupRecord
 from controller.admin.rootcommand import RootClients, print_line
 from controller.appliances.store_keys import APPLIANCE_DATA_PREFIX, patroni_prefix
-from controller.model.apps import APPLIANCE_META_KEY, App
+from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.model.errors import AppNotFound, BudgetExceeded, LimitExceeded
 from controller.model.quotas import DEFAULT_JOB_MAXIMUM
 from controller.model.resources import Inventory, NewResource, Resource
@@ -28,7 +28,6 @@ from controller.state.resources.inventory import InventoryStore, copy_inventory
 from controller.state.resources.records import attached_as, is_visible
 from controller.state.resources.service import add_resource
 from controller.state.store import ControllerStore
-from controller.state.validation import is_system
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, Invalid, ServiceError, Unavailable
 from hostd.types import Resources

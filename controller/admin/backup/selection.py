@@ -11,8 +11,8 @@ import msgspec
 
 from controller import tables
 from controller.admin.backup.inventory import inventory_values, portable_inventory, readable_inventory
+from controller.model.apps import is_system
 from controller.state.owned_records import owning_app_id
-from controller.state.validation import is_system
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import CUSTOM, OMIT, Owner
 from discovery.types import KeyValue

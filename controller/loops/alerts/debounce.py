@@ -11,8 +11,8 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from controller.loops.alerts.problems import PROCESS_KINDS
 from controller.model.alerts import Problem
+from controller.state.alerts.problems import PROCESS_KINDS
 from discovery.kit.notifier import Subscribers
 
 START_DELAY_S = 30.0

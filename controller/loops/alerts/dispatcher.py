@@ -16,10 +16,10 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.alerts.channels import CHANNELS_MAX, AlertChannels, failure_condition
 from controller.loops.alerts.debounce import ProblemDebouncer
-from controller.loops.alerts.problems import from_condition
 from controller.model.alerts import Alert, AlertChannel, Problem
+from controller.state.alerts.channels import CHANNELS_MAX, AlertChannels, failure_condition
+from controller.state.alerts.problems import from_condition
 from controller.state.store import new_id
 from discovery import clock
 from discovery.kit.informer import Informers

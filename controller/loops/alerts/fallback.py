@@ -15,10 +15,10 @@ from typing import Literal
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.alerts.channels import AlertChannels
 from controller.loops.alerts.dispatcher import INTERVAL_S
-from controller.loops.alerts.problems import from_condition
 from controller.model.alerts import Alert, AlertChannel, Problem
+from controller.state.alerts.channels import AlertChannels
+from controller.state.alerts.problems import from_condition
 from controller.state.store import new_id
 from discovery import clock
 from discovery.errors import RecordUnreadable

@@ -10,12 +10,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.alerts import problems
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.nodes import NodeChecker
 from controller.model.alerts import Problem
 from controller.model.apps import REVIEW_PARENT_META_KEY
 from controller.model.ci import DeliveryQueue
+from controller.state.alerts import problems
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
@@ -26,7 +26,7 @@ from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Table, Transaction, transact
 from hostd.problems import job_task_conditions
-from hostd.tables import CONTROLLER_LEADER, PROBLEMS, SUSPENSIONS
+from hostd.tables import PROBLEMS, SUSPENSIONS
 from hostd.types import Condition, Suspension
 
 SOURCE_WAIT_S = 10.0
@@ -39,24 +39,6 @@ _SOURCES: tuple[Table[Any], ...] = (
     tables.SCHEDULES,
     tables.WEBHOOK_QUEUES,
 )
-_NO_LEADER = Condition(
-    "leader",
-    "No controller is the leader, so no jobs are scheduled and this list is not updated.",
-    "An election takes up to 15 s. If this persists, run `hostd doctor` on a node.",
-)
-
-
-async def current_problems(store: ControllerStore, own_conditions: Iterable[Condition] = ()) -> list[Problem]:
-    """Return all problems: the critical ones first, and then the newest. Raises `Unavailable` without a quorum.
-
-    `own_conditions` are those of this controller. The stored list lacks them if the monitor is what fails.
-    """
-    found = (await tables.CURRENT_PROBLEMS.list(store.raw)).readable
-    if await store.raw.get(CONTROLLER_LEADER.key()) is None:
-        own_conditions = [_NO_LEADER, *own_conditions]
-    for problem in map(problems.from_condition, own_conditions):
-        found.setdefault(problem.id, replace(problem, started_at=clock.now_s()))
-    return sorted(found.values(), key=lambda problem: (problem.severity != "critical", -problem.started_at))
 
 
 class ProblemMonitor:

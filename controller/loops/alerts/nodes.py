@@ -11,18 +11,16 @@ from functools import partial
 from msgspec.structs import replace
 
 from controller import tables
-from controller.model.alerts import NodeJob, NodeList, NodeSummary, NodeUsage
-from controller.state.fleet.hosts import HostTracker, TrackedHost
-from controller.state.fleet.translate import state_of
+from controller.model.alerts import NodeList, NodeSummary, NodeUsage
+from controller.state.fleet.hosts import HostTracker, TrackedHost, reachable_host
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.supervisor import Supervisor
 from discovery.kit.table import Transaction, transact
-from discovery.wire.errors import ServiceError, Unavailable
+from discovery.wire.errors import ServiceError
 from hostd import diagnosis
-from hostd.client import NodeRecords
-from hostd.types import TERMINAL_JOB_STATUSES, ClusterReport, Condition, NodeReport
+from hostd.types import ClusterReport, Condition, NodeReport
 
 CONNECT_WAIT_S = 2.0
 PROBE_INTERVAL_S = 10.0
@@ -32,13 +30,6 @@ RECHECK_INTERVAL_S = 5.0
 """The interval between reports while a finding is new, so that a brief one ends before it causes an alert."""
 RECHECK_PERIOD_S = 60.0
 REPORT_TIMEOUT_S = 15.0
-
-
-def reachable_host(hosts: HostTracker, preferred_job_id: str = "") -> TrackedHost:
-    """Return a connected host, if possible the one that runs the given job. Raises `Unavailable`."""
-    if connected := [host for host in hosts.by_id.values() if host.is_current]:
-        return max(connected, key=lambda host: preferred_job_id in host.jobs)
-    raise Unavailable("the controller is not connected to any node", hint="run `hostd doctor` on a node")
 
 
 class NodeChecker:
@@ -137,37 +128,3 @@ def _usage(report: NodeReport) -> NodeUsage:
         memory_bytes=report.memory_bytes,
         memory_percent=round(100 - 100 * report.memory_available_bytes / max(1, report.memory_bytes)),
     )
-
-
-async def describe_nodes(store: ControllerStore, hosts: HostTracker) -> NodeList:
-    """Return the leader's last check with the current jobs and drain flags. No node is contacted."""
-    listing = await tables.NODE_LIST.get(store.raw) or NodeList()
-    draining_ids = {node.id for node in await NodeRecords(store.raw).list() if node.is_draining}
-    nodes = []
-    for node in listing.nodes:
-        is_draining = node.id in draining_ids
-        state = ("draining" if is_draining else "up") if node.state in ("up", "draining") else node.state
-        jobs = _active_jobs(hosts.by_id[node.id]) if node.id in hosts.by_id else ()
-        nodes.append(replace(node, is_draining=is_draining, state=state, jobs=jobs))
-    return replace(listing, nodes=tuple(nodes))
-
-
-def _active_jobs(host: TrackedHost) -> tuple[NodeJob, ...]:
-    return tuple(
-        NodeJob(
-            id=id,
-            app=job.spec.labels.get("app_name", ""),
-            type=job.spec.labels.get("type", ""),
-            state=state_of(job),
-            started_at=job.started_at,
-            pin_reason=diagnosis.pin_reason(job.spec),
-        )
-        for id, job in sorted(host.jobs.items())
-        if job.status not in TERMINAL_JOB_STATUSES
-    )
-
-
-async def set_draining(store: ControllerStore, node_id: str, is_draining: bool) -> None:
-    """Start or stop draining a node, without waiting for its jobs to move. Raises `NotFound`."""
-    await NodeRecords(store.raw).change(node_id, lambda node: replace(node, is_draining=is_draining))
-    await store.add_events([event_put("node", "", node_id, {"is_draining": is_draining})])

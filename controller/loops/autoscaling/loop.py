@@ -9,12 +9,11 @@ from functools import partial
 import msgspec
 
 from controller import tables
-from controller.loops.autoscaling.records import AutoscaleRules, unscalable_reason
 from controller.loops.autoscaling.rule import SAMPLE_INTERVAL_S, ScalingHistory, decide
-from controller.loops.autoscaling.sampling import AutoscaledType, LoadSampler
+from controller.model.apps import is_system
 from controller.model.formations import AutoscaleRule
-from controller.model.names import is_web
-from controller.state import validation
+from controller.state.autoscaling.records import AutoscaleRules
+from controller.state.autoscaling.sampling import ASLEEP_REASON, AutoscaledType, LoadSampler, pause_reason
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.load import LoadTracker
@@ -27,19 +26,6 @@ from router.tables import POLICIES
 from router.types import AppPolicy
 
 log = logging.getLogger(__name__)
-ASLEEP_REASON = "the app is asleep"
-
-
-def pause_reason(target: AutoscaledType, *, is_deploying: bool, is_asleep: bool) -> str:
-    """Return why a rule is not being applied, or an empty string if it is."""
-    type = target.rule.type
-    if is_deploying:
-        return "a deployment is in progress"
-    if reason := unscalable_reason(target.release, type):
-        return reason
-    if not target.formation.processes.get(type):
-        return f"it is scaled to 0; resume with `flynn scale {type}={target.rule.min_count}`"
-    return ASLEEP_REASON if is_asleep and is_web(type) else ""
 
 
 class Autoscaler:
@@ -133,7 +119,7 @@ class Autoscaler:
     async def _resolve(self, rule: AutoscaleRule) -> AutoscaledType | None:
         app = self._desired.apps.get(rule.app_id)
         formation = self._desired.formations.get(f"{app.id}/{app.release_id}") if app else None
-        if app is None or formation is None or validation.is_system(app):
+        if app is None or formation is None or is_system(app):
             return None
         try:
             return AutoscaledType(rule, app, await self._store.release(app.id, app.release_id), formation)

@@ -27,7 +27,7 @@ from dataclasses import dataclass, replace
 from statistics import fmean
 from typing import NamedTuple
 
-from controller.model.formations import AutoscaleRule
+from controller.model.formations import AutoscaleRule, LoadSample
 
 SAMPLE_INTERVAL_S = 5.0
 SMOOTHING_SAMPLES = 3
@@ -36,21 +36,6 @@ SAMPLE_GAP_MAX_S = 30.0
 TOLERANCE = 0.1
 STEP_MIN = 4
 REBOUND_WINDOWS = 3
-
-
-@dataclass(frozen=True, kw_only=True)
-class LoadSample:
-    """One measurement of a process type. `time_s` is on the monotonic clock.
-
-    `count` is the desired number of jobs, and `serving_count` the number that share the `load`. The load is their sum,
-    in the unit of the rule's target. `is_complete` is false if a node or router that should have reported did not.
-    """
-
-    time_s: float
-    count: int
-    serving_count: int
-    load: float
-    is_complete: bool = True
 
 
 class _Demand(NamedTuple):

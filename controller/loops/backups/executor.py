@@ -15,7 +15,6 @@ import msgspec
 from controller import tables
 from controller.loops.backups import planning
 from controller.loops.backups.planning import VolumePlanningInput
-from controller.loops.backups.service import repository_host
 from controller.model.errors import EngineFailed, NoHosts, ResourceNotReady, VolumeUnavailable
 from controller.model.releases import ProcessType
 from controller.model.resources import StoredBackup
@@ -41,6 +40,7 @@ from controller.state.resources.configs import repository_access
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import InventoryStore, is_applied
 from controller.state.store import ControllerStore
+from controller.state.volume_backups import repository_host
 from discovery.kit.stored_task import Attempt, AttemptEnded, AttemptMissing, AttemptRunning, PreparedAttempt, StoredTask
 from discovery.wire.errors import NotFound, ServiceError, Unavailable
 from hostd.client import HostClient

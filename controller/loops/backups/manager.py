@@ -22,16 +22,18 @@ import msgspec
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.backups import planning, reports
+from controller.loops.backups import planning
 from controller.loops.backups.executor import HOST_TIMEOUT_S, VolumeRuns
 from controller.loops.backups.planning import VolumePlanningInput
 from controller.model.errors import ResourceNotReady
 from controller.model.volume_backups import VolumeBackupState, VolumeBackupStatus, VolumeJobResult, VolumeRun
+from controller.state import volume_backups as reports
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.leader import publish_tenant_problems
 from controller.state.store import ControllerStore, event_put
+from controller.state.volume_backups import has_elapsed
 from discovery import clock
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
@@ -234,7 +236,7 @@ class VolumeBackupManager:
         garbage = {name: host_id for name, host_id in state.garbage.items() if not await self._delete(name, host_id)}
         for name, status in state.volumes.items():
             restored_at = status.last_restore.restored_at if status.last_restore else 0
-            is_recent = not planning.has_elapsed(restored_at, reports.RESTORE_NOTICE_PERIOD_S, observed.now_s)
+            is_recent = not has_elapsed(restored_at, reports.RESTORE_NOTICE_PERIOD_S, observed.now_s)
             kept = {
                 found_name: host_id
                 for copy, host_id in status.replaced_copies.items()

@@ -7,7 +7,7 @@ measured on the leader's monotonic clock, and starts again with each new leader.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -26,13 +26,13 @@ from controller.model.volume_backups import (
 )
 from controller.model.volumes import NodeState
 from controller.state.fleet.volumes import mounted_together
-from hostd.types import BUILD_CACHE_VOLUME, VolumeRecord, parse_volume_name
+from controller.state.volume_backups import has_elapsed, unsupported_reason
+from hostd.types import VolumeRecord, parse_volume_name
 
 BACKUP_RETRY_DELAY_S = 120.0
 FAILOVER_RETRY_DELAY_S = 30.0
 VERIFICATION_INTERVAL_S = 86400.0
 VERIFICATION_RETRY_DELAY_S = 4 * 3600.0
-CLOCK_SKEW_S = 60.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,24 +61,6 @@ class VolumePlanningInput:
         full_name = f"{self.volumes[name].app_id}.{name}"
         mounts = [mount for process in self.processes for mount in process.volumes if mount.name == full_name]
         return max([status.size_bytes, *(mount.size_bytes for mount in mounts)])
-
-
-def has_elapsed(since_at: float, duration_s: float, now_s: float) -> bool:
-    """Return whether `duration_s` has passed since a wall-clock time, or that time is in the future."""
-    return not -CLOCK_SKEW_S < now_s - since_at < duration_s
-
-
-def unsupported_reason(app_id: str, name: str, processes: Iterable[ProcessType]) -> str:
-    """Return why a volume cannot have backups with these process types, or an empty string."""
-    if name == BUILD_CACHE_VOLUME:
-        return f"volume {name} is a cache, which the next build recreates"
-    for process in processes:
-        for mount in (mount for mount in process.volumes if mount.name == f"{app_id}.{name}"):
-            if process.is_global:
-                return f"volume {name} belongs to a global process type, which has a separate copy on each node"
-            if mount.is_exclusive:
-                return f"volume {name} is exclusive, so a backup job cannot mount it. Use `hostd backup` instead"
-    return ""
 
 
 def backup_blocked_reason(observed: VolumePlanningInput, name: str) -> str:

@@ -9,10 +9,10 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from controller import tables
-from controller.loops.certificates import plan
-from controller.loops.certificates.cluster_ca import ensure_ca, issue_records
+from controller.model.apps import is_system
+from controller.state.certificates import plan
+from controller.state.certificates.cluster_ca import ensure_ca, issue_records
 from controller.state.desired import DesiredState
-from controller.state.validation import is_system
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers

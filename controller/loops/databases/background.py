@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances.providers.registry import server_provider
+from controller.loops.databases.executor import DatabaseTasks, DatabaseWork
+from controller.loops.databases.planning import should_run
 from controller.model.resources import (
     Appliance,
     ApplianceStatus,
@@ -21,7 +23,6 @@ from controller.model.resources import (
 )
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
-from controller.state.resources import planning
 from controller.state.resources.configs import repository_bucket, restore_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import (
@@ -31,7 +32,6 @@ from controller.state.resources.inventory import (
     is_applied,
     resource_url,
 )
-from controller.state.resources.operations import DatabaseTasks, DatabaseWork
 from controller.state.resources.reports import current_history, is_verification_due, repository_for
 from controller.state.store import ControllerStore
 from discovery import clock
@@ -52,7 +52,7 @@ VERIFICATION_TIMEOUT_MIN_S, VERIFICATION_MIN_BYTES_PER_S = 3600.0, MIB
 
 
 def _is_serving(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:
-    return status.has_primary and planning.should_run(inventory, appliance)
+    return status.has_primary and should_run(inventory, appliance)
 
 
 def _needs_verification(inventory: Inventory, appliance: Appliance, status: ApplianceStatus) -> bool:

@@ -19,19 +19,20 @@ from controller.appliances.providers.registry import server_provider
 from controller.loops.databases.background import BackgroundWork
 from controller.loops.databases.members import MemberDeployer
 from controller.loops.databases.planner import LOST_RECORD_HINT, UNSETTLED_INTERVAL_S, ResourcePlanner
-from controller.loops.scheduler.gc import AgeTracker
+from controller.loops.databases.planning import should_run
 from controller.model.resources import Appliance, ApplianceStatus, Database, Inventory
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
 from controller.state.leader import publish_tenant_problems
-from controller.state.resources import planning, records
+from controller.state.resources import records
 from controller.state.resources.configs import appliance_config
 from controller.state.resources.images import ApplianceImages
 from controller.state.resources.inventory import INVENTORY_TABLES, InventoryStore, cached_inventory, changed_names
 from controller.state.resources.observed import ObservedMember, member_name
 from controller.state.resources.reports import appliance_problems
 from controller.state.store import ControllerStore
+from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.stored_task import TaskRunner
@@ -233,7 +234,7 @@ class ResourceManager:
         overdue = self._no_primary_ages[appliance.name].older_than(
             FAILOVER_GRACE_S, [appliance.id] if lacks_primary else []
         )
-        running_members = members if planning.should_run(inventory, appliance) else []
+        running_members = members if should_run(inventory, appliance) else []
         leaving, waiting_reason = set[int](), ""
         with suppress(RecordUnreadable):  # The members keep running, and still get their configuration.
             if artifact_ids := await self._images.artifact_ids(server_provider(appliance.provider).image):
@@ -306,7 +307,7 @@ class ResourceManager:
     ) -> bool:
         """Publish an appliance's problems. Return whether it has any, including those in their grace period."""
         problems: list[Condition] = []
-        if planning.should_run(inventory, appliance):
+        if should_run(inventory, appliance):
             names = [resource.name for resource in inventory.resources_in(appliance) if records.is_visible(resource)]
             problems += appliance_problems(appliance, members, status, names)
         if unrecorded and not records.may_hold_unreadable(inventory, appliance):

@@ -17,6 +17,7 @@ import msgspec
 from controller import tables
 from controller.appliances import store_keys
 from controller.appliances.providers.registry import server_provider
+from controller.loops.databases.planning import plan_restarts, restart_blockers
 from controller.model.apps import APPLIANCE_META_KEY, App, NewApp
 from controller.model.errors import AppNotFound
 from controller.model.formations import Formation
@@ -27,7 +28,6 @@ from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
 from controller.state.resources.observed import ObservedMember, member_name
-from controller.state.resources.planning import plan_restarts, restart_blockers
 from controller.state.resources.reports import describe_waiting_restart
 from controller.state.store import ControllerStore
 from discovery import clock

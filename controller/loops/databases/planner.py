@@ -1,4 +1,4 @@
-"""Apply the decisions of `controller.state.resources.planning` to the inventory. Runs in the controller leader."""
+"""Apply the decisions of `controller.loops.databases.planning` to the inventory. Runs in the controller leader."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from contextlib import suppress
 from functools import partial
 
 from controller import tables
-from controller.loops.scheduler.gc import AgeTracker
+from controller.loops.databases import planning
+from controller.loops.databases.planning import PlanningInput, should_run
 from controller.model.resources import Appliance, ApplianceStatus, Inventory
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
-from controller.state.resources import planning, records
+from controller.state.resources import records
 from controller.state.resources.inventory import (
     INVENTORY_TABLES,
     InventoryStore,
@@ -22,9 +23,9 @@ from controller.state.resources.inventory import (
     copy_inventory,
 )
 from controller.state.resources.observed import ObservedMember, observe_members
-from controller.state.resources.planning import PlanningInput
 from controller.state.store import ControllerStore
 from discovery import clock
+from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import Supervisor
@@ -90,7 +91,7 @@ class ResourcePlanner:
         if not status.is_complete or self._desired.is_held(appliance.id):
             return True
         if records.may_hold_unreadable(inventory, appliance):
-            return not planning.should_run(inventory, appliance)
+            return not should_run(inventory, appliance)
         return records.is_orphaned(inventory, appliance)
 
     def members(self, appliance: Appliance, status: ApplianceStatus) -> list[ObservedMember]:

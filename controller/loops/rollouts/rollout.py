@@ -15,13 +15,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from typing import Literal
 
-import msgspec
-
-from controller.loops.scheduler.loop import Scheduler, startable_artifacts
-from controller.model.apps import App
-from controller.model.deployments import Deployment, NewDeployment
+from controller.loops.scheduler.loop import Scheduler
+from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
-from controller.model.formations import Formation
 from controller.model.masking import shorten_output
 from controller.model.names import is_web
 from controller.model.releases import Release
@@ -30,10 +26,8 @@ from controller.state.fleet import translate
 from controller.state.fleet.diff import JobGroup
 from controller.state.fleet.hosts import HostTracker, group_of
 from controller.state.fleet.observed import fixed_ports
-from controller.state.store import ControllerStore, new_id, require_lock
-from controller.state.validation import check_base_release, process_count_max
+from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
-from discovery.kit.table import Transaction, transact
 from discovery.types import Put
 from discovery.wire.errors import Invalid, NotFound, ServiceError
 from hostd.types import TERMINAL_JOB_STATUSES, Job
@@ -54,58 +48,6 @@ LOG_TAIL_LINES = 50
 
 class RolloutFailed(Exception):
     """A step of a deployment failed. The message is shown to the user."""
-
-
-def plan(
-    app: App, release: Release, formations: Iterable[Formation], new: NewDeployment, *, id: str, now_s: float
-) -> Deployment:
-    """Compute a deployment's targets: the old release's counts, for the process types that the new release has."""
-    counts_by_release = {formation.release_id: formation.processes for formation in formations}
-    old_id = app.release_id if app.release_id != release.id else ""
-    old_counts = counts_by_release.get(old_id, {}) if old_id else {}
-    initial_counts = counts_by_release.get(release.id, {}) or {
-        type: count for type, count in new.processes.items() if not old_counts.get(type)
-    }
-    targets = {
-        type: min(max(old_counts.get(type, 0), initial_counts.get(type, 0)), process_count_max(process))
-        for type, process in release.processes.items()
-    }
-    return Deployment(
-        id=id,
-        app_id=app.id,
-        old_release_id=old_id,
-        new_release_id=release.id,
-        status="pending",
-        timeout_s=new.timeout_s or app.deploy_timeout_s,
-        processes={type: count for type, count in targets.items() if count},
-        old_processes=old_counts,
-        created_at=now_s,
-    )
-
-
-def is_noop(deployment: Deployment, new: NewDeployment) -> bool:
-    """Return whether the deployment has no jobs to replace or start."""
-    return not any(deployment.old_processes.values()) and not any(new.processes.values())
-
-
-async def begin(store: ControllerStore, app: App, release: Release, new: NewDeployment) -> Deployment:
-    """Record a new deployment. It completes immediately if there are no jobs to replace or start.
-
-    Raises `DeploymentInProgress` or `ReleaseOutdated`.
-    """
-    deployments, id, app_id = DeploymentStore(store), new_id(), app.id
-
-    async def record(transaction: Transaction) -> Deployment:
-        app, formations, preconditions = await deployments.read_for_planning(app_id, release.id)
-        check_base_release(new, app)
-        deployment = plan(app, release, formations, new, id=id, now_s=clock.now_s())
-        if is_noop(deployment, new):
-            deployment = msgspec.structs.replace(deployment, status="complete", finished_at=deployment.created_at)
-        await require_lock(transaction, app_id, "")
-        await deployments.record(transaction, app, deployment, preconditions)
-        return deployment
-
-    return await transact(store.raw, record)
 
 
 class Rollout:

@@ -9,7 +9,6 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 
-from controller.loops.scheduler.gc import AgeTracker
 from controller.model.releases import ProcessType
 from controller.state.desired import DesiredState
 from controller.state.fleet.diff import JobGroup, ObservedJob
@@ -23,6 +22,7 @@ from controller.state.fleet.placement import (
     place,
 )
 from discovery import clock
+from discovery.clock import AgeTracker
 from discovery.kit.supervisor import Supervisor
 
 log = logging.getLogger(__name__)

@@ -9,10 +9,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from controller.model.apps import APPLIANCE_META_KEY, App
+from controller.model.apps import APPLIANCE_META_KEY, App, is_system
 from controller.model.errors import VolumeUnavailable
 from controller.model.releases import Artifact, Release
-from controller.state import validation
 from controller.state.fleet import translate
 from controller.state.fleet.diff import ObservedJob, StopAction
 from controller.state.fleet.hosts import HostTracker
@@ -178,7 +177,7 @@ class JobCommands:
 
         System apps other than databases are exempt, because they prove their identity and all jobs may reach them.
         """
-        if not spec.ports or (validation.is_system(app) and APPLIANCE_META_KEY not in app.meta):
+        if not spec.ports or (is_system(app) and APPLIANCE_META_KEY not in app.meta):
             return spec
         host = self._fleet.hosts.get(host_id)
         return await self._ports.assign(

@@ -11,7 +11,7 @@ here. git-receive holds the blob store's key and deletes the blobs afterwards.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import accumulate
@@ -27,7 +27,7 @@ from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.ports import PortReservations
 from controller.state.store import ControllerStore, deployment_deletes
-from discovery import clock
+from discovery.clock import AgeTracker
 from discovery.errors import RecordUnreadable
 from discovery.kit.index import RecordIndex
 from discovery.kit.informer import Informers
@@ -87,19 +87,6 @@ def overflowing_releases(releases: Sequence[Release], active_ids: Collection[str
         for release, total_bytes in zip(releases, totals_bytes, strict=True)
         if total_bytes > RELEASES_KEPT_BYTES and release.id not in active_ids
     ]
-
-
-class AgeTracker:
-    """Measure the age of objects on the local monotonic clock, because their timestamps come from other nodes."""
-
-    def __init__(self) -> None:
-        self._first_seen_s: dict[str, float] = {}
-
-    def older_than(self, age_s: float, ids: Iterable[str]) -> set[str]:
-        """Return the IDs that were passed to every call for at least `age_s`. Stop tracking IDs that are absent."""
-        now_s = clock.monotonic_s()
-        self._first_seen_s = {id: self._first_seen_s.get(id, now_s) for id in ids}
-        return {id for id, seen_s in self._first_seen_s.items() if now_s - seen_s >= age_s}
 
 
 class ReleaseCollector:

@@ -32,7 +32,7 @@ from controller.state.fleet.placement import explain_unplaceable, place
 from controller.state.fleet.ports import PortReservations
 from controller.state.fleet.volumes import AppVolumes, volume_hosts_of
 from controller.state.leader import fencing_token
-from controller.state.store import ControllerStore
+from controller.state.store import ControllerStore, startable_artifacts
 from discovery import clock
 from discovery.kit.informer import Informers
 from discovery.kit.notifier import Subscribers
@@ -53,8 +53,6 @@ QUOTA_RECHECK_DELAY_S = 60.0
 RECHECK_DELAY_S = 0.25
 MISSING_RECORD_DELAY_S = 10.0
 """When to look for a missing release or artifact again, because they are not watched."""
-STARTABLE_LAYERS_MAX = 500
-"""The limit of overlayfs (OVL_MAX_STACK). Version 0.3.0 stored releases of any size, which can never start."""
 
 
 class JobTemplate(NamedTuple):
@@ -408,15 +406,3 @@ class Scheduler:
             await tables.WAITING_REASONS.put(self._store.raw, app_id, reasons, lease=fencing_token())
         else:
             await tables.WAITING_REASONS.delete(self._store.raw, app_id)
-
-
-async def startable_artifacts(store: ControllerStore, release: Release) -> list[Artifact]:
-    """Return a release's artifacts. Raises `ArtifactNotFound`, or `Invalid` as soon as they have too many layers."""
-    artifacts, layer_count = [], 0
-    for artifact_id in release.artifact_ids:
-        artifacts.append(await store.artifact(artifact_id))
-        layer_count += len(artifacts[-1].layers)
-        if max(layer_count, len(release.artifact_ids)) > STARTABLE_LAYERS_MAX:
-            message = f"release v{release.number} has more than {STARTABLE_LAYERS_MAX} layers; deploy a smaller one"
-            raise Invalid(message)
-    return artifacts

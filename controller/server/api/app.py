@@ -12,6 +12,7 @@ from starlette.responses import PlainTextResponse, Response
 
 from controller.model.api_version import API_VERSION, API_VERSION_HEADER, SERVER_VERSION_HEADER
 from controller.model.auth import Principal, PrincipalKind
+from controller.model.client_limits import network_of
 from controller.model.endpoints.meta import GET_OPENAPI_DOCUMENT, PING
 from controller.model.permissions import ANONYMOUS, ROOT_GRANT, Permission, check_permission, has_role
 from controller.server.api import auditing, push_access, revocation, suspension, tenancy
@@ -52,7 +53,6 @@ from controller.server.api.masking import MaskingApplication, call_masked
 from controller.server.api.routing import ApiBackend, ApiEndpoint, ApiRequest, EndpointGroup
 from controller.server.api.targets import resolve_target
 from controller.server.auth.authenticator import Authenticator
-from controller.server.auth.signin.throttle import network_of
 from discovery.wire.http.server import (
     Application,
     Endpoint,

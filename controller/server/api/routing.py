@@ -21,16 +21,10 @@ from typing import Any, Generic, Literal, overload
 import msgspec
 from starlette.responses import Response
 
-from controller.loops.alerts.channels import AlertChannels
-from controller.loops.backups.service import VolumeBackupService
-from controller.loops.certificates.service import CertificateService
-from controller.loops.cron import ScheduleStore
-from controller.loops.trash import AppTrash
-from controller.loops.webhooks.builds import BuildClient
-from controller.loops.webhooks.webhooks import WebhookService
 from controller.model.apps import App
 from controller.model.auth import Principal, Team
 from controller.model.changes import Submitter
+from controller.model.client_limits import UnfinishedBodies
 from controller.model.endpoints.base import (
     BodyT,
     EndpointDefinition,
@@ -44,16 +38,19 @@ from controller.model.errors import BudgetExceeded
 from controller.model.permissions import AccessTarget, Permission, is_allowed
 from controller.server.api.changes import ChangeFeed
 from controller.server.api.fairness import RequestFlow, RequestFlows
-from controller.server.auth.admission import UnfinishedBodies
 from controller.server.auth.authenticator import token_principal
 from controller.server.auth.directory import DirectorySnapshot, UserDirectory, team_not_found
 from controller.server.auth.signin.service import SigninService
+from controller.server.certificates import CertificateService
 from controller.server.changes.caller import CallerApi
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
+from controller.server.volume_backups import VolumeBackupService
 from controller.state.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
+from controller.state.alerts.channels import AlertChannels
 from controller.state.audit.draft import AuditDraft
 from controller.state.audit.recorder import AuditRecorder
+from controller.state.builds import BuildClient
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.volumes import AppVolumes
@@ -61,7 +58,10 @@ from controller.state.jobs.service import AppJobs
 from controller.state.provisioning import AppProvisioner
 from controller.state.resources.service import ResourceService
 from controller.state.review_apps import ReviewApps
+from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore, app_not_found
+from controller.state.trash import AppTrash
+from controller.state.webhooks.service import WebhookService
 from discovery.kit.health import TaskHealth
 from discovery.wire.errors import Conflict, NotFound
 from discovery.wire.http.server import RequestContext, SentResponse, send_events

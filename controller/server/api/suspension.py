@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.model.auth import RoleChoice
 from controller.model.errors import AppSuspended
 from controller.model.permissions import Permission, has_role
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.api.tenancy import is_root_transfer
-from controller.state.validation import is_system
 from hostd.tables import SUSPENSIONS
 
 _UNAFFECTED_PERMISSIONS = {Permission.CHANGE_MANAGE, Permission.MEMBER_WRITE, Permission.RESOURCE_ADMINISTER}

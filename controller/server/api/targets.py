@@ -6,7 +6,6 @@ from contextlib import suppress
 from typing import Any
 
 from controller import tables
-from controller.loops.trash import deleted_app_not_found
 from controller.model.apps import App
 from controller.model.auth import PrincipalKind, Team
 from controller.model.changes import StoredChange
@@ -18,6 +17,7 @@ from controller.server.changes.records import change_not_found, read_change
 from controller.state.deployments import deployment_not_found
 from controller.state.resources.records import find_resource, resource_not_found
 from controller.state.store import ControllerStore, app_not_found
+from controller.state.trash import deleted_app_not_found
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import NotFound
 

@@ -14,11 +14,10 @@ from dataclasses import replace
 from weakref import WeakValueDictionary
 
 from controller import tables
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.model.quotas import DEFAULT_JOB_MAXIMUM, JobMaximum, Quota
 from controller.model.releases import Release
 from controller.model.resources import Inventory
-from controller.state import validation
 from controller.state.admission import specs, usage
 from controller.state.admission.footprints import FootprintReader, HostHoldings, TeamFootprint
 from controller.state.admission.usage import AppFootprint
@@ -65,7 +64,7 @@ class AppAdmission:
         """Check limits, each with its description. Those of the app's current release and the defaults always pass."""
         current = await self._store.release(app.id, app.release_id) if app.release_id else None
         existing = {Resources(), *(process.resources for process in (current.processes.values() if current else ()))}
-        if not existing.issuperset(limits.values()) and not validation.is_system(app):
+        if not existing.issuperset(limits.values()) and not is_system(app):
             maximum = await self.job_maximum()
             for subject, resources in limits.items():
                 usage.check_job_maximum(subject, maximum, resources, existing)
@@ -82,7 +81,7 @@ class AppAdmission:
         self, app: App, change: Callable[[AppFootprint], AppFootprint], release: Release | None = None
     ) -> AsyncIterator[None]:
         """Admit a change of what an app runs. `change` predicts its effect, which may involve `release`."""
-        if validation.is_system(app):
+        if is_system(app):
             yield
             return
         async with self._local_lock(f"app {app.id}"), self._locked_teams([app.team_id or ""]) as team_ids:

@@ -492,3 +492,10 @@ class HostTracker:
         self._job_changes.notify(before, job)
         self.fleet.app_changes.notify(group_of(job).app_id)  # The fleet has no ended jobs.
         self.notifier.notify()
+
+
+def reachable_host(hosts: HostTracker, preferred_job_id: str = "") -> TrackedHost:
+    """Return a connected host, if possible the one that runs the given job. Raises `Unavailable`."""
+    if connected := [host for host in hosts.by_id.values() if host.is_current]:
+        return max(connected, key=lambda host: preferred_job_id in host.jobs)
+    raise Unavailable("the controller is not connected to any node", hint="run `hostd doctor` on a node")

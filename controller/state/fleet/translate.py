@@ -18,12 +18,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from controller.model.apps import App
+from controller.model.apps import App, is_system
 from controller.model.builds import BUILD_COMMAND
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.names import is_port, is_web, service_name
 from controller.model.releases import DETECTED_PORT_META_KEY, RESOURCE_REFERENCE, Artifact, ProcessType, Release
-from controller.state.validation import is_system
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
 from hostd.types import (

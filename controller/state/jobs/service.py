@@ -9,14 +9,14 @@ import asyncio
 import dataclasses
 import secrets
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
 
 import msgspec
-from starlette.websockets import WebSocket, WebSocketDisconnect
+from starlette.websockets import WebSocket
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import REVIEW_PARENT_META_KEY, App, check_changeable
 from controller.model.builds import BUILD_COMMAND
 from controller.model.errors import AppJobNotFound, NoHosts, NoRelease, UnknownProcessType, VolumeUnavailable
 from controller.model.jobs import AppJob, NewJob
@@ -36,7 +36,8 @@ from discovery import clock
 from discovery.kit.stored_task import Attempt, StoredTask
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, NotFound, ServiceError, Unavailable
-from discovery.wire.http.server import MessageSocket, iter_messages, transport_of
+from discovery.wire.http.relay import relay
+from discovery.wire.http.server import transport_of
 from hostd.errors import HostFull
 from hostd.types import BUILD_CACHE_VOLUME, MIB, TERMINAL_JOB_STATUSES, Job, JobSpec, SecretFile, VolumeMount
 
@@ -45,9 +46,8 @@ CALLER_GRACE_S = 30.0
 """How long a task leaves an overdue job to its caller, which can tell the user why the job was stopped."""
 _POLL_INTERVAL_S = 30.0
 _START_RETRY_DELAY_S = 0.25
-_DISCONNECT_POLL_INTERVAL_S = 1.0
 _HANGUP_TIMEOUT_S = 1.0
-_CLOSE_ABNORMAL, _CLOSE_SERVICE_RESTART = 1006, 1012  # WebSocket close codes
+_CLOSE_SERVICE_RESTART = 1012  # a WebSocket close code
 
 
 class AppJobs:
@@ -153,7 +153,7 @@ class AppJobs:
         if release and new.process_type:
             if (process := release.processes.get(new.process_type)) is None:
                 raise UnknownProcessType(f"{app.name} has no process type {new.process_type[:40]!r}")
-            validation.check_changeable(app)  # the process types of system apps are privileged
+            check_changeable(app)  # the process types of system apps are privileged
             new, volumes = msgspec.structs.replace(new, resources=process.resources), process.volumes
         new = msgspec.structs.replace(new, volumes=self._store.qualify_volumes(app.id, volumes))
         artifact_ids = new.artifact_ids or (release.artifact_ids if release else ())
@@ -309,42 +309,3 @@ def _without_build_cache(constraints: PlacementConstraints) -> PlacementConstrai
 def _shared_volumes(release: Release) -> tuple[VolumeMount, ...]:
     mounts = [mount for process in release.processes.values() for mount in process.volumes if not mount.is_exclusive]
     return tuple({mount.path: mount for mount in mounts}.values())
-
-
-async def relay(client: MessageSocket, host: MessageSocket, is_client_gone: Callable[[], bool]) -> int | None:
-    """Relay messages in both directions until the host has sent the exit status or the client disconnects.
-
-    Return the client's close code (RFC 6455, section 7.4.1) if the client disconnected first. Raises `OSError` if the
-    connection to the host is lost.
-    """
-
-    async def to_client() -> OSError | None:
-        try:
-            with suppress(WebSocketDisconnect):
-                async for message in iter_messages(host):
-                    await client.send_bytes(message)
-        except OSError as error:
-            return error  # The task group would wrap it in an exception group.
-        return None
-
-    async def to_host() -> int:
-        while (message := await client.receive())["type"] == "websocket.receive":
-            if not is_client_gone():
-                with suppress(OSError):  # the host has disconnected, but `to_client` may still deliver frames
-                    await host.send_bytes(message["bytes"])
-        return int(message.get("code", _CLOSE_ABNORMAL))
-
-    async with asyncio.TaskGroup() as group:
-        to_client_task, to_host_task = tasks = group.create_task(to_client()), group.create_task(to_host())
-        # `to_host` cannot see a disconnect while it waits for the job to read its input.
-        while not (to_client_task.done() or to_host_task.done() or is_client_gone()):
-            await asyncio.wait(tasks, timeout=_DISCONNECT_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
-        to_client_task.cancel()
-        to_host_task.cancel()
-    if not to_host_task.cancelled():
-        return to_host_task.result()
-    if is_client_gone():
-        return await to_host()  # Discard the remaining input to reach the close code.
-    if error := to_client_task.result():
-        raise error
-    return None

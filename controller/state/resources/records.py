@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import re
 import secrets
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from controller.model.resources import (
     Login,
     Resource,
 )
+from controller.state.resources.observed import ObservedMember
 from controller.state.store import new_id
 from discovery.wire.errors import Conflict, Invalid
 from hostd.types import INTERNAL_ROUTER_HOST, INTERNAL_ROUTER_PORTS, MIB, VOLUME_MAX_BYTES
@@ -205,3 +207,26 @@ def detached(resource: Resource, app_id: str) -> Resource:
     review_app_id = app_id if app_id == resource.review_app_id else ""
     resource = replace(resource, attachments=attachments, last_app_id=app_id, review_app_id=review_app_id)
     return resource if attachments else disabled(resource)
+
+
+def retire_lost_members(appliance: Appliance, members: Sequence[ObservedMember]) -> Appliance:
+    """Return the appliance with only its last member, which then takes over even if it lacks the newest commits.
+
+    Raises `Conflict` if there is a primary, or unless exactly one member still has data and runs as a replica.
+    """
+    remaining = [member for member in members if not member.is_lost]
+    if any(member.role == "primary" for member in remaining):
+        raise Conflict(f"{appliance.name} already has a primary", hint="see `flynn pg info`")
+    if not remaining:
+        raise Conflict(f"{appliance.name} has no member with data", hint="run `flynn pg restore --at latest`")
+    if len(remaining) > 1:
+        raise Conflict(
+            f"{appliance.name} has members on the nodes {', '.join(member.host_id for member in remaining)}",
+            hint="two members elect a primary by themselves; run `hostd remove --force NODE` if a node is lost",
+        )
+    if not remaining[0].is_promotable:
+        raise Conflict(
+            f"the last member of {appliance.name}, on node {remaining[0].host_id}, is not running as a standby",
+            hint="retry once it has started; if its node is lost or it has no data, run `flynn pg restore --at latest`",
+        )
+    return replace(appliance, members={remaining[0].number: remaining[0].host_id})

@@ -39,12 +39,12 @@ from controller.state.admission.usage import APP_DATABASES_MAX, check_database_p
 from controller.state.fleet.hosts import HostTracker
 from controller.state.fleet.translate import app_job_of
 from controller.state.jobs.service import AppJobs
-from controller.state.resources import planning, records, reports
+from controller.state.resources import records, reports
 from controller.state.resources.configs import backup_keys
 from controller.state.resources.inventory import InventoryStore, app_variables, copy_inventory, resource_url
 from controller.state.resources.observed import ObservedMember, observe_members
 from controller.state.resources.operations import DatabaseJobs
-from controller.state.resources.records import find_resource
+from controller.state.resources.records import find_resource, retire_lost_members
 from controller.state.store import ControllerStore, event_put
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -340,10 +340,10 @@ class ResourceService:
         return await self.get(name)
 
     async def promote(self, name: str) -> ResourceInfo:
-        """Make the last member of a resource's appliance its primary. See `planning.retire_lost_members`."""
+        """Make the last member of a resource's appliance its primary. See `retire_lost_members`."""
         inventory = await self.inventory.read()
         members = await self._members(inventory.appliances[find_resource(inventory, name).appliance])
-        await self._change_appliance(name, lambda appliance: planning.retire_lost_members(appliance, members))
+        await self._change_appliance(name, lambda appliance: retire_lost_members(appliance, members))
         return await self.get(name)
 
     # Password rotation

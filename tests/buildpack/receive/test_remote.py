@@ -16,13 +16,13 @@ from buildpack.receive.cleanup import UNREFERENCED_RETENTION_S
 from buildpack.receive.remote.deploys import file_chunks
 from controller import tables
 from controller.cli import archive
-from controller.loops.webhooks import builds
-from controller.loops.webhooks.builds import BUILD_SERVICE, BuildClient
 from controller.model.apps import REVIEW_PARENT_META_KEY, App
 from controller.model.auth import Principal, PrincipalKind
 from controller.model.builds import BuildEvent, GitBranch, NewBuild, UploadInfo
 from controller.model.errors import BudgetExceeded
 from controller.server import uploads
+from controller.state import builds
+from controller.state.builds import BUILD_SERVICE, BuildClient
 from discovery.client import Services, Store
 from discovery.types import Instance
 from discovery.wire.errors import Invalid, NotFound, Unauthorized

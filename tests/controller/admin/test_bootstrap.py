@@ -41,9 +41,9 @@ from controller.admin.bootstrap.steps import (
     substitute,
 )
 from controller.admin.domain import current_settings, set_domain
+from controller.daemon import read_settings
 from controller.model.errors import DomainMismatch, HostPortTaken, StepFailed
 from controller.model.releases import ProcessType
-from controller.server.daemon import read_settings
 from discovery.client import Services, Store
 from discovery.wire.errors import Forbidden, Invalid
 from discovery.wire.http.server import RequestContext, application, listen_tcp
@@ -91,7 +91,7 @@ async def bootstrap_host(
     if not request.node.get_closest_marker("real_time"):
         host_type = InProcessControllerHost
         monkeypatch.setattr(actions, "POLL_INTERVAL_S", 1.0)  # Each poll costs a TLS handshake.
-    fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller.server.daemon"])
+    fake_host = host_type("one", discovery.directory, discovery.address, programs=["controller.daemon"])
     async with fake_host.serve(), fake_host.register():
         yield fake_host
 
@@ -245,7 +245,7 @@ def release(new, *more):
         raise Invalid("unknown field")
     return original(new, *more)
 validation.validate_release = release
-runpy.run_module("controller.server.daemon", run_name="__main__")
+runpy.run_module("controller.daemon", run_name="__main__")
 """
 
 
@@ -264,11 +264,9 @@ async def test_controller_that_cannot_decode_the_new_release_is_replaced(
 
         return BootstrapManifest(steps=tuple(map(change_step, manifest.steps)))  # type: ignore[arg-type]
 
-    await run_bootstrap(
-        discovery, with_controller(("python3", "-c", OLDER_CONTROLLER_SCRIPT, "controller.server.daemon"), {})
-    )
+    await run_bootstrap(discovery, with_controller(("python3", "-c", OLDER_CONTROLLER_SCRIPT, "controller.daemon"), {}))
     jobs_before = running_jobs(bootstrap_host)
-    await run_bootstrap(discovery, with_controller(("python3", "-m", "controller.server.daemon"), {"NEW_FIELD": "1"}))
+    await run_bootstrap(discovery, with_controller(("python3", "-m", "controller.daemon"), {"NEW_FIELD": "1"}))
     jobs_after = running_jobs(bootstrap_host)
     assert {app for app in jobs_after if jobs_after[app] != jobs_before[app]} == {"controller"}
 

@@ -12,8 +12,8 @@ import pytest
 
 from controller import tables
 from controller.admin import records
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App
-from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from controller.cli import git
+from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import TOKEN_PREFIX
-from controller.server.daemon import ControllerDaemon
 from tests.controller.cli import test_integration
 from tests.controller.cli.scripted import rows
 from tests.controller.cli.test_integration import AsyncFlynnRunner

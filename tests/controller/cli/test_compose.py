@@ -21,13 +21,13 @@ from starlette.responses import Response
 
 from buildpack.receive.pipeline import images
 from controller.cli import unattended
-from controller.loops.webhooks.builds import BUILD_SERVICE
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.builds import BuildEvent, BuildOutcome, NewBuild
 from controller.model.deployments import NewDeployment
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.server.daemon import ControllerDaemon
+from controller.state.builds import BUILD_SERVICE
 from discovery.client import Services
 from discovery.types import Instance
 from discovery.wire.attach import frames

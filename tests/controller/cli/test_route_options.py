@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from controller.server.daemon import ControllerDaemon
+from controller.daemon import ControllerDaemon
 from discovery.client import Store
 from router.routes import Routes
 from router.settings import basic_auth_digest, read_policy

@@ -12,15 +12,23 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.loops import cron
-from controller.loops.cron import Cron, ScheduleStore, build_schedule, next_due_at, with_run
+from controller.loops.cron import Cron
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ScheduleExists, ScheduleNotFound
 from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
-from controller.server.daemon import ControllerDaemon
 from controller.state.jobs.service import AppJobs
 from controller.state.jobs.tasks import LOST_JOB_TIMEOUT_S, start_task_runner
+from controller.state.schedules import (
+    SCHEDULES_MAX,
+    ScheduleStore,
+    build_schedule,
+    corrected_due_at,
+    next_due_at,
+    with_run,
+)
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.kit.stored_task import RESYNC_INTERVAL_S
@@ -250,15 +258,12 @@ def test_small_step_back_of_the_clock_does_not_repeat_a_run(
     expression: str, job_id: str, now_s: float, due_s: float
 ) -> None:
     schedule = build_schedule(replace(HOURLY_SCHEDULE, cron_expression=expression), APP, 1e6)
-    assert (
-        cron.corrected_due_at(with_run(schedule, ScheduleRun(due_at=14400, state="done", job_id=job_id)), now_s)
-        == due_s
-    )
+    assert corrected_due_at(with_run(schedule, ScheduleRun(due_at=14400, state="done", job_id=job_id)), now_s) == due_s
 
 
 async def test_schedules_are_limited_and_not_overwritten_from_a_stale_copy(store: ControllerStore) -> None:
     app, schedules = await store.create_app(APP), ScheduleStore(store)
-    for index in range(cron.SCHEDULES_MAX):
+    for index in range(SCHEDULES_MAX):
         schedule = await schedules.add(app, replace(HOURLY_SCHEDULE, name=str(index), timeout_s=1))
     with pytest.raises(Invalid, match="already has"):
         await schedules.add(app, HOURLY_SCHEDULE)

@@ -7,18 +7,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from controller.loops.log_drains import (
-    DRAINS_MAX,
-    add_drain,
-    check_drain,
-    describe,
-    list_drains,
-    remove_drain,
-    report_failures,
-)
+from controller.daemon import ControllerDaemon
+from controller.loops.log_drains import report_failures
 from controller.model.apps import NewApp
 from controller.model.logs import LogDrainInfo, NewLogDrain
-from controller.server.daemon import ControllerDaemon
+from controller.state.log_drains import DRAINS_MAX, add_drain, check_drain, describe, list_drains, remove_drain
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Invalid, NotFound, ServiceError
 from discovery.wire.http.client import HttpClient

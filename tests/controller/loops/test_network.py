@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppChange, Link, NetworkPeer, NewApp, PortReservation
 from controller.model.deployments import NewDeployment
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from controller.model.resources import CopySource, Inventory
-from controller.server.daemon import ControllerDaemon
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound

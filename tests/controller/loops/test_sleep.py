@@ -35,7 +35,7 @@ from hostd.tables import SUSPENSIONS, VOLUMES
 from router.routes import Routes
 from router.settings import read_policy, update_policy
 from router.tables import LOAD_REPORTS, POLICIES, ROUTES_PREFIX, SLEEP_STATES
-from router.types import AppPolicy, LoadReport, Route, ServiceLoad
+from router.types import FAILING, AppPolicy, LoadReport, Route, ServiceLoad
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
@@ -225,7 +225,7 @@ async def test_policy_that_is_removed_during_another_apps_write_does_not_stop_th
 
     await asyncio.sleep(0.5)  # Let the leader load the policy.
     monkeypatch.setattr(sleep.SleepManager, "_replace", slow_replace)
-    await raw_store.put(SLEEP_STATES.key(first.id), msgspec.json.encode(sleep.FAILING))
+    await raw_store.put(SLEEP_STATES.key(first.id), msgspec.json.encode(FAILING))
     await wait_for_phase(raw_store, first, "awake")
     await put_to_sleep(client, raw_store, host, first, remaining_count=1)
 

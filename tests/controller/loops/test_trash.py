@@ -9,18 +9,18 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.selection import portable_records
-from controller.loops import trash
-from controller.loops.cron import ScheduleStore
+from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
-from controller.loops.trash import AppTrash
 from controller.model.apps import App, Link, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import AppExists, AppNotFound
 from controller.model.releases import PLACEHOLDER_PROCESS, ProcessType
 from controller.model.routes import NewRoute
 from controller.model.schedules import NewSchedule
-from controller.server.daemon import ControllerDaemon
+from controller.state import trash
+from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore
+from controller.state.trash import AppTrash
 from discovery import clock
 from discovery.types import Delete, Put
 from discovery.wire.errors import Invalid, Unavailable
@@ -145,7 +145,7 @@ async def test_next_leader_finishes_an_interrupted_deletion_and_restore(
 async def test_expiry_depends_only_on_the_time_that_has_passed(
     controller: ControllerDaemon, store: ControllerStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trash, "COUNTDOWN_STEP_S", 10)
+    monkeypatch.setattr("controller.loops.trash.COUNTDOWN_STEP_S", 10)
     for name in ("kept", "expired"):
         await store.create_app(App(id=f"id-{name}", name=name))
     step_wall_clock(-1e9)  # 32 years

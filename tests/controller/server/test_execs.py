@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.events import Event
 from controller.model.releases import Artifact
-from controller.server.daemon import ControllerDaemon
 from controller.state.fleet.translate import SLUG_RUNNER
 from controller.state.store import ControllerStore
 from discovery.wire.attach import frames

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import AppStatus, NewApp
 from controller.model.auth import RoleGrant
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.http.client import HttpClient
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY

@@ -12,9 +12,9 @@ from typing import Any, TypeVar, cast
 
 import pytest
 
-import controller.server.daemon
-from controller.loops.certificates import cluster_ca
-from controller.server.daemon import ControllerDaemon, ControllerSettings
+import controller.daemon
+from controller.daemon import ControllerDaemon, ControllerSettings
+from controller.state.certificates import cluster_ca
 from controller.state.leader import FencedStore
 from discovery.client import Services
 from discovery.daemon import Daemon

@@ -11,9 +11,10 @@ from msgspec.json import encode
 
 from controller import tables
 from controller.blobstore import daemon
+from controller.loops.missing_blobs import MissingBlobs
 from controller.model.apps import App
 from controller.model.releases import Artifact, Release
-from controller.state.missing_blobs import MissingBlobs, find_missing, read_records
+from controller.state.missing_blobs import find_missing, read_records
 from controller.state.store import ControllerStore
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise

@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppChange, Link, NewApp, NewReviewApp
 from controller.model.deployments import NewDeployment, RenamePlan
 from controller.model.errors import AppProtected, TlsRequired
@@ -19,7 +20,6 @@ from controller.model.routes import NewRoute, RouteChange
 from controller.model.schedules import NewSchedule
 from controller.model.volumes import MoveVolume
 from controller.server.api.app import ENDPOINTS
-from controller.server.daemon import ControllerDaemon
 from controller.state import ownership, validation
 from controller.state.store import ControllerStore
 from discovery.client import Store

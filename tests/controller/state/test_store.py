@@ -11,8 +11,6 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.cron import ScheduleStore
-from controller.loops.trash import AppTrash
 from controller.model.apps import App
 from controller.model.deployments import Deployment, RenamePlan
 from controller.model.errors import AppExists, AppNotFound, ArtifactNotFound, ReleaseNotFound
@@ -21,7 +19,9 @@ from controller.model.releases import Artifact, Release
 from controller.model.schedules import NewSchedule
 from controller.state.deployments import DeploymentStore
 from controller.state.leader import FencedStore
+from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore, event_put, outcome_put
+from controller.state.trash import AppTrash
 from discovery.types import Compare, Delete, Put, TransactionResult, WriteOperation
 from discovery.wire.errors import Conflict
 from hostd.tables import APP_LOG_DRAINS, VOLUMES

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import asdict, replace
 
-from controller.model.apps import App, Link, NewApp
+from controller.model.apps import App, Link, NewApp, check_changeable
 from controller.model.builds import BUILD_COMMAND
 from controller.model.errors import AppProtected, ReleaseOutdated
 from controller.model.formations import Scale
@@ -147,7 +147,7 @@ def test_release_cannot_store_data_in_the_build_cache(name: str) -> None:
 
 def test_error_states_that_a_system_app_cannot_be_deleted() -> None:
     with pytest.raises(AppProtected, match="cannot be deleted or changed through the API"):
-        validation.check_changeable(App(id="1", name="controller", meta={"system": "true"}))
+        check_changeable(App(id="1", name="controller", meta={"system": "true"}))
 
 
 @pytest.mark.parametrize(

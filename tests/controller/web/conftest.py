@@ -12,7 +12,7 @@ import jinja2
 import pytest
 from playwright.async_api import Page
 
-from controller.server.daemon import ControllerDaemon
+from controller.daemon import ControllerDaemon
 from controller.web.assets import StaticAssets
 from controller.web.rendering import create_templates
 from tests.controller.conftest import KEY

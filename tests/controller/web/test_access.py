@@ -6,8 +6,8 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 
+from controller.daemon import ControllerDaemon
 from controller.model.permissions import ROOT_GRANT, Permission
-from controller.server.daemon import ControllerDaemon
 from controller.web.app import all_pages
 from controller.web.pages import WebPage
 from tests.controller.client import FullControllerClient

@@ -13,6 +13,7 @@ from playwright.async_api import Page, expect
 
 from controller.appliances import store_keys
 from controller.appliances.store_keys import INVENTORY_PREFIX
+from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.formations import Scale
@@ -20,7 +21,6 @@ from controller.model.releases import ProcessType
 from controller.model.resources import ImageStatus, MemberReport, NewResource, ResourceInfo
 from controller.model.routes import CertificateInfo
 from controller.model.schedules import Schedule
-from controller.server.daemon import ControllerDaemon
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from hostd.types import MIB, VolumeMount

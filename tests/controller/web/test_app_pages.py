@@ -13,7 +13,7 @@ import pytest
 from msgspec.json import encode
 from playwright.async_api import Page, expect
 
-from controller.loops import log_drains
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.deployments import NewDeployment
@@ -21,7 +21,7 @@ from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.jobs import NewJob
 from controller.model.logs import LogDrainInfo
 from controller.model.releases import ProcessType, Release
-from controller.server.daemon import ControllerDaemon
+from controller.state import log_drains
 from controller.state.store import ControllerStore
 from controller.web.history import AppHistory
 from discovery.wire.tls.certificates import create_ca

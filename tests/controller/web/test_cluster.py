@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.daemon import ControllerDaemon
 from controller.model.alerts import AlertChannel
-from controller.server.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
 from discovery.wire.tls.certificates import create_ca
 from hostd.client import NodeRecords

@@ -9,8 +9,8 @@ import ssl
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
-from controller.server.daemon import ControllerDaemon
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

@@ -9,7 +9,7 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
-from controller.server.daemon import ControllerDaemon
+from controller.daemon import ControllerDaemon
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
@@ -49,7 +49,7 @@ async def test_every_page_escapes_stored_and_reflected_text(
 
 
 async def test_visitor_cannot_hold_many_unfinished_forms(web: PageClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("controller.server.auth.admission.UNFINISHED_BODIES_MAX", 2)
+    monkeypatch.setattr("controller.model.client_limits.UNFINISHED_BODIES_MAX", 2)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     head = f"POST /signin HTTP/1.1\r\nHost: {web.origin.removeprefix('https://')}\r\nOrigin: {web.origin}\r\n"

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 from playwright.async_api import expect
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
 from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder, CreationResult
-from controller.server.daemon import ControllerDaemon
 from controller.web import creations
 from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
 from discovery.kit.supervisor import supervise

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from playwright.async_api import Page, expect
 
+from controller.daemon import ControllerDaemon
 from controller.model.routes import NewRoute
-from controller.server.daemon import ControllerDaemon
 from hostd.tables import PROBLEMS
 from hostd.types import Condition, UsageSums
 from tests.controller.client import FullControllerClient

@@ -10,10 +10,10 @@ import asyncssh
 import pytest
 from playwright.async_api import expect
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.permissions import ROOT_GRANT
-from controller.server.daemon import ControllerDaemon
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
 from tests.controller.fake_host import FakeHost

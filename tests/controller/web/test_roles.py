@@ -10,10 +10,10 @@ import pytest
 from playwright.async_api import expect
 from starlette.responses import Response
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import ROLES, Principal, PrincipalKind, RoleGrant
 from controller.model.permissions import is_allowed
-from controller.server.daemon import ControllerDaemon
 from controller.state.audit import storage
 from controller.web.pages import PageRequest, WebPage
 from tests.controller.client import FullControllerClient

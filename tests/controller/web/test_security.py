@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from controller.server.daemon import ControllerDaemon
+from controller.daemon import ControllerDaemon
 from controller.web import rendering
 from controller.web.pages import fill_path
 from controller.web.security import local_url

@@ -23,6 +23,7 @@ from controller.cli import config
 from controller.cli.auth.login import print_setup_link
 from controller.cli.main import main as flynn
 from controller.cli.session import Session
+from controller.daemon import ControllerDaemon
 from controller.model.audit import AuditPage
 from controller.model.auth import NewUser, User
 from controller.model.endpoints.users import ADD_USER
@@ -30,7 +31,6 @@ from controller.model.errors import SigninExpired, SigninFailed
 from controller.model.signin import CliLogin, CliLoginResult, OidcProvider, PasskeyChallenge, PasskeySignin
 from controller.server.auth.signin import links
 from controller.server.auth.signin.worker import SigninWorkers
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Unauthorized
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY

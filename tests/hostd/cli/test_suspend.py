@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from controller.model.apps import App
+from controller.model.apps import SYSTEM_META_KEY, App
 from controller.state.store import ControllerStore
-from controller.state.validation import SYSTEM_META_KEY
 from controller.tables import APPS
 from hostd import cluster_version
 from hostd.host.report import _store_view

@@ -154,7 +154,7 @@ def test_replaced_on_demand_image_keeps_its_layers(tmp_path: Path) -> None:
 def test_daemons_can_be_imported_in_the_system_image(tmp_path: Path, source_dir: Path) -> None:
     image = build_images(tmp_path / "images", CACHE_DIR, source_dir, ["system"], progress=lambda _: None)[-1]
     layers = unpack_layers(ImageStore(tmp_path / "images"), image.layers, tmp_path / "layers")
-    daemons = "controller.server.daemon, router.daemon, buildpack.receive.daemon, controller.blobstore.daemon"
+    daemons = "controller.daemon, router.daemon, buildpack.receive.daemon, controller.blobstore.daemon"
     import_command = f'python3 -c "import {daemons}"'
     output = run_in_overlay(
         layers, tmp_path / "job", import_command, "haproxy -v | head -1", "git --version", env=image.config.env

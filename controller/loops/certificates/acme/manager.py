@@ -14,9 +14,9 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from controller.loops.certificates.acme import planning
-from controller.loops.certificates.acme.names import select_names
-from controller.loops.certificates.acme.planning import AcmeSnapshot
+from controller.state.certificates.acme import planning
+from controller.state.certificates.acme.names import select_names
+from controller.state.certificates.acme.planning import AcmeSnapshot
 from discovery import clock
 from discovery.client import Store
 from discovery.kit.informer import Informers

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from msgspec import UNSET, json
 from msgspec.structs import replace
 
-from controller.loops.rollouts.rename import begin_rename
 from controller.model.apps import (
     COMPOSE_PROJECT_META_KEY,
     REVIEW_PARENT_META_KEY,
@@ -37,6 +36,7 @@ from controller.server.changes.appconfig import setup
 from controller.server.status import app_statuses
 from controller.state import validation
 from controller.state.network_access import check_new_links
+from controller.state.rename import begin_rename
 from discovery.wire.errors import Conflict, Invalid
 
 endpoints = EndpointGroup()

@@ -19,9 +19,10 @@ from controller.model.endpoints.artifacts import (
     LIST_REGISTRIES,
 )
 from controller.model.releases import Artifact, NewArtifact
+from controller.server import registries
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.pulls import check_login
-from controller.state import registries, validation
+from controller.state import validation
 from discovery import clock
 from hostd.types import ImageDefaults
 

@@ -6,8 +6,6 @@ import dataclasses
 
 from msgspec.structs import replace
 
-from controller.loops.rollouts import rollout
-from controller.loops.rollouts.restart import begin_restart
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S, Deployment, DeploymentEvent, NewDeployment, NewRestart
 from controller.model.endpoints.deployments import (
     CREATE_DEPLOYMENT,
@@ -19,8 +17,9 @@ from controller.model.endpoints.deployments import (
 from controller.model.formations import Formation, Scale
 from controller.server.api.endpoints.releases import prepare_release
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
-from controller.state import validation
+from controller.state import rollout, validation
 from controller.state.admission.usage import AppFootprint
+from controller.state.rollout import begin_restart
 from discovery.wire.errors import Invalid
 
 endpoints = EndpointGroup()

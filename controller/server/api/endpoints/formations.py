@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
-from controller.loops.autoscaling.records import AutoscaleRules
+from controller.model.apps import is_system
 from controller.model.endpoints.formations import GET_WAITING_REASONS, LIST_FORMATIONS, SCALE_APP
 from controller.model.formations import Formation, Scale
 from controller.model.names import is_web
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state import ownership, validation
+from controller.state.autoscaling.records import AutoscaleRules
 from hostd.tables import SUSPENSIONS
 
 endpoints = EndpointGroup()
@@ -50,7 +51,7 @@ async def scale_app(request: ApiRequest[Scale]) -> Formation:
 async def get_waiting_reasons(request: ApiRequest[None]) -> dict[str, str]:
     """Get the reasons why jobs cannot be placed on a node, by process type."""
     store, app = request.backend.store, request.app
-    if validation.is_system(app) or await store.raw.get(SUSPENSIONS.key(app.id)) is None:
+    if is_system(app) or await store.raw.get(SUSPENSIONS.key(app.id)) is None:
         return await store.waiting_reasons(app.id)
     # The scheduler does no work for a suspended app, so it publishes no reasons.
     job_counts = Counter(job.type for job in await request.backend.jobs.list_jobs(app, include_ended=False))

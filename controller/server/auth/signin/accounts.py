@@ -8,11 +8,11 @@ import msgspec
 
 from controller import tables
 from controller.model.auth import AccessToken, User
+from controller.model.client_limits import network_of
 from controller.model.errors import SigninExpired
 from controller.model.permissions import ROOT_GRANT
 from controller.model.signin import OidcIdentity, SignedIn, UserCredentials
 from controller.server.auth.directory import UserDirectory, token_record_name
-from controller.server.auth.signin.throttle import network_of
 from controller.server.auth.signin.tickets import TicketKind
 from controller.state.store import ControllerStore
 from discovery.kit.table import Transaction, transact

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from controller import tables
+from controller.model.client_limits import network_of
 from controller.model.errors import SigninExpired, SigninFailed
 from controller.model.signin import (
     OIDC_CALLBACK_PATH,
@@ -35,7 +36,7 @@ from controller.server.auth.directory import UserDirectory
 from controller.server.auth.signin import factors, links
 from controller.server.auth.signin.accounts import SigninAccounts
 from controller.server.auth.signin.enrollment import FactorEnrollment, base64url
-from controller.server.auth.signin.throttle import PER_ACCOUNT, PER_SECOND_FACTOR, SigninThrottle, network_of
+from controller.server.auth.signin.throttle import PER_ACCOUNT, PER_SECOND_FACTOR, SigninThrottle
 from controller.server.auth.signin.tickets import TicketKind, digest
 from controller.server.auth.signin.worker import SigninWorkers
 from controller.state.store import ControllerStore

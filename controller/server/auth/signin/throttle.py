@@ -7,7 +7,6 @@ A refused attempt writes nothing and does not extend the wait.
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +14,7 @@ from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 from controller import tables
+from controller.model.client_limits import network_of
 from controller.model.errors import TooManyAttempts
 from controller.server.auth.signin.tickets import digest
 from discovery import clock
@@ -34,15 +34,6 @@ PER_ACCOUNT = AttemptLimit("account", "wrong passwords for this account", 10, 90
 PER_SECOND_FACTOR = AttemptLimit("code", "wrong codes", 10, 3600)
 ADMISSIONS_PER_MINUTE_MAX = 300
 """The limit of one controller for all addresses together. It bounds the number of counters and tickets."""
-
-
-def network_of(address: str) -> str:
-    """Return the unit that is limited: an IPv4 address, or the IPv6 /48 that one customer typically controls."""
-    try:
-        parsed = ipaddress.IPv6Address(address)
-    except ValueError:
-        return address
-    return str(parsed.ipv4_mapped or ipaddress.IPv6Network((int(parsed), 48), strict=False))
 
 
 class SigninThrottle:

@@ -9,10 +9,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from controller.appliances.providers.registry import find_provider
-from controller.loops.autoscaling.records import validate_rule
-from controller.loops.backups.service import check_policy
-from controller.loops.cron import SCHEDULES_MAX, build_schedule
 from controller.model.app_config import PRUNABLE_SECTIONS, AppConfig, ConfigChange, ResourceConfig, ReviewConfig
+from controller.model.apps import check_changeable
 from controller.model.builds import BUILD_MEMORY_META_KEY, DEFAULT_REGISTRY, SOURCE_DIGEST_META_KEY
 from controller.model.deployments import DEPLOY_TIMEOUT_MAX_S
 from controller.model.formations import SLEEP_AFTER_MAX_S, Scale
@@ -26,9 +24,12 @@ from controller.server.changes.appconfig.snapshot import (
     route_request,
     target_release,
 )
+from controller.server.volume_backups import check_policy
 from controller.state import ownership, validation
 from controller.state.admission import specs
+from controller.state.autoscaling.records import validate_rule
 from controller.state.resources import records
+from controller.state.schedules import SCHEDULES_MAX, build_schedule
 from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
 from rootfs.errors import NameInvalid
@@ -81,7 +82,7 @@ def plan(
     lists no routes gets the default one. Raises `Invalid` or `AppProtected`.
     """
     app, current = snapshot.app, current_config(snapshot)
-    validation.check_changeable(app)
+    check_changeable(app)
     is_private = not wanted.routes and not has_default_route
     wanted, notes = _normalize(snapshot, current, wanted)
     if is_private:

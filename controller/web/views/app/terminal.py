@@ -12,8 +12,8 @@ from starlette.websockets import WebSocket
 from controller.model.endpoints.jobs import EXEC_IN_JOB, LIST_JOBS
 from controller.model.jobs import DEFAULT_SHELL
 from controller.model.permissions import Permission
-from controller.state.jobs.service import relay
 from controller.web.pages import PageGroup, PageRequest
+from discovery.wire.http.relay import relay
 from discovery.wire.http.server import RESPONSE_SENT, open_websocket, transport_of
 from hostd.types import ExecSpec
 

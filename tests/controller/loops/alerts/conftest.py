@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controller import tables
-from controller.loops.alerts import channels
+from controller.daemon import ControllerDaemon
 from controller.model.alerts import AlertChannel
-from controller.server.daemon import ControllerDaemon
+from controller.state.alerts import channels
 from controller.state.store import ControllerStore
 from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.json import encode
 
+from controller.daemon import ControllerDaemon
 from controller.model.alerts import NewAlertChannel, Problem
 from controller.model.apps import App, NewApp
 from controller.model.auth import RoleGrant
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Forbidden
 from discovery.wire.http.client import HttpClient
 from hostd.tables import PROBLEMS

@@ -17,15 +17,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from controller import tables
-from controller.loops.alerts import channels
+from controller.daemon import ControllerDaemon
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.dispatcher import BACKLOG_MAX, AlertDispatcher
-from controller.loops.alerts.problems import from_condition
-from controller.loops.alerts.send import build_email, send
 from controller.model.alerts import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
-from controller.server.daemon import ControllerDaemon
+from controller.state.alerts import channels
+from controller.state.alerts.problems import from_condition
+from controller.state.alerts.send import build_email, send
 from controller.state.provisioning import AppProvisioner
 from controller.state.store import ControllerStore
 from discovery.client import Store

@@ -11,9 +11,8 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.loops.alerts.debounce import ProblemDebouncer
-from controller.loops.alerts.monitor import ProblemMonitor, current_problems
-from controller.loops.alerts.nodes import NodeChecker, describe_nodes, set_draining
-from controller.loops.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
+from controller.loops.alerts.monitor import ProblemMonitor
+from controller.loops.alerts.nodes import NodeChecker
 from controller.model.alerts import NodeJob, NodeList, NodeUsage, Problem
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
@@ -21,6 +20,8 @@ from controller.model.deployments import Deployment, NewDeployment, RestartPlan
 from controller.model.events import Event
 from controller.model.formations import Scale
 from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
+from controller.server.cluster_status import current_problems, describe_nodes, set_draining
+from controller.state.alerts.problems import failed_deploys, failed_runs, from_condition, from_conditions, merge_by_id
 from controller.state.store import ControllerStore
 from discovery.client import Services
 from discovery.kit.supervisor import supervise

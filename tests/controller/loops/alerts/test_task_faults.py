@@ -13,16 +13,16 @@ from typing import Any
 
 import pytest
 
+from controller import daemon
+from controller.daemon import ControllerDaemon
+from controller.loops.missing_blobs import MissingBlobs
 from controller.model.alerts import Problem
 from controller.model.apps import App, NewApp
 from controller.model.audit import AuditPage
 from controller.model.auth import RoleGrant
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
-from controller.server import daemon
-from controller.server.daemon import ControllerDaemon
 from controller.state.audit import storage
-from controller.state.missing_blobs import MissingBlobs
 from discovery.client import Services
 from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import Supervisor, supervise

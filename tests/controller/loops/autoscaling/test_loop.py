@@ -12,16 +12,16 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.autoscaling import records
-from controller.loops.autoscaling.loop import Autoscaler, pause_reason
-from controller.loops.autoscaling.records import AutoscaleRules
-from controller.loops.autoscaling.sampling import AutoscaledType
+from controller.daemon import ControllerDaemon
+from controller.loops.autoscaling.loop import Autoscaler
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import AppNotFound, AutoscaleRuleNotFound, NoRelease, UnknownProcessType
 from controller.model.formations import AutoscaleRule, AutoscaleStatus, Formation, NewAutoscaleRule, Scale
 from controller.model.releases import ProcessType
-from controller.server.daemon import ControllerDaemon
+from controller.state.autoscaling import records
+from controller.state.autoscaling.records import AutoscaleRules
+from controller.state.autoscaling.sampling import AutoscaledType, pause_reason
 from controller.state.load import LoadTracker
 from controller.state.store import ControllerStore
 from discovery.client import Store

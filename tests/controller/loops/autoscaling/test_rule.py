@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from controller.loops.autoscaling.rule import SAMPLE_INTERVAL_S, LoadSample, ScalingHistory, decide
-from controller.model.formations import AutoscaleRule
+from controller.loops.autoscaling.rule import SAMPLE_INTERVAL_S, ScalingHistory, decide
+from controller.model.formations import AutoscaleRule, LoadSample
 
 MINUTE_S, HOUR_S = 60, 3600
 WINDOW_S = 300

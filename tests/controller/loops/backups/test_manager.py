@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.cli.main import flynn as flynn_command
-from controller.loops.backups.service import VolumeBackupService, check_policy, select_backup
 from controller.model.apps import App, NewApp
 from controller.model.cluster import BucketAccess
 from controller.model.errors import VolumeNotFound
@@ -26,9 +25,11 @@ from controller.model.volume_backups import (
     VolumeJobRequest,
     VolumeJobResult,
 )
+from controller.server.volume_backups import VolumeBackupService, check_policy
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
+from controller.state.volume_backups import select_backup
 from discovery import clock
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound

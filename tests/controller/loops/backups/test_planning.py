@@ -25,6 +25,7 @@ from controller.model.volume_backups import (
     VolumeRunItem,
     VolumeRunKind,
 )
+from controller.state.volume_backups import unsupported_reason
 from hostd.types import VolumeMount, VolumeMove, VolumeRecord
 
 NOW_S = 1e9
@@ -112,7 +113,7 @@ def test_volume_is_restored_on_the_node_of_a_volume_that_is_mounted_with_it() ->
 def test_exclusive_and_per_node_volumes_are_refused() -> None:
     exclusive = ProcessType(volumes=(replace(MOUNTS[0], is_exclusive=True),))
     assert "exclusive" in planning.backup_blocked_reason(planning_input(processes=[exclusive]), "data")
-    assert "global" in planning.unsupported_reason("id", "data", [ProcessType(volumes=MOUNTS, is_global=True)])
+    assert "global" in unsupported_reason("id", "data", [ProcessType(volumes=MOUNTS, is_global=True)])
 
 
 def test_only_accepted_backups_are_listed_whatever_their_times() -> None:
@@ -184,8 +185,8 @@ def test_only_a_reachable_volume_with_data_is_backed_up() -> None:
         (planning_input(volumes={"data": replace(DATA, state="missing")}), "missing from node one"),
     ):
         assert reason in planning.backup_blocked_reason(observed, "data")
-    assert "is a cache" in planning.unsupported_reason("id", "build-cache", [])
-    assert not planning.unsupported_reason("id", "data", [ProcessType(volumes=MOUNTS[1:], is_global=True)])
+    assert "is a cache" in unsupported_reason("id", "build-cache", [])
+    assert not unsupported_reason("id", "data", [ProcessType(volumes=MOUNTS[1:], is_global=True)])
 
 
 def test_restored_copy_gets_the_larger_of_its_own_and_its_configured_size() -> None:

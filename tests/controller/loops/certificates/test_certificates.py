@@ -16,13 +16,13 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.certificates import plan
-from controller.loops.certificates.cluster_ca import ensure_ca
 from controller.loops.certificates.manager import CertificateManager
-from controller.loops.certificates.plan import DAY_S
-from controller.loops.certificates.service import CertificateService
 from controller.model.apps import App, NewApp
 from controller.model.routes import NewCertificate, NewRoute, RouteChange
+from controller.server.certificates import CertificateService
+from controller.state.certificates import plan
+from controller.state.certificates.cluster_ca import ensure_ca
+from controller.state.certificates.plan import DAY_S
 from controller.state.desired import DesiredState
 from controller.state.store import ControllerStore
 from discovery import clock

@@ -14,7 +14,8 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances import store_keys
-from controller.loops.databases import background, planner
+from controller.daemon import ControllerDaemon
+from controller.loops.databases import background, planner, planning
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.errors import AppSuspended, LimitExceeded, ResourceNotReady
@@ -38,8 +39,7 @@ from controller.model.resources import (
     TaskRequest,
     VolumeBackupPolicy,
 )
-from controller.server.daemon import ControllerDaemon
-from controller.state.resources import inventory, planning, records
+from controller.state.resources import inventory, records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
 from controller.tables import FORMATIONS, RELEASES

@@ -22,6 +22,7 @@ from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from controller.model.routes import NewRoute
 from controller.state.deployments import DeploymentStore
+from controller.state.rename import MOVED_ROUTES_MAX, begin_rename, renamed_route
 from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.types import Put
@@ -147,7 +148,7 @@ def test_only_names_under_the_default_domain_change_and_lose_their_certificate(
     domain: str, expected: str, pem: str
 ) -> None:
     route = Route(id="1", kind="http", service="old-web", domain=domain, certificate="pem", private_key="pem")
-    route = rename.renamed_route(
+    route = renamed_route(
         route, RenamePlan(old_name="old", new_name="new"), EdgeSettings(domain="c.test", alias_domains=("localhost",))
     )
     assert (route.domain, route.certificate, route.private_key) == (expected, pem, pem)
@@ -163,7 +164,7 @@ async def test_rename_is_refused_for_the_id_of_an_app_and_during_a_push_or_resto
     ):
         await store.raw.put(key, b"{}")
         with pytest.raises(ServiceError, match=r"already exists|in progress"):
-            await rename.begin_rename(store, APP, "new")
+            await begin_rename(store, APP, "new")
         await store.raw.delete(key)
 
 
@@ -204,7 +205,7 @@ async def test_commit_respects_concurrent_changes(
     await store.swap_volumes((None, replace(VOLUME, app_name="new")))
     await update_settings(store.raw, lambda _: EdgeSettings(domain="c.test"))
     route = await Routes(store.raw).add(DEFAULT_ROUTE, is_default=True)
-    deployment = await rename.begin_rename(store, APP, "new")
+    deployment = await begin_rename(store, APP, "new")
     foreign = replace(route, id="2", owner="other", domain="new.c.test")
     writes = {
         "app": [Put(tables.APPS.key(APP.id), encode(replace(APP, meta={"a": "b"})))],
@@ -226,16 +227,15 @@ async def test_rename_is_refused_after_a_concurrent_push_and_above_the_route_lim
     await store.create_app(APP)
     await update_settings(store.raw, lambda _: EdgeSettings(domain="c.test"))
     routes = [
-        replace(DEFAULT_ROUTE, id=str(index), domain=f"a{index}.shop.c.test")
-        for index in range(rename.MOVED_ROUTES_MAX + 1)
+        replace(DEFAULT_ROUTE, id=str(index), domain=f"a{index}.shop.c.test") for index in range(MOVED_ROUTES_MAX + 1)
     ]
     await store.raw.txn([], [Put(route_key(route), encode_route(route)) for route in routes])
     with pytest.raises(ServiceError, match="more than 60 routes"):
-        await rename.begin_rename(store, APP, "new")
+        await begin_rename(store, APP, "new")
     await store.raw.delete(route_key(routes[0]))
     async with racing(discovery, Put(tables.PUSH_LOCKS.key(APP.id), b"1")) as slow:
         with pytest.raises(Conflict, match="changed while"):
-            await rename.begin_rename(slow, APP, "new")
+            await begin_rename(slow, APP, "new")
 
 
 async def test_old_name_is_held_until_its_jobs_stop_and_a_busy_linking_app_is_stale(
@@ -248,7 +248,7 @@ async def test_old_name_is_held_until_its_jobs_stop_and_a_busy_linking_app_is_st
         await store.create_app(App(id=id, name=id, links=(Link(hostname="a", port=1, service="shop-web"),)))
         await report_jobs(host, web_job(id, {"app": id}))
     await store.raw.put(tables.DEPLOYMENT_LOCKS.key("busy"), b"other")
-    deployment = await rename.begin_rename(store, app, "new")
+    deployment = await begin_rename(store, app, "new")
     await report_jobs(
         host, web_job("old", is_up=True), web_job("new", {"release": deployment.new_release_id}, is_up=True)
     )

@@ -7,13 +7,13 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from controller.loops.rollouts.restart import plan_restart
 from controller.model.apps import App, AppChange, NewApp
 from controller.model.deployments import NewDeployment, RestartPlan
 from controller.model.errors import AppJobNotFound, DeploymentInProgress, NothingToRestart
 from controller.model.formations import Formation, Scale
 from controller.model.jobs import AppJob, NewJob
 from controller.model.releases import ProcessType
+from controller.state.rollout import plan_restart
 from discovery.wire.errors import Invalid
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_app, running_controller

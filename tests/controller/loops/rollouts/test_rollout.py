@@ -14,17 +14,17 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.loops.rollouts.deployer import Deployer
-from controller.loops.rollouts.restart import begin_restart
-from controller.loops.rollouts.rollout import LAUNCH_TIMEOUT_S, begin, is_noop, plan
+from controller.loops.rollouts.rollout import LAUNCH_TIMEOUT_S
 from controller.loops.scheduler.loop import Scheduler
 from controller.model.apps import App, AppChange, NewApp
 from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
 from controller.model.errors import DeploymentInProgress
 from controller.model.formations import Formation, Scale
 from controller.model.releases import Artifact, NewRelease, ProcessType, Release
-from controller.server.daemon import ControllerDaemon
 from controller.state.deployments import DeploymentStore
+from controller.state.rollout import begin, begin_restart, is_noop, plan
 from controller.state.store import ControllerStore
 from discovery.types import Put
 from discovery.wire.errors import Invalid

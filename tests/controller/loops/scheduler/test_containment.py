@@ -10,10 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
-from controller.loops.cron import ScheduleStore
-from controller.loops.rollouts.rename import begin_rename
+from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc, loop
-from controller.loops.trash import AppTrash
 from controller.model.alerts import Problem
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
@@ -23,8 +21,10 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, ProcessType
 from controller.model.schedules import NewSchedule
-from controller.server.daemon import ControllerDaemon
+from controller.state.rename import begin_rename
+from controller.state.schedules import ScheduleStore
 from controller.state.store import ControllerStore
+from controller.state.trash import AppTrash
 from discovery.client import Services
 from discovery.kit.table import Table
 from hostd import cluster_version, suspension

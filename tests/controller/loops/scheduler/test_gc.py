@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
-from controller.loops.trash import AppTrash
 from controller.model.apps import App, NewApp
 from controller.model.builds import BUILD_COMMAND
 from controller.model.deployments import NewDeployment
@@ -19,9 +19,9 @@ from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import Artifact, NewArtifact, NewRelease, ProcessType, Release
 from controller.model.ssh_keys import NewSshKey
-from controller.server.daemon import ControllerDaemon
 from controller.state.fleet.ports import PortReservations
 from controller.state.store import DEFAULT_VOLUME_BYTES, ControllerStore, outcome_put
+from controller.state.trash import AppTrash
 from hostd.types import MIB, LayerRef, VolumeMount, VolumeMove
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release, running_controller

@@ -13,18 +13,18 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import balance, gc, loop
-from controller.loops.trash import AppTrash
 from controller.model.apps import NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.events import Event
 from controller.model.formations import Scale
 from controller.model.jobs import AppJob
 from controller.model.releases import Artifact, ProcessType
-from controller.server.daemon import ControllerDaemon
 from controller.state.deployments import DeploymentStore
 from controller.state.fleet.diff import JobGroup
 from controller.state.store import ControllerStore
+from controller.state.trash import AppTrash
 from discovery import clock
 from discovery.client import Services, Store
 from discovery.wire.errors import Unavailable

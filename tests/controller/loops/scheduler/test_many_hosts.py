@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack
 import msgspec
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import balance, gc
 from controller.model.apps import App, NewApp
 from controller.model.builds import BUILD_COMMAND
@@ -17,7 +18,6 @@ from controller.model.errors import VolumeUnavailable
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
 from controller.model.releases import ProcessType
-from controller.server.daemon import ControllerDaemon
 from controller.state.fleet.hosts import SINGLETON_GRACE_S
 from discovery import clock
 from discovery.client import Store

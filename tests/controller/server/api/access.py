@@ -8,6 +8,7 @@ from pathlib import Path
 import msgspec
 from msgspec import inspect
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.deployments import NewDeployment
@@ -15,7 +16,6 @@ from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
 from controller.model.releases import ProcessType
 from controller.model.resources import NewResource
 from controller.server.api.routing import ApiEndpoint
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.http.client import HttpClient
 from hostd.types import SecretFile
 from tests.controller.client import FullControllerClient

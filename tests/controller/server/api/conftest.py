@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from controller.server.daemon import ControllerDaemon
+from controller.daemon import ControllerDaemon
 from tests.controller.client import FullControllerClient
 from tests.controller.server.api.access import add_tenant
 

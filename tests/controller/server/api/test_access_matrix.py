@@ -9,11 +9,11 @@ from dataclasses import replace
 
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.auth import ROLES, RoleGrant
 from controller.server.api import app as api
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RESPONSE_SENT, listen_tcp, open_websocket

@@ -9,13 +9,13 @@ import msgspec
 import pytest
 from starlette.routing import Route, WebSocketRoute
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import Principal
 from controller.model.permissions import Permission
 from controller.server.api import app as api
 from controller.server.api.routing import ApiEndpoint, ApiRequest
 from controller.server.auth.authenticator import Authenticator
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Forbidden, Unauthorized
 from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import listen_tcp

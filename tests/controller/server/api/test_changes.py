@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.jobs import NewJob
 from controller.server.api import changes
-from controller.server.daemon import ControllerDaemon
 from controller.state.fleet.hosts import HostTracker
 from discovery.client import Services, Store
 from discovery.kit.supervisor import supervise

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import AppChange, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPath, WebSocketEndpoint
@@ -36,7 +37,6 @@ from controller.model.releases import NewRelease, ProcessType
 from controller.model.routes import NewRoute
 from controller.model.ssh_keys import NewSshKey
 from controller.server.api.routing import ApiRequest, EndpointGroup, SentEvents
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.attach import frames
 from discovery.wire.errors import Invalid, Unauthorized, Unavailable
 from discovery.wire.http.client import HttpClient

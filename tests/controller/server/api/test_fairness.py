@@ -8,12 +8,12 @@ from contextlib import AsyncExitStack, ExitStack, aclosing, suppress
 import msgspec
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.errors import TooManyRequests
 from controller.server.api import fairness
 from controller.server.api.app import ENDPOINTS
-from controller.server.daemon import ControllerDaemon
 from discovery import clock
 from hostd.types import LOG_BUFFER_MIN_BYTES, LogLine
 from tests.controller.client import FullControllerClient

@@ -12,11 +12,11 @@ import pytest
 from msgspec.structs import replace
 
 from controller.cli.deployment import next_release
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.releases import Release
 from controller.server.auth.directory import UserDirectory
-from controller.server.daemon import ControllerDaemon
 from controller.state.validation import parse_ssh_key
 from discovery.store.state import TXN_OPS_MAX
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized

@@ -16,12 +16,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from controller import tables
 from controller.cli.metrics import sparkline
+from controller.daemon import ControllerDaemon
 from controller.model.alerts import Problem
 from controller.model.apps import NewApp
 from controller.model.deployments import RenamePlan, RestartPlan
 from controller.model.metrics import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries
 from controller.model.metrics_summary import summarize
-from controller.server.daemon import ControllerDaemon
 from controller.server.metrics.prometheus import ClusterCollector
 from controller.server.metrics.service import CACHE_TTL_S, MetricsService, UsageSnapshot, merge
 from controller.state.fleet.diff import JobGroup, ObservedJob

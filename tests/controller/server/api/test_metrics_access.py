@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
 from controller.model.metrics import ClusterUsage
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.http.client import HttpClient
 from hostd.types import NODE_SERIES, UsageSums
 from tests.controller.client import FullControllerClient

@@ -12,14 +12,14 @@ from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.types import BuildOutput, BuildSettings, BuildSource
 from buildpack.types import BuildResult
 from controller.blobstore.client import BlobClient
+from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, NewApp
 from controller.model.builds import BUILD_COMMAND, PULL_COMMAND, RegistryChange
 from controller.model.deployments import NewDeployment
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.releases import RELEASE_COMMAND, STAGED_ON_META_KEY, NewArtifact, NewRelease, ProcessType
-from controller.server.daemon import ControllerDaemon
 from controller.server.pulls import registry_files
-from controller.state.registries import change_registry
+from controller.server.registries import change_registry
 from discovery.wire.errors import Forbidden
 from hostd.types import LayerRef, Port, VolumeMount
 from tests.controller.client import FullControllerClient

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.auth import RoleGrant
 from controller.model.events import Event
 from controller.model.jobs import NewJob
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.attach import frames
 from discovery.wire.errors import ServiceError
 from discovery.wire.http.server import iter_frames

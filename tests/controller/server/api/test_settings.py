@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_COPY_META_KEY, App, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.builds import BUILD_COMMAND, BuildEvent, BuildOutcome, NewBuild
@@ -20,7 +21,6 @@ from controller.model.errors import AppProtected, ReleaseOutdated, UnknownProces
 from controller.model.permissions import ROOT_GRANT
 from controller.model.releases import PLACEHOLDER_PROCESS, ProcessType
 from controller.model.routes import NewRoute, RouteChange
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 from hostd.types import ImageDefaults, VolumeMount
 from tests.controller.client import FullControllerClient

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from controller import tables
 from controller.admin.backup.selection import portable_records
 from controller.cli.deployment import next_release
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.audit import AuditPage
 from controller.model.auth import SESSION_IDLE_TIMEOUT_S, AccessToken, RoleGrant, TokenInfo
@@ -16,7 +17,6 @@ from controller.model.errors import AppNotFound, ArtifactNotFound, ReleaseOutdat
 from controller.model.releases import HIDDEN_VALUE, Release
 from controller.model.resources import NewAttachment, ResourceInfo
 from controller.model.ssh_keys import SshKey
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound, Unauthorized
 from router.errors import RouteExists
 from tests.controller.client import FullControllerClient

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.loops import cron
 from controller.loops.rollouts import rollout
 from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
@@ -18,7 +19,6 @@ from controller.model.errors import AppSuspended, BudgetExceeded, LimitExceeded
 from controller.model.formations import Scale
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
 from controller.model.schedules import Schedule
-from controller.server.daemon import ControllerDaemon
 from controller.state.admission import usage
 from controller.state.record_check import RecordCheck
 from discovery import clock
@@ -116,6 +116,7 @@ async def test_jobs_that_ignore_their_stop_signal_count_and_cannot_pile_up(
 @pytest.fixture
 def few_cron_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron, "SCHEDULES_MAX", 1)
+    monkeypatch.setattr("controller.state.schedules.SCHEDULES_MAX", 1)
 
 
 @pytest.mark.usefixtures("few_cron_workers")

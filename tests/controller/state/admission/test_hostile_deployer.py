@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.deployments import NewDeployment
 from controller.model.releases import NewRelease
 from controller.server.api.app import ENDPOINTS
-from controller.server.daemon import ControllerDaemon
 from controller.state.admission.usage import APP_STORE_MAX_BYTES
 from controller.state.fleet.ports import APP_BLOCKS_MAX
 from discovery import clock

@@ -7,10 +7,10 @@ from ipaddress import IPv4Network
 import pytest
 from starlette.requests import HTTPConnection
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.audit import AuditEntry, AuditPage
 from controller.model.jobs import NewJob
-from controller.server.daemon import ControllerDaemon
 from discovery.wire.errors import Invalid, ServiceError
 from discovery.wire.http import forwarded
 from discovery.wire.http.client import HttpClient

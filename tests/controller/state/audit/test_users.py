@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncssh
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, DeletedApp
 from controller.model.audit import AuditEntry, AuditPage
 from controller.model.auth import RoleGrant, TokenInfo
 from controller.model.builds import GitAccess
 from controller.model.errors import AppNotFound
 from controller.model.ssh_keys import SshKey
-from controller.server.daemon import ControllerDaemon
 from controller.state.network_access import team_client
 from discovery.wire.errors import Conflict, Forbidden, NotFound
 from tests.controller.conftest import KEY, PUSH_KEY

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
+from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.resources import CopySource, Inventory, NewResource
-from controller.server.daemon import ControllerDaemon
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import ResourceService
 from controller.state.store import ControllerStore

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.appliances import store_keys
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.errors import ResourceNotFound, ResourceNotReady
 from controller.model.resources import (
@@ -29,7 +30,6 @@ from controller.model.resources import (
     StoredBackup,
     Verification,
 )
-from controller.server.daemon import ControllerDaemon
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import ResourceService

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from controller import tables
-from controller.model.apps import REVIEW_PARENT_META_KEY, App
+from controller.model.apps import REVIEW_PARENT_META_KEY, App, check_changeable
 from controller.model.auth import AppMove, GrantInfo, NewTeam, NewUser, RoleChoice, RoleGrant, Team, User, UserInfo
 from controller.model.endpoints.users import (
     ADD_USER,
@@ -30,7 +30,6 @@ from controller.model.endpoints.users import (
 from controller.model.permissions import AccessTarget, Permission, check_permission, covers, has_role
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.server.auth.directory import DirectorySnapshot
-from controller.state import validation
 from controller.state.store import new_id
 from discovery import clock
 from discovery.errors import RecordUnreadable
@@ -85,7 +84,7 @@ def _delegated_grant(request: ApiRequest[Any], choice: RoleChoice, target: Acces
             hint="you can pass on only the access that you have; `flynn user me` shows it",
         )
     if isinstance(target, App):
-        validation.check_changeable(target)  # Backups omit every record that refers to a system app.
+        check_changeable(target)  # Backups omit every record that refers to a system app.
     team_id, app_id = _scope_ids(target)
     return RoleGrant(role=choice.role, can_read_secrets=choice.can_read_secrets, team_id=team_id, app_id=app_id)
 

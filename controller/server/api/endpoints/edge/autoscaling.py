@@ -7,15 +7,14 @@ import dataclasses
 from contextlib import suppress
 
 from controller import tables
-from controller.loops.autoscaling.loop import pause_reason
-from controller.loops.autoscaling.records import AutoscaleRules, validate_rule
-from controller.loops.autoscaling.sampling import AutoscaledType, LoadSampler
 from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES, REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
 from controller.model.errors import DeploymentInProgress, ReleaseOutdated
 from controller.model.formations import AutoscaleRule, AutoscaleStatus, NewAutoscaleRule
 from controller.server.api.endpoints.releases import current_release
 from controller.server.api.routing import ApiRequest, EndpointGroup
 from controller.state.admission.usage import AppFootprint
+from controller.state.autoscaling.records import AutoscaleRules, validate_rule
+from controller.state.autoscaling.sampling import AutoscaledType, LoadSampler, pause_reason
 from router.settings import read_load
 from router.tables import SLEEP_STATES
 

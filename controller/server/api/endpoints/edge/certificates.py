@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from controller.loops.certificates.cluster_ca import ensure_ca
 from controller.model.endpoints.certificates import (
     ADD_CERTIFICATE,
     ADD_SHARED_CERTIFICATE,
@@ -16,6 +15,7 @@ from controller.model.endpoints.certificates import (
 )
 from controller.model.routes import CaCertificate, CertificateInfo, NewCertificate
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.state.certificates.cluster_ca import ensure_ca
 from controller.state.store import event_put
 
 endpoints = EndpointGroup()

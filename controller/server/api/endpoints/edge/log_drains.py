@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from controller.loops import log_drains
 from controller.model.endpoints.log_drains import (
     ADD_CLUSTER_DRAIN,
     ADD_DRAIN,
@@ -13,6 +12,7 @@ from controller.model.endpoints.log_drains import (
 )
 from controller.model.logs import LogDrainInfo, NewLogDrain
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.state import log_drains
 
 endpoints = EndpointGroup()
 

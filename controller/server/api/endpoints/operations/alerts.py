@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from controller.loops.alerts.monitor import current_problems
 from controller.model.alerts import AlertChannelInfo, NewAlertChannel, Problem
 from controller.model.endpoints.alerts import (
     ADD_ALERT_CHANNEL,
@@ -14,6 +13,7 @@ from controller.model.endpoints.alerts import (
 )
 from controller.model.permissions import Permission
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.cluster_status import current_problems
 
 endpoints = EndpointGroup()
 

@@ -6,11 +6,11 @@ import asyncio
 
 from starlette.responses import Response
 
-from controller.loops.alerts.monitor import current_problems
 from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS, GET_USAGE, SCRAPE_METRICS
 from controller.model.metrics import DEFAULT_RANGE, ClusterUsage, MetricSeries
 from controller.model.permissions import Permission
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.cluster_status import current_problems
 from controller.server.metrics.service import merge
 from hostd.types import NODE_SERIES
 

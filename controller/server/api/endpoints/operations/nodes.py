@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from controller.loops.alerts.nodes import describe_nodes, reachable_host, set_draining
 from controller.model.alerts import JoinCommand, NodeList
 from controller.model.endpoints.nodes import CREATE_JOIN_TOKEN, DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
 from controller.server.api.routing import ApiRequest, EndpointGroup
+from controller.server.cluster_status import describe_nodes, set_draining
+from controller.state.fleet.hosts import reachable_host
 from discovery.wire.errors import Conflict
 
 JOIN_TOKEN_TTL_S = 30 * 60

@@ -17,7 +17,7 @@ from controller.loops.certificates.acme.manager import (
     AcmeJobRunner,
     AcmeManager,
 )
-from controller.loops.certificates.acme.planning import ORDERS_PER_APP_MAX
+from controller.state.certificates.acme.planning import ORDERS_PER_APP_MAX
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.client import Store
@@ -33,7 +33,7 @@ from router.settings import read_acme_statuses, read_settings, update_settings
 from router.tables import ACME_ORDERS, ACME_RESULTS, ACME_SETTINGS, ACME_STATUSES, ACME_TASKS
 from router.types import AcmeResult, AcmeSettings, AcmeStatus, AcmeTask, EdgeSettings
 from tests.controller.appliances.test_primary import in_background
-from tests.controller.loops.certificates.acme.test_planning import PUBLIC, WITH_DNS, failed, record
+from tests.controller.state.certificates.acme.test_planning import PUBLIC, WITH_DNS, failed, record
 from tests.controller.state.fleet.test_hosts import running_loop
 from tests.router.helpers import route
 from tests.support.records import list_of

@@ -18,6 +18,8 @@ import pytest
 
 from controller import tables
 from controller.admin import signin as root_command
+from controller.daemon import ControllerDaemon
+from controller.model.client_limits import network_of
 from controller.model.errors import (
     RecentSigninRequired,
     SigninExpired,
@@ -29,7 +31,6 @@ from controller.model.errors import (
 from controller.model.signin import UserCredentials
 from controller.server.auth.signin import accounts, factors, links, service, throttle
 from controller.server.auth.signin.worker import SigninWorkers
-from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from discovery.wire.errors import Conflict, Forbidden, Invalid, Unauthorized
 from discovery.wire.http.client import HttpClient
@@ -181,7 +182,7 @@ async def test_counters_are_bounded_and_expire(raw_store: Store, monkeypatch: py
 
     await asyncio.sleep(throttle.PER_ADDRESS.window_s)
     await async_wait_until("the counters expire", is_empty, 30)
-    assert throttle.network_of("2001:db8:0:1::1") == throttle.network_of("2001:db8:0:2::9")
+    assert network_of("2001:db8:0:1::1") == network_of("2001:db8:0:2::9")
 
 
 async def test_reset_ends_sessions_and_unfinished_signins(api: SigninClient, alice: dict[str, Any]) -> None:

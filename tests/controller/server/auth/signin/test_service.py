@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.model.auth import RoleGrant, User
+from controller.model.client_limits import network_of
 from controller.model.errors import SigninExpired, SigninFailed, WeakPassword
 from controller.model.permissions import ROOT_GRANT
 from controller.model.signin import CliLoginPoll, CliLoginSource, NewFactor, Passkey, PasskeySignin, UserCredentials
@@ -192,4 +193,4 @@ async def test_successful_attempts_do_not_count(signin: SigninService) -> None:
     for _ in range(3):
         async with signin.throttle.guess(throttle.AttemptLimit("test", "guesses", 1, 60), "ann"):
             pass
-    assert throttle.network_of("::ffff:192.0.2.1") == "192.0.2.1"
+    assert network_of("::ffff:192.0.2.1") == "192.0.2.1"

@@ -8,12 +8,12 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppSetup, AppSetupResult, NewApp
 from controller.model.deployments import NewDeployment
 from controller.model.errors import ReleaseOutdated
 from controller.model.jobs import POSTDEPLOY_PURPOSE, NewJob
 from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessType, Release
-from controller.server.daemon import ControllerDaemon
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, Forbidden, Invalid
 from hostd.types import VolumeMount

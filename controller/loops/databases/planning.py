@@ -1,0 +1,272 @@
+"""Decide on the members, restarts, backup destinations and expiry of appliances. Uses no clock and no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from controller.appliances.providers.registry import server_provider
+from controller.model.resources import (
+    BACKUP_PROVIDER,
+    RETENTION_S,
+    Appliance,
+    ApplianceStatus,
+    BackupHistory,
+    Inventory,
+)
+from controller.state.resources import records
+from controller.state.resources.inventory import is_applied
+from controller.state.resources.observed import ObservedMember
+from controller.state.resources.reports import VOLUME_WARNING_PERCENT, current_history
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PlanningInput:
+    """The observed state of the cluster.
+
+    Attributes:
+        members, statuses: By appliance name.
+        frozen_appliances: The appliances whose members are unknown. They are not listed in `members`.
+        scope: The names of the existing records that may change, or `None` for all.
+        usable_hosts: The nodes that can take a new member, least loaded first.
+        abandoned_hosts: The nodes that have been down for so long that their members are replaced.
+        volume_hosts: The node of each app volume that is reachable, by `APP_ID.NAME`.
+        retained_repositories: The repositories that hold a volume's newest backups, even if it has a new one.
+            `None` if they are unknown.
+        has_bucket: Whether new backups go to S3, or `None` if that is unknown.
+        deleted_app_ids: The apps that records refer to and that no longer exist.
+        elapsed_s: The time to subtract from the retention of removed resources.
+    """
+
+    members: Mapping[str, Sequence[ObservedMember]] = field(default_factory=dict)
+    statuses: Mapping[str, ApplianceStatus] = field(default_factory=dict)
+    usable_hosts: Sequence[str] = ()
+    abandoned_hosts: Collection[str] = ()
+    volume_hosts: Mapping[str, str] = field(default_factory=dict)
+    deleted_app_ids: Collection[str] = ()
+    trashed_app_ids: Collection[str] = ()
+    retained_repositories: Collection[str] | None = ()
+    has_bucket: bool | None = False
+    elapsed_s: float = 0
+    frozen_appliances: Collection[str] = ()
+    scope: Collection[str] | None = None
+
+    def in_scope(self, table: Mapping[str, T]) -> list[tuple[str, T]]:
+        """Return the items of a table that may change."""
+        return [(name, item) for name, item in table.items() if self.scope is None or name in self.scope]
+
+
+def plan(inventory: Inventory, observed: PlanningInput) -> None:
+    """Change the inventory by one step toward its desired state."""
+    _detach_deleted_apps(inventory, observed)
+    _suspend_for_trashed_apps(inventory, observed)
+    for name, members in observed.in_scope(observed.members):
+        if name in inventory.appliances and should_run(inventory, inventory.appliances[name]):
+            inventory.appliances[name] = plan_members(inventory.appliances[name], members, observed)
+    _assign_repositories(inventory, observed)
+    _expire(inventory, observed)
+
+
+def plan_members(appliance: Appliance, members: Sequence[ObservedMember], observed: PlanningInput) -> Appliance:
+    """Return the appliance with at most one member retired and one added.
+
+    A retired member's volume is deleted. A member with data is therefore retired only while another one is the primary,
+    which has every acknowledged commit. Unless its data is already lost, its replacement must be streaming first.
+    A lost member is replaced in the same step, because a primary with fewer than three members commits on one disk.
+    """
+    members_max = server_provider(appliance.provider).members_max
+    has_primary = any(member.role == "primary" and not member.is_lost for member in members)  # Reports outlive nodes.
+    retained_members = [
+        member for member in members if not member.is_draining and member.host_id not in observed.abandoned_hosts
+    ]
+    is_replaced = sum(member.is_healthy for member in retained_members) >= members_max
+    for member in members:
+        was_never_created = not member.has_volume and member.node_state != "up"
+        can_retire = member.is_lost or (is_replaced and member not in retained_members)
+        if was_never_created or (has_primary and member.role != "primary" and can_retire):
+            remaining = {number: host_id for number, host_id in appliance.members.items() if number != member.number}
+            appliance = replace(appliance, members=remaining)
+            if not has_primary:
+                return appliance
+            members = [other for other in members if other != member]
+            break
+    spare_hosts = [id for id in observed.usable_hosts if all(member.host_id != id for member in members)]
+    can_grow = members_max > 1 and has_primary and sum(member in members for member in retained_members) < members_max
+    if not spare_hosts or (appliance.members and not can_grow):
+        return appliance
+    host_id = appliance.preferred_host_id if appliance.preferred_host_id in spare_hosts else spare_hosts[0]
+    number = appliance.last_member + 1
+    return replace(appliance, members=appliance.members | {number: host_id}, last_member=number)
+
+
+def plan_restarts(
+    members: Sequence[ObservedMember],
+    outdated: Collection[int],
+    growing: Collection[int] = (),
+    *,
+    is_failing_over: bool = False,
+) -> tuple[set[int], set[int]]:
+    """Return the members to restart with their new settings now, and those that should not be the primary.
+
+    Unhealthy members restart at once. Healthy ones restart one at a time, unless there are `restart_blockers`. The
+    primary is last, after a switchover. `growing` are the outdated members whose volume the restart enlarges.
+    No member restarts during a failover, because all of them are briefly unhealthy then.
+    """
+    healthy = [member for member in members if member.is_healthy]
+    draining = {member.number for member in members if member.is_draining}
+    if is_failing_over:
+        return set(), draining
+    restarts = set(outdated) - {member.number for member in healthy}
+    if restarts or restart_blockers(members, growing):
+        return restarts, draining
+    restartable = {member.number for member in healthy if member.role != "primary" or len(healthy) == 1}
+    if restarts := restartable & set(outdated):
+        return {min(restarts)}, draining
+    leaving = draining | set(outdated)
+    if all(member.number in leaving for member in healthy):  # Every other node is draining.
+        leaving = set(outdated)
+    return set(), leaving
+
+
+def restart_blockers(members: Sequence[ObservedMember], growing: Collection[int]) -> list[ObservedMember]:
+    """Return the unhealthy members that must recover before a healthy one restarts.
+
+    A member that is only restarting always blocks, so a rolling restart never takes a healthy cluster's quorum. One
+    that is stalled or on a node that is down does not block in these cases:
+
+    - Two other members stay healthy.
+    - The restart enlarges a volume, and there are too few members to require a quorum.
+    - The restart enlarges a volume that is nearly full. Writes then pause, but a full volume would stop them.
+    """
+    unhealthy = [member for member in members if not member.is_healthy]
+    must_grow = any(
+        member.number in growing and (len(members) < 3 or member.volume_used_percent >= VOLUME_WARNING_PERCENT)
+        for member in members
+    )
+    if must_grow or len(members) - len(unhealthy) >= 3:
+        return [member for member in unhealthy if member.node_state == "up" and not member.is_stalled]
+    return unhealthy
+
+
+def _detach_deleted_apps(inventory: Inventory, observed: PlanningInput) -> None:
+    for name, resource in observed.in_scope(inventory.resources):
+        for app_id in resource.attachments.keys() & set(observed.deleted_app_ids):
+            is_disposable = resource.review_app_id == app_id and len(resource.attachments) == 1
+            resource = records.deleted(resource) if is_disposable else records.detached(resource, app_id)
+        inventory.resources[name] = resource
+    for key, policy in observed.in_scope(inventory.volume_policies):
+        if policy.app_id in observed.deleted_app_ids:
+            del inventory.volume_policies[key]
+
+
+def _suspend_for_trashed_apps(inventory: Inventory, observed: PlanningInput) -> None:
+    """Disable a resource while all its apps are in the trash. It stays attached, which keeps it from expiring."""
+    for name, resource in observed.in_scope(inventory.resources):
+        if resource.attachments and all(id in observed.trashed_app_ids for id in resource.attachments):
+            inventory.resources[name] = records.disabled(resource)
+        elif resource.attachments and resource.database.state == "disabled":
+            database = replace(resource.database, state="active")
+            inventory.resources[name] = replace(resource, database=database, expires_in_s=0)
+
+
+def _assign_repositories(inventory: Inventory, observed: PlanningInput) -> None:
+    """Choose the destination of backups. It does not change while the data is unavailable and may need a restore."""
+    for name, members in observed.in_scope(observed.members):
+        appliance = inventory.appliances.get(name)
+        if appliance is None or appliance.provider == BACKUP_PROVIDER or not appliance.members:
+            continue
+        if not appliance.repository or any(member.role == "primary" for member in members):
+            hosts_by_member = appliance.members | {member.number: member.host_id for member in members}
+            # A stalled member lacks the newest data, or all of it. A new one has until then to copy the data.
+            current_numbers = appliance.members.keys() - {member.number for member in members if member.is_stalled}
+            data_hosts = [hosts_by_member[number] for number in sorted(current_numbers or appliance.members)]
+            repository = _choose_repository(inventory, appliance.repository, data_hosts, observed)
+            history = current_history(appliance, observed.statuses.get(name, ApplianceStatus()))
+            inventory.appliances[name] = _with_repository(appliance, repository, history)
+    for key, policy in observed.in_scope(inventory.volume_policies):
+        if key in observed.volume_hosts:
+            repository = _choose_repository(inventory, policy.repository, [observed.volume_hosts[key]], observed)
+            inventory.volume_policies[key] = replace(policy, repository=repository)
+
+
+def _with_repository(appliance: Appliance, repository: str, history: BackupHistory) -> Appliance:
+    """Return the appliance with a repository. The last one with backups is kept until the new one has replaced it."""
+    times_s, former = [backup.finished_at for backup in history.backups], appliance.former_repository
+    if repository != appliance.repository:
+        former = appliance.repository if times_s or not former else former
+    elif times_s and times_s[-1] - times_s[0] >= RETENTION_S - 86400 and not appliance.verification.error:
+        former = ""
+    return replace(appliance, repository=repository, former_repository=former)
+
+
+def _choose_repository(inventory: Inventory, current: str, data_hosts: Sequence[str], observed: PlanningInput) -> str:
+    """Return the current repository if it is still suitable, and otherwise add one."""
+    repository = inventory.resources.get(current)
+    is_frozen = repository is not None and repository.appliance in observed.frozen_appliances
+    if is_frozen or current in inventory.unreadable_resources or observed.has_bucket is None:
+        return current
+    if observed.has_bucket:
+        return current if repository and not repository.appliance else records.add_repository(inventory, "")
+    store_hosts = _backup_store_hosts(inventory, observed)
+    current_host = store_hosts.get(repository.appliance, "") if repository else ""
+    other_hosts = [id for id in observed.usable_hosts if id != data_hosts[0]]
+    if current_host and (set(data_hosts) != {current_host} or not other_hosts):
+        return current
+    candidates = other_hosts or list(observed.usable_hosts)
+    stores_by_host = {host_id: name for name, host_id in store_hosts.items()}
+    if records.free_port(inventory) is None:
+        candidates = [id for id in candidates if id in stores_by_host]  # No port is free for another backup store.
+    if not candidates:
+        return current
+    host_id = min(candidates, key=lambda id: (id in data_hosts, id not in stores_by_host))
+    name = (
+        stores_by_host.get(host_id) or records.add_appliance(inventory, BACKUP_PROVIDER, preferred_host_id=host_id).name
+    )
+    return records.add_repository(inventory, name)
+
+
+def _backup_store_hosts(inventory: Inventory, observed: PlanningInput) -> dict[str, str]:
+    """Return the node of each backup store that can be used, by name."""
+    hosts = {}
+    for name, appliance in inventory.appliances.items():
+        if appliance.provider == BACKUP_PROVIDER and not records.is_obsolete(inventory, appliance):
+            member = next(iter(observed.members.get(name, ())), None)
+            if member is None:
+                hosts[name] = appliance.preferred_host_id
+            elif not member.is_lost and member.host_id not in observed.abandoned_hosts:
+                hosts[name] = member.host_id
+    return hosts
+
+
+def _expire(inventory: Inventory, observed: PlanningInput) -> None:
+    """Retire unused repositories, count down retention times, and drop the records of deleted databases."""
+    used_repositories = {appliance.repository for appliance in inventory.appliances.values()}
+    used_repositories |= {appliance.former_repository for appliance in inventory.appliances.values()}
+    used_repositories |= {policy.repository for policy in inventory.volume_policies.values()}
+    used_repositories |= set(observed.retained_repositories or ())
+    if inventory.unreadable_appliances or inventory.unreadable_policies or observed.retained_repositories is None:
+        used_repositories |= inventory.resources.keys()
+    for name, resource in observed.in_scope(inventory.resources):
+        state = resource.database.state
+        if state == "active" and resource.provider == BACKUP_PROVIDER and name not in used_repositories:
+            inventory.resources[name] = records.disabled(resource)
+        elif state == "disabled" and resource.expires_in_s <= observed.elapsed_s and not resource.attachments:
+            inventory.resources[name] = records.deleted(resource)
+        elif state == "disabled":
+            expires_in_s = max(0.0, resource.expires_in_s - observed.elapsed_s)
+            inventory.resources[name] = replace(resource, expires_in_s=expires_in_s)
+        elif state == "deleted" and is_applied(resource, observed.statuses.get(resource.appliance, ApplianceStatus())):
+            # The last records are the evidence for deleting the appliance, and are dropped together with it.
+            if not records.is_obsolete(inventory, inventory.appliances[resource.appliance]):
+                del inventory.resources[name]
+
+
+def should_run(inventory: Inventory, appliance: Appliance) -> bool:
+    """Return whether an appliance needs jobs. A dedicated one is stopped while its database is removed."""
+    resources = inventory.resources_in(appliance)
+    return appliance.is_shared or any(resource.database.state == "active" for resource in resources)

@@ -1,0 +1,197 @@
+"""Run queued webhook deliveries in the leader, one at a time for each app.
+
+A delivery stays pending in the store until it has a result. If the leader or git-receive fails, it is run again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from contextlib import aclosing, suppress
+from functools import partial
+from weakref import WeakValueDictionary
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.apps import REVIEW_BRANCH_META_KEY, App
+from controller.model.builds import BuildOutcome, NewBuild
+from controller.model.ci import Delivery, DeliveryQueue
+from controller.state.audit.draft import AuditDraft
+from controller.state.audit.recorder import AuditRecorder
+from controller.state.builds import BuildClient
+from controller.state.desired import DesiredState
+from controller.state.resources.review import ensure_review_resources
+from controller.state.resources.service import ResourceService
+from controller.state.review_apps import ReviewApps
+from controller.state.store import ControllerStore
+from controller.state.webhooks.queue import next_delivery, start_next, with_delivery
+from controller.state.webhooks.service import WebhookService
+from discovery import clock
+from discovery.kit.informer import Informers
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import ServiceError, Unavailable
+from hostd.tables import SUSPENSIONS
+from router.routes import Routes
+from router.tables import SETTINGS
+
+log = logging.getLogger(__name__)
+
+ATTEMPTS_MAX = 5
+TEAM_DELIVERIES_MAX = 2
+"""How many deliveries of one team run at a time. Each app would otherwise get its own turn in the queue of builds."""
+RETRY_DELAY_S = 5.0
+OUTPUT_CHARS_MAX = 16_000
+SAVE_INTERVAL_S = 10.0
+
+
+class DeliveryRunner:
+    """The leader's part of webhooks."""
+
+    def __init__(
+        self,
+        store: ControllerStore,
+        webhooks: WebhookService,
+        *,
+        builds: BuildClient,
+        review_apps: ReviewApps,
+        resources: ResourceService,
+        routes: Routes,
+        audit: AuditRecorder,
+    ) -> None:
+        self._store = store
+        self._webhooks = webhooks
+        self._builds = builds
+        self._review_apps = review_apps
+        self._resources = resources
+        self._routes = routes
+        self._audit = audit
+        self._team_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._running: dict[str, asyncio.Timeout] = {}
+
+    def start(self, supervisor: Supervisor, informers: Informers, desired: DesiredState) -> None:
+        """Run the deliveries, and add the route after a restore or a change of the domain."""
+        webhooks, queues = informers.of(tables.WEBHOOKS), informers.of(tables.WEBHOOK_QUEUES)
+
+        async def ensure_route() -> None:
+            if webhooks.revisions:
+                await self._webhooks.ensure_route()
+
+        async def reconcile(app_id: str) -> None:
+            if next_delivery(queues.get(app_id) or DeliveryQueue()):
+                await desired.wait_synced()
+                await self._run_next(app_id, desired)
+
+        def app_changed(app_id: str) -> None:
+            if app_id in queues.revisions:
+                work.add(app_id)
+            elif deadline := self._running.pop(app_id, None):
+                deadline.reschedule(0)  # Removing the webhook cancels its delivery.
+
+        route = supervisor.loop("webhook route", ensure_route)
+        webhooks.subscribe(route.wake)
+        informers.of(SETTINGS).subscribe(route.wake)
+        # A pass lasts as long as a build, so a shared limit would let one team occupy every slot.
+        work = supervisor.queue("webhook deliveries", reconcile, concurrency=sys.maxsize)
+        queues.subscribe(app_changed)
+        desired.subscribe(app_changed)
+
+    async def _run_next(self, app_id: str, desired: DesiredState) -> None:
+        app = desired.apps.get(app_id)
+        slots = self._team_slots.setdefault((app and app.team_id) or app_id, asyncio.Semaphore(TEAM_DELIVERIES_MAX))
+        deadline = self._running[app_id] = asyncio.timeout(None)
+        try:
+            async with deadline, slots:
+                # An unreadable webhook raises here, before an attempt is counted.
+                if desired.is_held(app_id) or not await tables.WEBHOOKS.get(self._store.raw, app_id):
+                    return
+                if delivery := next_delivery(await self._webhooks.change_queue(app_id, start_next)):
+                    result = await self._attempt(app_id, delivery)
+                    await self._webhooks.change_queue(app_id, partial(with_delivery, delivery=result))
+                    if result.is_pending:
+                        await asyncio.sleep(RETRY_DELAY_S * result.attempt_count)
+        except TimeoutError:
+            if not deadline.expired():
+                raise
+        finally:
+            self._running.pop(app_id, None)
+
+    async def _attempt(self, app_id: str, delivery: Delivery) -> Delivery:
+        """Return the delivery with its result. It is queued again if a service was unavailable."""
+        if delivery.attempt_count > ATTEMPTS_MAX:
+            return replace(delivery, state="failed", message=f"interrupted {ATTEMPTS_MAX} times; redeliver it")
+        try:
+            app = await self._store.app(app_id)
+            details = {"delivery": str(delivery.number), "branch": delivery.branch}
+            audit = AuditDraft(
+                actor=f"webhook:{app.name}", action=f"webhook_{delivery.action}", app=app, details=details
+            )
+            async with audit.recorded(self._audit):
+                result = await (self._close if delivery.action == "close" else self._deploy)(app, delivery)
+                audit.details |= {"commit": result.commit[:12], "result": result.state}
+            return result
+        except ServiceError as error:
+            log.info("webhook delivery %d of app %s failed: %s", delivery.number, app_id, error.code)
+            if isinstance(error, Unavailable) and delivery.attempt_count < ATTEMPTS_MAX:
+                return replace(delivery, state="queued", message=f"retrying: {error.message[:1000]}")
+            return replace(delivery, state="failed", message=f"{error.message[:2000]}\n{error.hint[:500]}".strip())
+
+    async def _close(self, app: App, delivery: Delivery) -> Delivery:
+        for review in await self._review_apps.list_review_apps(app):
+            if review.meta.get(REVIEW_BRANCH_META_KEY) == delivery.branch:
+                if await self._store.raw.get(SUSPENSIONS.key(review.id)):
+                    return replace(delivery, state="skipped", message=f"{review.name} is suspended")
+                await self._store.delete_app(review)
+                await self._routes.remove_owned(review.id)
+                await self._record_commit(app, review, "")
+                return replace(delivery, state="deleted", message=review.name)
+        return replace(delivery, state="skipped", message="the branch has no review app")
+
+    async def _deploy(self, app: App, delivery: Delivery) -> Delivery:
+        target = app
+        if delivery.action == "review":
+            target = await self._review_apps.ensure(app, delivery.branch)
+            await ensure_review_resources(self._resources, self._store, app, target)
+        git = replace((await self._webhooks.get(app.id)).git, branch=delivery.branch)
+        new = NewBuild(git=git, skip_commit=(await self._webhooks.queue(app.id)).commits.get(target.id, ""))
+        try:
+            outcome = await self._build(app, target, new, delivery.number)
+        except ServiceError:
+            # If the failed commit is running, a reset of the branch to the previous commit must not be skipped.
+            if (await self._store.app(target.id)).release_id != target.release_id:
+                await self._record_commit(app, target, "")
+            raise
+        await self._record_commit(app, target, outcome.commit)
+        if not outcome.release_number:
+            return replace(delivery, state="skipped", commit=outcome.commit, message="the branch has no new commit")
+        message = f"{target.name} v{outcome.release_number}"
+        if not outcome.is_running:
+            return replace(delivery, state="released", commit=outcome.commit, message=f"{message} runs no processes")
+        return replace(delivery, state="deployed", commit=outcome.commit, message=message)
+
+    async def _build(self, app: App, target: App, new: NewBuild, number: int) -> BuildOutcome:
+        """Run a build, and store the end of its output periodically and when it has ended."""
+        output, saved_output, next_save_s = "", "", 0.0
+        try:
+            async with aclosing(self._builds.build(target, new, f"webhook of {app.name}")) as events:
+                while (event := await anext(events)).outcome is None:
+                    output += "".join(f"{line}\n" for line in event.lines)
+                    if event.lines and len(output) > OUTPUT_CHARS_MAX:
+                        output = "[earlier output omitted]\n" + output[-OUTPUT_CHARS_MAX:].partition("\n")[2]
+                    if output != saved_output and clock.monotonic_s() > next_save_s:
+                        saved_output, next_save_s = output, clock.monotonic_s() + SAVE_INTERVAL_S
+                        with suppress(Unavailable):
+                            await self._webhooks.save_output(app.id, number, output)
+        except ServiceError:
+            await self._webhooks.save_output(app.id, number, output)
+            raise
+        await self._webhooks.save_output(app.id, number, output)
+        return event.outcome
+
+    async def _record_commit(self, app: App, target: App, commit: str) -> None:
+        def change(queue: DeliveryQueue) -> DeliveryQueue:
+            commits = queue.commits | {target.id: commit}
+            return replace(queue, commits={id: value for id, value in commits.items() if value})
+
+        await self._webhooks.change_queue(app.id, change)

@@ -1,0 +1,72 @@
+"""Describe the cluster's nodes and problems from the leader's reports, and drain nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from controller import tables
+from controller.model.alerts import NodeJob, NodeList, Problem
+from controller.state.alerts import problems
+from controller.state.fleet.hosts import HostTracker, TrackedHost
+from controller.state.fleet.translate import state_of
+from controller.state.store import ControllerStore, event_put
+from discovery import clock
+from hostd import diagnosis
+from hostd.client import NodeRecords
+from hostd.tables import CONTROLLER_LEADER
+from hostd.types import TERMINAL_JOB_STATUSES, Condition
+
+_NO_LEADER = Condition(
+    "leader",
+    "No controller is the leader, so no jobs are scheduled and this list is not updated.",
+    "An election takes up to 15 s. If this persists, run `hostd doctor` on a node.",
+)
+
+
+async def describe_nodes(store: ControllerStore, hosts: HostTracker) -> NodeList:
+    """Return the leader's last check with the current jobs and drain flags. No node is contacted."""
+    listing = await tables.NODE_LIST.get(store.raw) or NodeList()
+    draining_ids = {node.id for node in await NodeRecords(store.raw).list() if node.is_draining}
+    nodes = []
+    for node in listing.nodes:
+        is_draining = node.id in draining_ids
+        state = ("draining" if is_draining else "up") if node.state in ("up", "draining") else node.state
+        jobs = _active_jobs(hosts.by_id[node.id]) if node.id in hosts.by_id else ()
+        nodes.append(replace(node, is_draining=is_draining, state=state, jobs=jobs))
+    return replace(listing, nodes=tuple(nodes))
+
+
+def _active_jobs(host: TrackedHost) -> tuple[NodeJob, ...]:
+    return tuple(
+        NodeJob(
+            id=id,
+            app=job.spec.labels.get("app_name", ""),
+            type=job.spec.labels.get("type", ""),
+            state=state_of(job),
+            started_at=job.started_at,
+            pin_reason=diagnosis.pin_reason(job.spec),
+        )
+        for id, job in sorted(host.jobs.items())
+        if job.status not in TERMINAL_JOB_STATUSES
+    )
+
+
+async def set_draining(store: ControllerStore, node_id: str, is_draining: bool) -> None:
+    """Start or stop draining a node, without waiting for its jobs to move. Raises `NotFound`."""
+    await NodeRecords(store.raw).change(node_id, lambda node: replace(node, is_draining=is_draining))
+    await store.add_events([event_put("node", "", node_id, {"is_draining": is_draining})])
+
+
+async def current_problems(store: ControllerStore, own_conditions: Iterable[Condition] = ()) -> list[Problem]:
+    """Return all problems: the critical ones first, and then the newest. Raises `Unavailable` without a quorum.
+
+    `own_conditions` are those of this controller. The stored list lacks them if the monitor is what fails.
+    """
+    found = (await tables.CURRENT_PROBLEMS.list(store.raw)).readable
+    if await store.raw.get(CONTROLLER_LEADER.key()) is None:
+        own_conditions = [_NO_LEADER, *own_conditions]
+    for problem in map(problems.from_condition, own_conditions):
+        found.setdefault(problem.id, replace(problem, started_at=clock.now_s()))
+    return sorted(found.values(), key=lambda problem: (problem.severity != "critical", -problem.started_at))

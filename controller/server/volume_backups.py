@@ -1,0 +1,142 @@
+"""The operator's commands for volume backups. Any controller records requests, and the leader executes them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Literal
+
+from msgspec.structs import asdict, replace
+
+from controller import tables
+from controller.model.apps import App
+from controller.model.errors import AppNotFound, VolumeNotFound
+from controller.model.resources import Inventory, VolumeBackupPolicy
+from controller.model.volume_backups import (
+    NewVolumeBackupPolicy,
+    NewVolumeRestore,
+    PendingRestore,
+    VolumeBackupReport,
+    VolumeBackupState,
+)
+from controller.state.resources.inventory import InventoryStore
+from controller.state.store import ControllerStore
+from controller.state.volume_backups import build_report, repository_host, select_backup, unsupported_reason
+from discovery import clock
+from discovery.kit.table import Transaction, transact
+from discovery.wire.errors import Conflict, Invalid, NotFound
+
+DEFAULT_INTERVAL_S = 3600.0
+_DURATION_RANGES_S = {
+    "interval_s": ("backup interval", 60, 7 * 86400, "1 minute to 7 days"),
+    "failover_grace_s": ("grace period", 10, 7 * 86400, "10 seconds to 7 days"),
+}
+
+
+def check_policy(new: NewVolumeBackupPolicy) -> None:
+    """Raise `Invalid` if a duration is out of range."""
+    for field, (label, minimum_s, maximum_s, allowed) in _DURATION_RANGES_S.items():
+        if (duration_s := getattr(new, field)) is not None and not minimum_s <= duration_s <= maximum_s:
+            raise Invalid(f"a {label} of {duration_s:g} s is out of range", hint=f"use {allowed}")
+
+
+class VolumeBackupService:
+    """The volume backups of all apps. Commands other than `enable` raise `NotFound` if backups are disabled."""
+
+    def __init__(self, store: ControllerStore) -> None:
+        self._store = store
+        self._inventory = InventoryStore(store.raw)
+
+    async def reports(self, app: App) -> list[VolumeBackupReport]:
+        """Report on each volume that has backups enabled, or a replaced copy."""
+        inventory = await self._inventory.read()
+        state = await tables.VOLUME_BACKUPS.get(self._store.raw, app.id) or VolumeBackupState()
+        policies = {policy.name: policy for policy in inventory.volume_policies.values() if policy.app_id == app.id}
+        volumes = {volume.name: volume for volume in (await self._store.volumes(app.id)).values()}
+        reports = []
+        for name in sorted(
+            policies.keys() | {name for name, status in state.volumes.items() if status.replaced_copies}
+        ):
+            report = build_report(name, policies.get(name), state, clock.now_s())
+            repository = state.status(name).repository or (policies[name].repository if name in policies else "")
+            if report.pending and name in volumes and (move := volumes[name].move):
+                report = replace(report, waiting_reason=f"volume {name} is being moved to node {move.host_id}")
+            if host_id := await repository_host(self._store, inventory, repository):
+                shares_disk = name in volumes and volumes[name].host_id == host_id
+                report = replace(report, destination=f"node {host_id}", shares_disk=shares_disk)
+            elif repository in inventory.resources and not inventory.resources[repository].appliance:
+                bucket = await self._inventory.bucket()
+                report = replace(report, destination=f"S3 bucket {bucket.url}" if bucket else "", is_in_bucket=True)
+            reports.append(report)
+        return reports
+
+    async def enable(self, app: App, name: str, new: NewVolumeBackupPolicy) -> None:
+        """Create or change a volume's policy. Raises `VolumeNotFound` or `Invalid`."""
+        changes = {field: value for field, value in asdict(new).items() if value is not None}
+        check_policy(new)
+        key = f"{app.id}.{name}"
+        processes = (await self._store.release(app.id, app.release_id)).processes.values() if app.release_id else ()
+        mounted = {mount.name for process in processes for mount in process.volumes}
+        if key not in mounted and key not in await self._store.volumes(app.id):
+            hint = "run `flynn volume` to list the app's volumes"
+            raise VolumeNotFound(f"{app.name} has no volume {name[:80]!r}", hint=hint)
+        if reason := unsupported_reason(app.id, name, processes):
+            raise Invalid(reason)
+
+        def change(inventory: Inventory) -> None:
+            default = VolumeBackupPolicy(app_id=app.id, name=name, interval_s=DEFAULT_INTERVAL_S)
+            inventory.volume_policies[key] = replace(inventory.volume_policies.get(key, default), **changes)
+
+        await self._inventory.update(change)
+
+    async def disable(self, app: App, name: str) -> None:
+        """Remove a volume's policy."""
+        await self._require_policy(app, name)
+        await self._inventory.update(lambda inventory: inventory.volume_policies.pop(f"{app.id}.{name}", None))
+
+    async def request(self, app: App, name: str, kind: Literal["backup", "verify"]) -> None:
+        """Request a backup or a test restore. It is pending until a run that begins later has ended."""
+
+        def change(state: VolumeBackupState) -> VolumeBackupState:
+            if kind == "backup":
+                return state.with_status(name, is_backup_requested=True)
+            select_backup(state.status(name).backups, name, "")
+            return state.with_status(name, is_verification_requested=True)
+
+        await self._change(app, name, change)
+
+    async def restore(self, app: App, name: str, new: NewVolumeRestore) -> None:
+        """Request a restore. Raises `NotFound` or `Invalid` for the backup, and `Conflict` if the volume is busy."""
+        volume = (await self._store.volumes(app.id)).get(f"{app.id}.{name}")
+
+        def change(state: VolumeBackupState) -> VolumeBackupState:
+            backup = select_backup(state.status(name).backups, name, new.backup_id)
+            if volume is None:
+                raise VolumeNotFound(f"volume {name} has not been created", hint="start a process that mounts it")
+            if volume.move:
+                raise Conflict(f"volume {name} is being moved", hint="try again when the move has finished")
+            if {"restore", "failover"} & set(build_report(name, None, state, clock.now_s()).pending):
+                raise Conflict(f"volume {name} is already being restored", hint=f"see `flynn volume backups {name}`")
+            return state.with_status(name, pending_restore=PendingRestore(backup=backup, volume_id=volume.id))
+
+        await self._change(app, name, change)
+
+    async def _require_policy(self, app: App, name: str) -> None:
+        if await tables.VOLUME_POLICIES.get(self._store.raw, f"{app.id}.{name}") is None:
+            raise _not_enabled(app, name)
+
+    async def _change(self, app: App, name: str, change: Callable[[VolumeBackupState], VolumeBackupState]) -> None:
+        async def apply(transaction: Transaction) -> None:
+            if not await transaction.exists(tables.APPS, app.id):
+                raise AppNotFound(f"app {app.name} was deleted", hint="run `flynn trash` to list the deleted apps")
+            state = await transaction.get(tables.VOLUME_BACKUPS, app.id) or VolumeBackupState()
+            await transaction.put(tables.VOLUME_BACKUPS, app.id, change(state))
+
+        await self._require_policy(app, name)
+        await transact(self._store.raw, apply)
+
+
+def _not_enabled(app: App, name: str) -> NotFound:
+    return NotFound(
+        f"backups are not enabled for volume {name[:80]!r} of {app.name}",
+        hint="check the name with `flynn volume`, and enable them with `flynn volume backups enable NAME`",
+    )

@@ -1,0 +1,125 @@
+"""Turn conditions, deployments and scheduled runs into problems with stable IDs. All functions are pure."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Iterator, Mapping
+
+from msgspec.structs import replace
+
+from controller.model.alerts import Problem
+from controller.model.apps import App, is_system
+from controller.model.ci import Delivery
+from controller.model.deployments import Deployment
+from controller.model.schedules import Schedule
+from hostd.types import Condition, Job
+
+TEXT_CHARS_MAX = 1000
+PROCESS_KINDS = ("app-failing", "app-waiting", "app-degraded")
+_LOST_NODE_KINDS = ("node-down", "node-unreachable")
+_FAMILIES = dict.fromkeys(PROCESS_KINDS, "process") | dict.fromkeys(_LOST_NODE_KINDS, "node")
+"""Kinds that describe stages of one incident, and therefore share an ID."""
+_CRITICAL_KINDS = {
+    *_LOST_NODE_KINDS,
+    *("app-failing", "database-down", "database-lost", "volume-missing", "volume-failover-failed"),
+    *("blob", "internal-route", "leader", "record", "removed", "service", "store", "task"),
+}
+
+
+def from_condition(condition: Condition, app_id: str = "", *, job_id: str = "", log_at: float = 0) -> Problem:
+    """Return the problem for a condition. Its ID does not depend on the message or on the app's name."""
+    identity = (
+        _FAMILIES.get(condition.kind, condition.kind),
+        condition.node,
+        app_id or condition.app,
+        condition.subject,
+    )
+    return Problem(
+        id=hashlib.sha256("\0".join(identity).encode()).hexdigest()[:16],
+        kind=condition.kind,
+        severity="critical" if condition.blocks_placement or condition.kind in _CRITICAL_KINDS else "warning",
+        message=single_line(condition.message),
+        hint=single_line(condition.hint),
+        node=condition.node,
+        app=condition.app,
+        app_id=app_id,
+        job_id=job_id,
+        log_at=log_at,
+    )
+
+
+def single_line(text: str) -> str:
+    """Shorten text, and replace line breaks and control characters. Apps can influence the text of a problem."""
+    return "".join(char if char.isprintable() else " " for char in text[:TEXT_CHARS_MAX])
+
+
+def merge_by_id(problems: Iterable[Problem]) -> dict[str, Problem]:
+    """Index problems by ID. The messages of those that share an ID are joined."""
+    merged: dict[str, Problem] = {}
+    for problem in problems:
+        first = merged.setdefault(problem.id, problem)
+        if problem.message not in first.message:
+            worst = problem if problem.severity == "critical" else first
+            merged[problem.id] = replace(worst, message=single_line(f"{first.message} {problem.message}"))
+    return merged
+
+
+def _last_job(jobs: Iterable[Job], **labels: str) -> Job | None:
+    matching = (job for job in jobs if labels.items() <= job.spec.labels.items())
+    return max(matching, key=lambda job: job.ended_at, default=None)
+
+
+def from_conditions(
+    conditions: Iterable[Condition], apps: Mapping[str, App], failed_jobs: list[Job]
+) -> Iterator[Problem]:
+    """Yield the problem for each condition. A crash loop refers to its most recently failed job."""
+    app_ids = {app.name: app.id for app in apps.values()}
+    for condition in conditions:
+        app_id = app_ids.get(condition.app, "")
+        job = _last_job(failed_jobs, app=app_id, type=condition.subject) if condition.kind == "app-failing" else None
+        yield from_condition(condition, app_id, job_id=job.spec.id if job else "", log_at=job.ended_at if job else 0)
+
+
+def failed_deploys(
+    apps: Mapping[str, App],
+    deployments: Iterable[Deployment],
+    deliveries: Mapping[str, Delivery],
+    failed_jobs: list[Job],
+) -> Iterator[Problem]:
+    """Yield a problem for each app whose last finished deploy failed.
+
+    `deliveries` has the last finished webhook deploy by app ID. A job's output may contain secrets, so it is omitted.
+    """
+    latest = {item.app_id: item for item in sorted(deployments, key=lambda item: item.created_at) if item.finished_at}
+    for app in apps.values():
+        deployment, delivery, command = latest.get(app.id), deliveries.get(app.id), f"flynn -a {app.name}"
+        hint = "Fix the cause and run `make up` again." if is_system(app) else "Fix the cause and deploy again."
+        if deployment and deployment.old_processes and not is_system(app):
+            hint += f" To keep the current release instead, run `{command} restart`."
+        if (
+            delivery
+            and delivery.state == "failed"
+            and not (deployment and deployment.created_at > delivery.received_at)
+        ):
+            message = f"The last deploy of app {app.name} from its webhook failed."
+            hint = f"See `{command} webhook log {delivery.number}`. {hint}"
+            yield from_condition(Condition("deploy-failed", message, hint, app=app.name), app.id)
+        elif deployment and deployment.status == "failed" and app.release_id == deployment.old_release_id:
+            reason = deployment.error.partition("\n")[0].removesuffix("; its last lines:").removesuffix(".")
+            action = "restart" if deployment.restart else "rename" if deployment.rename else "deploy"
+            message = f"The last {action} of app {app.name} failed: {reason}."
+            condition = Condition("deploy-failed", message, f"See `{command} log`. {hint}", app=app.name)
+            job = _last_job(failed_jobs, app=app.id, release=deployment.new_release_id)
+            yield from_condition(condition, app.id, job_id=job.spec.id if job else "", log_at=deployment.finished_at)
+
+
+def failed_runs(apps: Mapping[str, App], schedules: Iterable[Schedule]) -> Iterator[Problem]:
+    """Yield a problem for each schedule whose last finished run failed or was missed."""
+    for schedule in schedules:
+        run = next((run for run in schedule.runs if run.state != "running"), None)
+        if run and run.state != "done" and (app := apps.get(schedule.app_id)):
+            outcome = "failed" if run.state == "failed" else "was missed"
+            message = f"The last run of schedule {schedule.name} of app {app.name} {outcome}: {run.reason}."
+            hint = f"Fix the cause, then run `flynn -a {app.name} cron run {schedule.name}` or wait for the next run."
+            condition = Condition("cron-failed", message, hint, app=app.name, subject=schedule.name)
+            yield from_condition(condition, app.id, job_id=run.job_id, log_at=run.ended_at or run.started_at)

@@ -1,0 +1,146 @@
+"""Describe volume backups for `flynn volume`, the app's events and `hostd doctor`. All functions are pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from controller.model.releases import ProcessType
+from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy, format_time
+from controller.model.volume_backups import (
+    CompletedRestore,
+    VolumeBackupReport,
+    VolumeBackupState,
+    VolumeBackupStatus,
+    VolumeRunKind,
+)
+from controller.state.store import ControllerStore
+from discovery.wire.errors import Invalid, NotFound
+from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
+
+CLOCK_SKEW_S = 60.0
+
+RESTORE_NOTICE_PERIOD_S = 86400.0
+"""How long a restore is still reported if no replaced copy is left on a member of the cluster."""
+_UNITS = (("day", 86400), ("hour", 3600), ("minute", 60))
+
+
+def _format_duration(duration_s: float) -> str:
+    unit, unit_s = next((entry for entry in _UNITS if duration_s >= 2 * entry[1]), ("second", 1))
+    count = int(max(0, duration_s) // unit_s)
+    return f"{count} {unit}{'' if count == 1 else 's'}"
+
+
+def describe_restore(name: str, restore: CompletedRestore) -> str:
+    """Return a sentence, without its subject `Volume`, that gives the age of the backup that was used."""
+    action = f"failed over from node {restore.old_host_id} to" if restore.is_failover else "was restored on"
+    return (
+        f"{name} {action} node {restore.host_id} at {format_time(restore.restored_at)}, from backup "
+        f"{restore.backup.id}, which was {_format_duration(restore.restored_at - restore.backup.finished_at)} old."
+    )
+
+
+def describe_replaced_copies(status: VolumeBackupStatus) -> list[str]:
+    """Return where each replaced copy is, and how to delete it."""
+    return [
+        f"An old copy, which may have newer data, is kept on node {host_id}. "
+        f"To delete it, run `hostd volume remove {name}` on that node."
+        for name, host_id in sorted(status.replaced_copies.items())
+    ]
+
+
+def build_report(
+    name: str, policy: VolumeBackupPolicy | None, state: VolumeBackupState, now_s: float
+) -> VolumeBackupReport:
+    """Return the report of a volume, without its destination."""
+    status, run, restore = state.status(name), state.run, state.status(name).last_restore
+    running = run.kind if run and any(item.name == name for item in run.items) else None
+    operations: dict[VolumeRunKind, tuple[bool, str]] = {
+        "backup": (status.is_backup_requested, status.backup_error),
+        "verify": (status.is_verification_requested, status.verification_error),
+        "restore": (status.pending_restore is not None, status.restore_error),
+        "failover": (False, status.failover_error),
+    }
+    notes = describe_replaced_copies(status)
+    if restore and (notes or not has_elapsed(restore.restored_at, RESTORE_NOTICE_PERIOD_S, now_s)):
+        notes.insert(0, f"Volume {describe_restore(name, restore)}")
+    return VolumeBackupReport(
+        name=name,
+        interval_s=policy.interval_s if policy else 0,
+        has_failover=policy is not None and policy.has_failover,
+        failover_grace_s=policy.failover_grace_s if policy else 0,
+        backups=status.backups,
+        verified_at=status.verified_at,
+        pending=tuple(kind for kind, (is_requested, _) in operations.items() if is_requested or kind == running),
+        waiting_reason=state.waiting_reason,
+        errors={kind: error for kind, (_, error) in operations.items() if error},
+        notes=tuple(notes),
+    )
+
+
+def find_conditions(app_name: str, state: VolumeBackupState, *, is_stuck: bool) -> list[Condition]:
+    """Return the problems of an app's volume backups. A failover is reported for as long as its old copy is kept."""
+    problems: list[tuple[str, str, str, str]] = []
+    command = f"flynn -a {app_name} volume"
+    if is_stuck:
+        message = f"The volume backups of app {app_name} cannot start: {state.waiting_reason}."
+        problems.append(("volume-backup-waiting", "", message, f"See `{command} backups`."))
+    for name, status in sorted(state.volumes.items()):
+        subject, restore = f"{name} of app {app_name}", status.last_restore
+        if status.backup_error:
+            newest = format_time(status.backups[-1].finished_at) if status.backups else ""
+            history = f"The newest backup is from {newest}." if newest else "It has no backup."
+            message = f"The backup of volume {subject} failed: {status.backup_error}. {history}"
+            problems.append(
+                ("volume-backup-failed", name, message, f"To retry now, run `{command} backups create {name}`.")
+            )
+        if status.verification_error:
+            message = f"The test restore of volume {subject} failed: {status.verification_error}."
+            problems.append(
+                ("volume-backup-unverified", name, message, f"To retry now, run `{command} backups verify {name}`.")
+            )
+        if status.failover_error:
+            message = f"Volume {subject} cannot fail over: {status.failover_error}."
+            hint = f"Start its node, or choose a backup with `{command} restore {name} --backup ID`."
+            problems.append(("volume-failover-failed", name, message, hint))
+        replaced_ids = {parsed.id for copy in status.replaced_copies if (parsed := parse_volume_name(copy))}
+        if restore and restore.is_failover and restore.old_volume_id in replaced_ids:
+            message = f"Volume {describe_restore(subject, restore)}"
+            problems.append(("volume-failed-over", name, message, " ".join(describe_replaced_copies(status))))
+    return [Condition(kind, message, hint, app=app_name, subject=name) for kind, name, message, hint in problems]
+
+
+def has_elapsed(since_at: float, duration_s: float, now_s: float) -> bool:
+    """Return whether `duration_s` has passed since a wall-clock time, or that time is in the future."""
+    return not -CLOCK_SKEW_S < now_s - since_at < duration_s
+
+
+def unsupported_reason(app_id: str, name: str, processes: Iterable[ProcessType]) -> str:
+    """Return why a volume cannot have backups with these process types, or an empty string."""
+    if name == BUILD_CACHE_VOLUME:
+        return f"volume {name} is a cache, which the next build recreates"
+    for process in processes:
+        for mount in (mount for mount in process.volumes if mount.name == f"{app_id}.{name}"):
+            if process.is_global:
+                return f"volume {name} belongs to a global process type, which has a separate copy on each node"
+            if mount.is_exclusive:
+                return f"volume {name} is exclusive, so a backup job cannot mount it. Use `hostd backup` instead"
+    return ""
+
+
+async def repository_host(store: ControllerStore, inventory: Inventory, repository: str) -> str:
+    """Return the node that stores a repository. Empty if it is in S3, or if its store has not started yet."""
+    resource = inventory.resources.get(repository)
+    appliance = inventory.appliances.get(resource.appliance) if resource else None
+    volumes = (await store.volumes(appliance.id)).values() if appliance else ()
+    return next((volume.host_id for volume in volumes if volume.has_data), "")
+
+
+def select_backup(backups: Sequence[StoredBackup], name: str, id_prefix: str) -> StoredBackup:
+    """Return the backup with this ID prefix, or the newest if it is empty. Raises `NotFound` or `Invalid`."""
+    matches = [backup for backup in backups if backup.id.startswith(id_prefix)]
+    hint = f"run `flynn volume backups {name}` to list its backups"
+    if not matches:
+        raise NotFound(f"volume {name} has no backup {repr(id_prefix[:80]) if id_prefix else 'yet'}", hint=hint)
+    if id_prefix and len(matches) > 1:
+        raise Invalid(f"{len(matches)} backups of volume {name} start with {id_prefix!r}", hint=hint)
+    return matches[-1]

@@ -1,0 +1,270 @@
+"""Webhooks on a real controller and store, with a stand-in for git-receive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+
+import pytest
+from starlette.responses import Response
+
+from controller import tables
+from controller.admin.domain import set_domain
+from controller.daemon import ControllerDaemon
+from controller.loops import webhooks as runner
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
+from controller.model.audit import AuditPage
+from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
+from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
+from controller.model.errors import WebhookNotFound
+from controller.state import builds
+from controller.state.certificates.acme.names import select_names
+from controller.state.provisioning import AppProvisioner
+from controller.state.store import ControllerStore
+from controller.state.webhooks.service import WebhookService
+from discovery.client import Services
+from discovery.types import Instance
+from discovery.wire.errors import DeadlineExceeded, Invalid
+from discovery.wire.http.client import HttpClient
+from discovery.wire.http.server import BODY_MAX_BYTES, Endpoint, RequestContext, application, listen_tcp, send_events
+from hostd.tables import SUSPENSIONS
+from hostd.types import Suspension
+from router.routes import Routes
+from router.settings import read_settings
+from router.types import AcmeSettings
+from tests.controller.conftest import DOMAIN, KEY
+from tests.support.forge import FORGES, TOKEN, ForgeRequest, pull_event, push_event
+from tests.support.memory_store import MemoryDiscovery
+from tests.support.waiting import async_wait_until
+
+GIT = GitBranch(url="https://git.example.test/team/shop", token=TOKEN)
+
+
+@pytest.fixture
+async def http(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
+    await controller.store.create_app(App(id="id-git", name="gitreceive", meta={"system": "true"}))
+    await controller.store.create_app(App(id="id-shop", name="shop"))
+    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as client:
+        yield client
+
+
+@pytest.fixture
+async def secret(http: HttpClient) -> str:
+    return (await http.request("PUT", "/apps/shop/webhook", body=GIT, into=WebhookInfo)).secret
+
+
+async def post(http: HttpClient, headers: dict[str, str], body: bytes) -> int:
+    async with HttpClient(http.address) as forge:
+        return (await forge.exchange("POST", "/webhooks/id-shop", data=body, headers=headers, timeout_s=30))[0]
+
+
+async def test_forged_request_changes_nothing(controller: ControllerDaemon, http: HttpClient, secret: str) -> None:
+    before = (await controller.store.raw.range("/controller/webhook")).items
+    for event in map(push_event, FORGES):
+        for wrong_secret in ("", "é", secret[:-1]):
+            assert await post(http, event.headers(wrong_secret), event.body) == 401
+    github, gitlab = push_event(), push_event("gitlab")
+    assert await post(http, {"x-github-event": "push"}, github.body) == 401
+    assert await post(http, github.headers(secret), github.body + b" ") == 401
+    assert await post(http, gitlab.headers(secret) | {"x-forwarded-proto": "http"}, gitlab.body) == 401
+    large = replace(github, body=github.body.ljust(BODY_MAX_BYTES + 1))
+    assert await post(http, large.headers(secret), large.body) == 400
+    assert (await controller.store.raw.range("/controller/webhook")).items == before
+
+
+async def test_secrets_are_not_shown_and_survive_an_update(http: HttpClient, secret: str) -> None:
+    text = (await http.request("GET", "/apps/shop/webhook")).decode()
+    assert "https://gitreceive." in text
+    assert secret not in text
+    assert TOKEN not in text
+    assert (await http.request("PUT", "/apps/shop/webhook", body=GIT, into=WebhookInfo)).secret == secret
+
+
+@pytest.mark.parametrize("deleted_path", ["/apps/shop?purge", "/apps/shop/webhook"])
+async def test_burst_is_accepted_and_an_outage_is_reported(
+    controller: ControllerDaemon, http: HttpClient, secret: str, monkeypatch: pytest.MonkeyPatch, deleted_path: str
+) -> None:
+    monkeypatch.setattr(builds, "CONNECT_TIMEOUT_S", 0)  # Otherwise each attempt of each delivery polls for 40 s.
+    events = [push_event(forge) for forge in FORGES * 10]
+    assert set(await asyncio.gather(*(post(http, event.headers(secret), event.body) for event in events))) == {200}
+
+    async def has_failed() -> bool:
+        last = (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries[-1]
+        return (last.number, last.state, last.attempt_count) == (len(events), "failed", runner.ATTEMPTS_MAX)
+
+    await async_wait_until("the last delivery has failed", has_failed, 600)
+    await http.request("DELETE", deleted_path)
+    assert await post(http, events[0].headers(secret), events[0].body) == 404
+    assert not (await controller.store.raw.range("/controller/webhook")).items
+
+
+@pytest.mark.usefixtures("secret")
+async def test_route_follows_the_domain_and_is_selected_for_acme(controller: ControllerDaemon) -> None:
+    async def has_domain() -> bool:
+        return (await read_settings(controller.store.raw)).domain == DOMAIN
+
+    async def is_selected() -> bool:
+        routes, edge = await controller.routes.list(), await read_settings(controller.store.raw)
+        return "gitreceive.apps.public" in select_names(routes, edge, AcmeSettings(cas=()), {}).owners
+
+    await async_wait_until("the leader has stored the domain", has_domain)
+    await set_domain(controller.store.raw, "apps.public")
+    await async_wait_until("the new name needs a certificate", is_selected)
+
+
+@pytest.fixture
+async def build_requests(discovery: MemoryDiscovery) -> AsyncIterator[list[tuple[str, str, str]]]:
+    """Act as git-receive, and record each build's app, branch and commit to skip. The branch `broken` fails."""
+    requests = []
+
+    async def events(app_id: str, new: NewBuild) -> AsyncIterator[BuildEvent]:
+        assert new.git
+        requests.append((app_id, new.git.branch, new.skip_commit))
+        for line in ("fetching", "building"):
+            yield BuildEvent(lines=(line,))
+        if new.git.branch == "slow":
+            await asyncio.sleep(20)
+        if new.git.branch == "broken":
+            raise Invalid("the build failed", hint="fix it")
+        number = 0 if new.skip_commit else 2
+        yield BuildEvent(outcome=BuildOutcome(commit="c1", release_number=number, is_running=app_id == "id-shop"))
+
+    async def build(request: RequestContext) -> Response:
+        return await send_events(request, events(request.path["app"], request.body))
+
+    endpoints = [
+        Endpoint(method="GET", path="/ready", handler=lambda _: asyncio.sleep(0), summary=""),
+        Endpoint(method="POST", path="/apps/{app}/builds", handler=build, summary="", request=NewBuild),
+    ]
+    async with (
+        listen_tcp(application("git", "0", endpoints), "127.0.0.1", 0) as port,
+        Services(discovery.address) as services,
+    ):
+        await services.register(Instance(id="one", service=builds.BUILD_SERVICE, host="127.0.0.1", port=port))
+        yield requests
+
+
+async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
+    controller: ControllerDaemon, http: HttpClient, secret: str, build_requests: list[tuple[str, str, str]]
+) -> None:
+    async def deliver(event: ForgeRequest) -> tuple[str, str, str]:
+        assert await post(http, event.headers(secret), event.body) == 200
+        await asyncio.sleep(1)
+        last = (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries[-1]
+        log = await http.request("GET", f"/apps/shop/webhook/deliveries/{last.number}", into=DeliveryLog)
+        return last.state, last.message, log.output
+
+    output = "fetching\nbuilding\n"
+    assert await deliver(push_event()) == ("deployed", "shop v2", output)
+    assert await deliver(push_event()) == ("skipped", "the branch has no new commit", output)
+    assert (await deliver(pull_event("github", "opened")))[0] == "ignored"
+    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
+    assert await deliver(pull_event("github", "synchronize", 1)) == (
+        "released",
+        "shop-review-fix v2 runs no processes",
+        output,
+    )
+    review_id = (await controller.store.app("shop-review-fix")).id
+    assert build_requests == [("id-shop", "main", ""), ("id-shop", "main", "c1"), (review_id, "fix", "")]
+    broken = pull_event("github", "opened", branch="broken", number=8)
+    assert await deliver(broken) == ("failed", "the build failed\nfix it", output)
+    await SUSPENSIONS.put(controller.store.raw, review_id, Suspension(app_name="shop-review-fix"))
+    assert await deliver(pull_event("github", "closed", 2)) == ("skipped", "shop-review-fix is suspended", "")
+    await SUSPENSIONS.delete(controller.store.raw, review_id)
+    assert await deliver(pull_event("github", "closed", 3)) == ("deleted", "shop-review-fix", "")
+    assert {app.name for app in await controller.store.apps()} == {"gitreceive", "shop", "shop-review-broken"}
+    assert review_id not in {route.owner for route in await controller.routes.list()}
+    await http.request("PUT", "/apps/shop/webhook", body={"url": GIT.url, "branch": "other"})
+    assert not (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries
+
+
+async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(store: ControllerStore) -> None:
+    await store.create_app(App(id="id-git", name="gitreceive"))
+    app, routes = await store.create_app(App(id="1", name="shop")), Routes(store.raw)
+    service, event = WebhookService(store, routes, AppProvisioner(store, routes, DOMAIN)), push_event()
+    with pytest.raises(Invalid):
+        await service.put(app, GitBranch(url="file:///etc"))
+    headers = event.headers((await service.put(app, GIT)).secret)
+    delivery = await service.receive(app.id, headers, lambda: asyncio.sleep(0, event.body))
+    assert delivery.received_at
+    with pytest.raises(DeadlineExceeded):
+        await service.receive(app.id, headers, lambda: asyncio.sleep(60, event.body))
+    await service.save_output(app.id, 1, "output")
+    await service.put(app, GitBranch(url=GIT.url, token="new"))
+    assert await service.delivery_log(app.id, "1") == DeliveryLog(delivery=delivery, output="output")
+    await service.change_queue(app.id, lambda _: DeliveryQueue())
+    assert await store.raw.get(tables.WEBHOOK_OUTPUTS.key(f"{app.id}/1")) is None
+    await service.remove(app)
+    await service.save_output(app.id, 1, "late")
+    with pytest.raises(WebhookNotFound):
+        await service.change_queue(app.id, lambda _: DeliveryQueue(deliveries=(delivery,)))
+    assert not (await store.raw.range("/controller/webhook")).items
+
+
+@pytest.mark.usefixtures("secret", "build_requests")
+async def test_interrupted_delivery_is_resumed_until_its_attempts_are_used(controller: ControllerDaemon) -> None:
+    deliveries = tuple(
+        Delivery(number=n, event="push", action="deploy", branch=branch, state="running", attempt_count=count)
+        for n, (branch, count) in enumerate(
+            (("main", runner.ATTEMPTS_MAX), ("main", runner.ATTEMPTS_MAX - 1), ("broken", 0))
+        )
+    )
+    await controller.backend.webhooks.change_queue("id-shop", lambda _: DeliveryQueue(deliveries=deliveries))
+    await asyncio.sleep(2)
+    state = await controller.backend.webhooks.queue("id-shop")
+    assert [(item.state, item.commit) for item in state.deliveries] == [
+        ("failed", ""),
+        ("deployed", "c1"),
+        ("failed", ""),
+    ]
+    assert state.commits == {"id-shop": "c1"}
+    for new in (NewBuild(), NewBuild(git=GIT, image_reference="a"), NewBuild(git=GitBranch(url="file:///etc"))):
+        with pytest.raises(Invalid):
+            controller.backend.builds.build(App(id="1", name="shop"), new, "")
+
+
+async def test_settings_are_described(http: HttpClient, secret: str) -> None:
+    info = await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)
+    assert info.url.endswith("/webhooks/id-shop")
+    assert (info.has_token, info.has_review_apps, info.has_public_certificate) == (True, False, False)
+    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
+    info = await http.request("PUT", "/apps/shop/webhook", body=GitBranch(url=GIT.url, branch="live"), into=WebhookInfo)
+    assert (info.repository_url, info.branch, info.has_token, info.has_review_apps) == (GIT.url, "live", False, True)
+
+
+async def test_only_a_signed_delivery_is_audited_as_the_webhook(http: HttpClient, secret: str) -> None:
+    event = push_event()
+    for key in (secret, "forged"):
+        await post(http, event.headers(key), event.body)
+    entries = (await http.request("GET", "/audit?action=receive_delivery", into=AuditPage)).entries
+    assert {(entry.actor, entry.app, entry.outcome) for entry in entries} == {
+        ("webhook:shop", "shop", "ok"),
+        ("anonymous", "shop", "refused"),
+    }
+
+
+async def test_delivery_does_not_reveal_whether_an_app_exists(http: HttpClient) -> None:
+    for app in ("id-shop", "shop", "unknown"):
+        with pytest.raises(WebhookNotFound):
+            await http.request("POST", f"/webhooks/{app}")
+
+
+@pytest.mark.usefixtures("secret")
+async def test_busy_team_and_unreadable_queue_delay_no_other_app(
+    controller: ControllerDaemon, build_requests: list[tuple[str, str, str]]
+) -> None:
+    async def push(app_id: str, branch: str) -> None:
+        queue = DeliveryQueue(deliveries=(Delivery(number=1, event="push", action="deploy", branch=branch),))
+        await controller.backend.webhooks.change_queue(app_id, lambda _: queue)
+        await asyncio.sleep(0.1)
+
+    await controller.store.raw.put(tables.WEBHOOK_QUEUES.key("id-git"), b"{")
+    apps = [await controller.store.create_app(App(id=str(n), name=f"evil{n}", team_id="red")) for n in range(10)]
+    for app in apps:
+        await controller.backend.webhooks.put(app, GIT)
+        await push(app.id, "slow")
+    await push("id-shop", "main")
+    await controller.backend.webhooks.remove(apps[0])  # This cancels its delivery, which frees a slot.
+    await asyncio.sleep(1)
+    assert [app_id for app_id, _, _ in build_requests] == ["0", "1", "id-shop", "2"]
