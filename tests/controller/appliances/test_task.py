@@ -16,6 +16,7 @@ from controller.appliances.providers.base import COPY_FINISHED
 from controller.model.resources import TaskRequest
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from discovery.wire.http.client import HttpClient
 from rootfs.artifacts import ArtifactFetcher
 from rootfs.oci.store import ImageStore
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 from tests.controller.blobstore.cluster import BLOBSTORE_URL, BlobStoreCluster, store_blob
 from tests.controller.blobstore.test_daemon import truncating_proxy
 from tests.support.s3 import S3Server, s3_server

@@ -26,6 +26,7 @@ from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, NetworkPolicy, Port
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 from tests.controller.loops.databases.test_manager import ManagedServers
+from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 from tests.support.waiting import async_wait_until
 

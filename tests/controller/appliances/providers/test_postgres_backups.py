@@ -17,6 +17,7 @@ from controller.model.resources import RepositoryAccess
 from discovery import clock
 from hostd.types import INTERNAL_ROUTER_HOST
 from tests.controller.appliances.programs import ProgramExit, ScriptedProcess, ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.providers.test_restic import ACCESS
 from tests.controller.state.resources.inventories import BUCKET, local_member
 

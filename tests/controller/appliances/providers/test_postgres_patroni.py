@@ -23,6 +23,7 @@ from discovery.client import Store
 from discovery.wire.http.server import Endpoint, RequestContext, application, listen_tcp, read_body
 from hostd.types import MIB
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.test_primary import in_background
 from tests.controller.state.resources.inventories import local_member
 

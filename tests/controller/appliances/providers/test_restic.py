@@ -26,6 +26,7 @@ from controller.model.errors import EngineFailed
 from controller.model.resources import RepositoryAccess, SftpAccess, StoredBackup
 from controller.model.volume_backups import VolumeJobItem, VolumeJobRequest, VolumeJobResult
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 from tests.controller.state.resources.inventories import BUCKET
 from tests.support.s3 import s3_server
 

@@ -22,6 +22,7 @@ from controller.model.resources import Database, Login, TaskRequest
 from discovery.wire.errors import Conflict, Invalid, NotFound
 from hostd.types import INTERNAL_ROUTER_HOST, MIB
 from tests.controller.appliances.programs import ProgramExit, ScriptedPrograms
+from tests.controller.appliances.programs import programs as programs
 from tests.controller.appliances.providers.test_restic import LIST, WRITES, snapshot_listing
 from tests.controller.appliances.test_primary import in_background
 from tests.controller.state.resources.inventories import local_member

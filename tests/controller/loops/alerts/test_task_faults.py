@@ -154,7 +154,7 @@ async def scenario(
 def task_names_in_source() -> set[str]:
     """Find the tasks in the controller's code, so that one that the scenario never starts is noticed."""
     root = Path(daemon.__file__).parent
-    other_programs = [root / name for name in ("admin", "blobstore", "resources/job", "resources/providers", "web")]
+    other_programs = [root / name for name in ("admin", "appliances", "blobstore", "web")]
     paths = [path for path in root.rglob("*.py") if not any(map(path.is_relative_to, other_programs))]
     return {name for path in paths for name in re.findall(r'supervisor\.\w+\(\s*"([^"]+)"', path.read_text())}
 

@@ -42,6 +42,7 @@ from tests.controller.conftest import KEY, new_release, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.controller.loops.backups.test_planning import BACKUP, DATA, MOVING, RESTORE_REQUEST, backup_state, run_of
 from tests.controller.state.fleet.test_volumes import FakeCluster, deploy_shop, mounted_volumes
+from tests.controller.state.fleet.test_volumes import cluster as cluster
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until

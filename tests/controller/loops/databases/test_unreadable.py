@@ -22,6 +22,7 @@ from hostd.client import NodeRecords
 from hostd.tables import ALL_REDUNDANT_VOLUMES, PROBLEMS, VOLUMES
 from router.tables import INTERNAL_ROUTES
 from tests.controller.loops.databases.test_manager import ManagedServers, published_config
+from tests.controller.loops.databases.test_manager import servers as servers
 from tests.controller.state.resources.inventories import add_appliance, add_resource
 
 
