@@ -7,8 +7,7 @@ import logging
 
 from controller.loops.rollouts.rename import RenameRollout
 from controller.loops.rollouts.restart import RestartRollout
-from controller.loops.rollouts.rollout import Rollout
-from controller.loops.scheduler.loop import Scheduler
+from controller.loops.rollouts.rollout import Rollout, SchedulerControl
 from controller.model.deployments import Deployment
 from controller.model.errors import AppNotFound, DeploymentInProgress, DeploymentNotFound
 from controller.state.deployments import DeploymentStore
@@ -26,7 +25,9 @@ _BACKOFF = Backoff(min_s=0.5, max_s=4.0)
 class Deployer:
     """Execute recorded deployments. Different apps deploy concurrently, and each app has one deployment at a time."""
 
-    def __init__(self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, scheduler: Scheduler) -> None:
+    def __init__(
+        self, store: ControllerStore, desired: DesiredState, hosts: HostTracker, scheduler: SchedulerControl
+    ) -> None:
         self._store = store
         self._deployments = DeploymentStore(store)
         self._desired = desired

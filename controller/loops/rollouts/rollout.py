@@ -12,10 +12,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
-from typing import Literal
+from contextlib import AbstractContextManager, suppress
+from typing import Literal, Protocol
 
-from controller.loops.scheduler.loop import Scheduler
 from controller.model.deployments import Deployment
 from controller.model.errors import ArtifactNotFound
 from controller.model.masking import shorten_output
@@ -50,11 +49,22 @@ class RolloutFailed(Exception):
     """A step of a deployment failed. The message is shown to the user."""
 
 
+class SchedulerControl(Protocol):
+    """What a rollout needs from the scheduler's memory. It is valid for one leader term, so it is not a record."""
+
+    @property
+    def waiting_reasons(self) -> Mapping[str, Mapping[JobGroup, str]]: ...
+    def is_asleep(self, app_id: str, type: str) -> bool: ...
+    def is_held(self, app_id: str) -> bool: ...
+    def reset_backoff(self, group: JobGroup) -> None: ...
+    def replacing(self, job: Job) -> AbstractContextManager[None]: ...
+
+
 class Rollout:
     """The execution of one deployment."""
 
     def __init__(
-        self, store: ControllerStore, hosts: HostTracker, scheduler: Scheduler, deployment: Deployment
+        self, store: ControllerStore, hosts: HostTracker, scheduler: SchedulerControl, deployment: Deployment
     ) -> None:
         self._store = store
         self._deployments = DeploymentStore(store)

@@ -46,7 +46,7 @@ class SimulatedCluster:
         self._random = random.Random(f"faults {seed}")
         self._controller_numbers = itertools.count(1)
         self.network.install(patch)
-        patch.setattr(controller.server.daemon, "listen_tcp", self._listen)
+        patch.setattr(controller.daemon, "listen_tcp", self._listen)
         patch.setattr(cluster_ca, "_run_signer", run_signer_in_process)
         for name in ("collect", "freeze"):  # Each new controller would scan and then pin the whole heap.
             patch.setattr(f"gc.{name}", lambda: None)

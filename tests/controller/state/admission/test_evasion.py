@@ -116,7 +116,6 @@ async def test_jobs_that_ignore_their_stop_signal_count_and_cannot_pile_up(
 @pytest.fixture
 def few_cron_workers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cron, "SCHEDULES_MAX", 1)
-    monkeypatch.setattr("controller.state.schedules.SCHEDULES_MAX", 1)
 
 
 @pytest.mark.usefixtures("few_cron_workers")
