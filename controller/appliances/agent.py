@@ -222,7 +222,3 @@ def main() -> int:
         log.error("%s", first_leaf(errors))
         status = 1
     return status
-
-
-if __name__ == "__main__":
-    raise SystemExit(main())

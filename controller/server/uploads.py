@@ -11,10 +11,10 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 
 from controller import tables
-from controller.loops.webhooks.builds import BuildClient
 from controller.model.auth import Principal
 from controller.model.builds import StoredUpload, UploadInfo, upload_not_found
 from controller.model.errors import BudgetExceeded
+from controller.state.builds import BuildClient
 from discovery.client import Store
 from hostd import cluster_version
 

@@ -1,54 +1,6 @@
 """Assemble the dashboard, and check the host, origin, session and permission of every request in one place."""
 
 from __future__ import annotations
-from contextlib import nullcontext
-from controller.client.asynchronous import ControllerClient
-from controller.model.apps import App
-from controller.model.auth import Team
-from controller.model.client_limits import UnfinishedBodies
-from controller.model.client_limits import network_of
-from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.deletion import LIST_DELETED_APPS
-from controller.model.endpoints.users import LIST_TEAMS
-from controller.model.permissions import Permission
-from controller.web import security
-from controller.web import views
-from controller.web.assets import StaticAssets
-from controller.web.background import DetachedTasks
-from controller.web.creations import AppCreations
-from controller.web.pacing import UpdatePacer
-from controller.web.pages import PageRequest
-from controller.web.pages import WebPage
-from controller.web.rendering import create_templates
-from controller.web.viewer import Viewer
-from discovery.kit.supervisor import Supervisor
-from discovery.wire.errors import DeadlineExceeded
-from discovery.wire.errors import Internal
-from discovery.wire.errors import Invalid
-from discovery.wire.errors import NotFound
-from discovery.wire.errors import ServiceError
-from discovery.wire.errors import Unauthorized
-from discovery.wire.http.forwarded import client_address
-from discovery.wire.http.server import Application
-from discovery.wire.http.server import BODY_TIMEOUT_S
-from discovery.wire.http.server import Endpoint
-from discovery.wire.http.server import RESPONSE_SENT
-from discovery.wire.http.server import RequestContext
-from discovery.wire.http.server import error_response
-from discovery.wire.http.server import iter_body
-from discovery.wire.http.server import routes_of
-from functools import partial
-from pathlib import Path
-from starlette.datastructures import ImmutableMultiDict
-from starlette.requests import HTTPConnection
-from starlette.requests import Request
-from starlette.responses import PlainTextResponse
-from starlette.responses import Response
-from starlette.routing import BaseRoute
-from starlette.routing import Route
-from starlette.websockets import WebSocketDisconnect
-from urllib.parse import parse_qsl
-from urllib.parse import urlencode
 
 import asyncio
 import base64
@@ -56,6 +8,46 @@ import gzip
 import importlib
 import logging
 import pkgutil
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from urllib.parse import parse_qsl, urlencode
+
+from starlette.datastructures import ImmutableMultiDict
+from starlette.requests import HTTPConnection, Request
+from starlette.responses import PlainTextResponse, Response
+from starlette.routing import BaseRoute, Route
+from starlette.websockets import WebSocketDisconnect
+
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import App
+from controller.model.auth import Team
+from controller.model.client_limits import UnfinishedBodies, network_of
+from controller.model.endpoints.apps import GET_APP
+from controller.model.endpoints.deletion import LIST_DELETED_APPS
+from controller.model.endpoints.users import LIST_TEAMS
+from controller.model.permissions import Permission
+from controller.web import security, views
+from controller.web.assets import StaticAssets
+from controller.web.background import DetachedTasks
+from controller.web.creations import AppCreations
+from controller.web.pacing import UpdatePacer
+from controller.web.pages import PageRequest, WebPage
+from controller.web.rendering import create_templates
+from controller.web.viewer import Viewer
+from discovery.kit.supervisor import Supervisor
+from discovery.wire.errors import DeadlineExceeded, Internal, Invalid, NotFound, ServiceError, Unauthorized
+from discovery.wire.http.forwarded import client_address
+from discovery.wire.http.server import (
+    BODY_TIMEOUT_S,
+    RESPONSE_SENT,
+    Application,
+    Endpoint,
+    RequestContext,
+    error_response,
+    iter_body,
+    routes_of,
+)
 
 log = logging.getLogger(__name__)
 

@@ -8,76 +8,62 @@ image and settings give the same release, and any change causes a deployment.
 """
 
 from __future__ import annotations
-from collections.abc import Awaitable
-from collections.abc import Callable
-from controller import tables
-from controller.admin.bootstrap import dashboard
-from controller.admin.bootstrap import secrets
-from controller.admin.bootstrap.steps import AddApp
-from controller.admin.bootstrap.steps import AddRoute
-from controller.admin.bootstrap.steps import AnyStep
-from controller.admin.bootstrap.steps import AppPlan
-from controller.admin.bootstrap.steps import CreateArtifact
-from controller.admin.bootstrap.steps import DeployApp
-from controller.admin.bootstrap.steps import DeployDashboard
-from controller.admin.bootstrap.steps import GenRandom
-from controller.admin.bootstrap.steps import GenSshKey
-from controller.admin.bootstrap.steps import GenTlsCert
-from controller.admin.bootstrap.steps import LogStep
-from controller.admin.bootstrap.steps import RunApp
-from controller.admin.bootstrap.steps import WaitStep
-from controller.admin.rootcommand import RootClients
-from controller.client.asynchronous import ControllerClient
-from controller.model.apps import App
-from controller.model.apps import NewApp
-from controller.model.deployments import NewDeployment
-from controller.model.endpoints.deployments import GET_DEPLOYMENT
-from controller.model.endpoints.jobs import LIST_JOBS
-from controller.model.endpoints.releases import CREATE_RELEASE
-from controller.model.errors import AppNotFound
-from controller.model.errors import AppProtected
-from controller.model.errors import DeploymentInProgress
-from controller.model.errors import StepFailed
-from controller.model.releases import Artifact
-from controller.model.releases import NewArtifact
-from controller.model.releases import NewRelease
-from controller.model.releases import Release
-from controller.state import rollout
-from controller.state import validation
-from controller.state.dashboard import dashboard_app
-from controller.state.deployments import DeploymentStore
-from controller.state.fleet import translate
-from controller.state.store import ControllerStore
-from dataclasses import replace
-from discovery import clock
-from discovery.types import Instance
-from discovery.wire.errors import Invalid
-from discovery.wire.errors import ServiceError
-from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import HttpClient
-from discovery.wire.tls.services import HTTPS_SERVICES
-from hostd.client import HostClient
-from hostd.types import HOST_SERVICE
-from hostd.types import HostStatus
-from hostd.types import Job
-from hostd.types import TERMINAL_JOB_STATUSES
-from pathlib import Path
-from router.routes import Routes
-from router.settings import read_policy
-from router.settings import update_policy
-from router.tables import SLEEP_STATES
-from router.types import DRAINING
-from secrets import token_hex
-from typing import Self
-from typing import TypeVar
-from urllib.parse import urlsplit
 
 import asyncio
 import contextlib
 import hashlib
 import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+from secrets import token_hex
+from typing import Self, TypeVar
+from urllib.parse import urlsplit
 
 import msgspec
+
+from controller import tables
+from controller.admin.bootstrap import dashboard, secrets
+from controller.admin.bootstrap.steps import (
+    AddApp,
+    AddRoute,
+    AnyStep,
+    AppPlan,
+    CreateArtifact,
+    DeployApp,
+    DeployDashboard,
+    GenRandom,
+    GenSshKey,
+    GenTlsCert,
+    LogStep,
+    RunApp,
+    WaitStep,
+)
+from controller.admin.rootcommand import RootClients
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import App, NewApp
+from controller.model.deployments import NewDeployment
+from controller.model.endpoints.deployments import GET_DEPLOYMENT
+from controller.model.endpoints.jobs import LIST_JOBS
+from controller.model.endpoints.releases import CREATE_RELEASE
+from controller.model.errors import AppNotFound, AppProtected, DeploymentInProgress, StepFailed
+from controller.model.releases import Artifact, NewArtifact, NewRelease, Release
+from controller.state import rollout, validation
+from controller.state.dashboard import dashboard_app
+from controller.state.deployments import DeploymentStore
+from controller.state.fleet import translate
+from controller.state.store import ControllerStore
+from discovery import clock
+from discovery.types import Instance
+from discovery.wire.errors import Invalid, ServiceError, Unavailable
+from discovery.wire.http.client import HttpClient
+from discovery.wire.tls.services import HTTPS_SERVICES
+from hostd.client import HostClient
+from hostd.types import HOST_SERVICE, TERMINAL_JOB_STATUSES, HostStatus, Job
+from router.routes import Routes
+from router.settings import read_policy, update_policy
+from router.tables import SLEEP_STATES
+from router.types import DRAINING
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -53,7 +53,7 @@ LOST_RUN_TIMEOUT_S = 30.0
 """A run fails if its node does not report its job for this long. The delay allows for a restart of hostd."""
 DISK_RESERVE_FRACTION = 0.1
 """The fraction of a node's disk that a test restore must leave free."""
-_JOB_ARGS = ("python3", "-m", "controller.appliances.volume_backup")
+_JOB_ARGS = ("python3", "-m", "controller.resources.volume_backups.job")
 
 
 class VolumeRuns(JobExecutor):

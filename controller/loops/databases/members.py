@@ -49,7 +49,7 @@ def member_release(appliance: Appliance, number: int, artifact_ids: tuple[str, .
     # The member's heartbeat reports its health, so the port needs no check.
     client_port = Port(service=appliance.name, check=HealthCheck(kind="none"))
     process = ProcessType(
-        args=("python3", "-m", "controller.appliances.agent"),
+        args=("python3", "-m", "controller.resources.job.agent"),
         env={
             "MEMBER": str(number),
             "MEMORY_BYTES": str(appliance.memory_bytes),

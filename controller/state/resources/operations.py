@@ -15,7 +15,7 @@ from controller.state.resources.images import ApplianceImages
 from controller.state.store import ControllerStore
 from hostd.types import MIB, Job, JobSpec, Resources, SecretFile
 
-_TASK_ARGS = ("python3", "-m", "controller.appliances.task")
+_TASK_ARGS = ("python3", "-m", "controller.resources.job.task")
 _BACKGROUND_CPU_WEIGHT = 100
 _TEMP_DISK_MAX_BYTES = 2**20 * MIB
 

@@ -1,40 +1,30 @@
 """Create an app from a git URL, an image or a pasted compose file, and follow its deploy."""
 
 from __future__ import annotations
+
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from controller.client.asynchronous import ControllerClient
-from controller.model.apps import App
-from controller.model.apps import NewApp
-from controller.model.auth import PrincipalKind
-from controller.model.auth import RoleChoice
-from controller.model.builds import GitBranch
-from controller.model.builds import NewBuild
-from controller.model.builds import check_git_branch
-from controller.model.endpoints.apps import CREATE_APP
-from controller.model.endpoints.apps import GET_APP
-from controller.model.endpoints.users import LIST_TEAMS
-from controller.model.envfile import parse_env_file
-from controller.model.names import parse_app_name
-from controller.model.permissions import Permission
-from controller.model.permissions import has_role
-from controller.server.changes.appconfig.creation import ControllerAccess
-from controller.server.changes.appconfig.creation import CreationOrder
-from controller.web.creations import AppCreation
-from controller.web.creations import OUTPUT_LENGTH_MAX
-from controller.web.pages import PageGroup
-from controller.web.pages import PageRequest
-from controller.web.viewer import Viewer
-from discovery import clock
-from discovery.wire.errors import Conflict
-from discovery.wire.errors import Forbidden
-from discovery.wire.errors import Invalid
-from discovery.wire.errors import NotFound
+
 from msgspec import UNSET
 from msgspec.structs import replace
 from starlette.responses import Response
 
-import asyncio
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import App, NewApp
+from controller.model.auth import PrincipalKind, RoleChoice
+from controller.model.builds import GitBranch, NewBuild, check_git_branch
+from controller.model.endpoints.apps import CREATE_APP, GET_APP
+from controller.model.endpoints.users import LIST_TEAMS
+from controller.model.envfile import parse_env_file
+from controller.model.names import parse_app_name
+from controller.model.permissions import Permission, has_role
+from controller.server.changes.appconfig.creation import ControllerAccess, CreationOrder
+from controller.web.creations import OUTPUT_LENGTH_MAX, AppCreation
+from controller.web.pages import PageGroup, PageRequest
+from controller.web.viewer import Viewer
+from discovery import clock
+from discovery.wire.errors import Conflict, Forbidden, Invalid, NotFound
 
 pages = PageGroup()
 

@@ -1,23 +1,23 @@
 """The overview, the app finder, and the streams that keep pages current."""
 
 from __future__ import annotations
+
+import asyncio
 from collections import Counter
 from collections.abc import Awaitable
+from typing import TypeVar
+
+from starlette.responses import Response
+
 from controller.model.apps import is_system
 from controller.model.endpoints.alerts import LIST_PROBLEMS
 from controller.model.endpoints.apps import LIST_APP_STATUSES
-from controller.model.endpoints.events import STREAM_APP_CHANGES
-from controller.model.endpoints.events import STREAM_CHANGES
+from controller.model.endpoints.events import STREAM_APP_CHANGES, STREAM_CHANGES
 from controller.model.endpoints.metrics import GET_USAGE
 from controller.model.metrics import ClusterUsage
 from controller.model.permissions import Permission
-from controller.web.pages import PageGroup
-from controller.web.pages import PageRequest
+from controller.web.pages import PageGroup, PageRequest
 from discovery.wire.errors import ServiceError
-from starlette.responses import Response
-from typing import TypeVar
-
-import asyncio
 
 T = TypeVar("T")
 PART_TIMEOUT_S = 4.0

@@ -1,9 +1,15 @@
 """The `flynn` command against a real controller and store, with a fake host."""
 
 from __future__ import annotations
-from collections.abc import AsyncIterator
-from collections.abc import Awaitable
-from collections.abc import Callable
+
+import asyncio
+import re
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
 from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.deployments import NewDeployment
@@ -11,32 +17,16 @@ from controller.model.endpoints.releases import SET_CURRENT_RELEASE
 from controller.model.errors import ReleaseOutdated
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
-from controller.model.releases import NewArtifact
-from controller.model.releases import ProcessType
-from controller.model.releases import ReleaseRef
+from controller.model.releases import NewArtifact, ProcessType, ReleaseRef
 from discovery.wire.tls.certificates import create_self_signed
-from hostd.types import LayerRef
-from hostd.types import Resources
-from hostd.types import VolumeMount
-from pathlib import Path
-from tests.controller.cli.conftest import CommandResult
-from tests.controller.cli.conftest import FlynnRunner
+from hostd.types import LayerRef, Resources, VolumeMount
+from tests.controller.cli.conftest import CommandResult, FlynnRunner
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import DOMAIN
-from tests.controller.conftest import KEY
-from tests.controller.conftest import new_release
-from tests.controller.conftest import running_app
-from tests.controller.conftest import running_controller
+from tests.controller.conftest import DOMAIN, KEY, new_release, running_app, running_controller
 from tests.controller.fake_host import FakeHost
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.virtual_time import real_time
 from tests.support.waiting import async_wait_until
-
-import asyncio
-import re
-import sys
-
-import pytest
 
 AsyncFlynnRunner = Callable[..., Awaitable[CommandResult]]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from controller.model.app_config import AppConfig, ApplyRequest, PlanSummary
+from controller.model.apps import check_changeable
 from controller.model.changes import Change
 from controller.model.endpoints.app_config import APPLY_CONFIG, EXPORT_CONFIG, PLAN_CONFIG
 from controller.model.errors import AppSuspended
@@ -15,7 +16,6 @@ from controller.server.changes.appconfig import apply
 from controller.server.changes.appconfig.diff import without_secrets
 from controller.server.changes.appconfig.reading import read_snapshot
 from controller.server.changes.appconfig.snapshot import exported_config
-from controller.state.validation import check_changeable
 from discovery.wire.errors import Forbidden
 
 endpoints = EndpointGroup()

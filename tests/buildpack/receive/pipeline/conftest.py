@@ -1,13 +1,16 @@
 """Fixtures that run git-receive's pipeline against a real controller and a fake host, on virtual time."""
 
 from __future__ import annotations
-from buildpack.receive.pipeline.types import BuildSettings
-from buildpack.receive.pipeline.types import BuildSource
+
 from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from buildpack.receive.pipeline.types import BuildSettings, BuildSource
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
-from controller.model.apps import App
-from controller.model.apps import NewApp
+from controller.model.apps import App, NewApp
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.routes import PROBE_APP
 from controller.model.releases import NewArtifact
@@ -15,16 +18,6 @@ from controller.model.routes import AppProbe
 from discovery.wire.errors import ServiceError
 from hostd.types import JobSpec
 from tests.controller.client import FullControllerClient
-from tests.controller.fake_host import FakeHost
-from tests.controller.fake_host import LAYERS
-from tests.rootfs.tars import file
-from tests.rootfs.tars import tar_of
-from tests.support.waiting import async_wait_until
-from typing import Any
-
-
-import pytest
-
 from tests.controller.conftest import (  # noqa: F401 — fixtures and a hook
     PUSH_KEY,
     client,
@@ -35,6 +28,9 @@ from tests.controller.conftest import (  # noqa: F401 — fixtures and a hook
     short_dir,
     signer_in_process,
 )
+from tests.controller.fake_host import LAYERS, FakeHost
+from tests.rootfs.tars import file, tar_of
+from tests.support.waiting import async_wait_until
 
 
 class ProgressLines(list[str]):

@@ -1,11 +1,18 @@
 """Builds and pulls with a real controller and blob store. Each test acts as the job."""
 
 from __future__ import annotations
-from buildpack.errors import AppBuildFailed
-from buildpack.errors import PushInProgress
-from buildpack.receive.bundles import BundleStore
-from buildpack.receive.bundles import RENEW_INTERVAL_S
-from buildpack.receive.bundles import StoredChain
+
+import asyncio
+import io
+import json
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from buildpack.errors import AppBuildFailed, PushInProgress
+from buildpack.receive.bundles import RENEW_INTERVAL_S, BundleStore, StoredChain
 from buildpack.receive.fair_queue import FairSemaphore
 from buildpack.receive.pipeline.build import Builder
 from buildpack.receive.pipeline.jobs import JobRunner
@@ -13,27 +20,24 @@ from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.remote.deploys import RemoteDeploys
 from buildpack.receive.remote.fetch import BranchFetcher
 from buildpack.receive.repositories import Repositories
-from collections.abc import AsyncIterator
 from controller import tables
 from controller.blobstore import daemon
 from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
-from controller.model.apps import App
-from controller.model.apps import AppSetup
-from controller.model.apps import BundleChain
-from controller.model.builds import BUILD_COMMAND
-from controller.model.builds import BuildOutcome
-from controller.model.builds import NewBuild
-from controller.model.builds import PULL_COMMAND
-from controller.model.builds import SOURCE_DIGEST_META_KEY
-from controller.model.builds import SOURCE_META_KEY
-from controller.model.builds import UploadInfo
+from controller.model.apps import App, AppSetup, BundleChain
+from controller.model.builds import (
+    BUILD_COMMAND,
+    PULL_COMMAND,
+    SOURCE_DIGEST_META_KEY,
+    SOURCE_META_KEY,
+    BuildOutcome,
+    NewBuild,
+    UploadInfo,
+)
 from controller.model.deployments import NewDeployment
 from controller.model.jobs import NewJob
-from controller.model.releases import NewRelease
-from controller.model.releases import ProcessType
-from controller.model.releases import STAGED_ON_META_KEY
+from controller.model.releases import STAGED_ON_META_KEY, NewRelease, ProcessType
 from controller.server.api.endpoints import jobs as job_endpoints
 from controller.state.jobs.service import CALLER_GRACE_S
 from discovery import clock
@@ -41,25 +45,14 @@ from discovery.client import Store
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Unavailable
 from hostd.types import JobSpec
-from pathlib import Path
-from tests.buildpack.receive.pipeline.conftest import ProgressLines
-from tests.buildpack.receive.pipeline.conftest import new_source
-from tests.buildpack.receive.pipeline.conftest import next_job
+from tests.buildpack.receive.pipeline.conftest import ProgressLines, new_source, next_job
 from tests.controller.blobstore.test_transfer_limits import upload
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release
 from tests.controller.fake_host import FakeHost
 from tests.rootfs.ociimages import sha256_digest
-from tests.rootfs.tars import file
-from tests.rootfs.tars import tar_of
+from tests.rootfs.tars import file, tar_of
 from tests.support.memory_store import MemoryDiscovery
-from typing import Any
-
-import asyncio
-import io
-import json
-
-import pytest
 
 CONTENT, DIGEST = b"layer", sha256_digest(b"layer")
 SLUG_FIELDS: dict[str, Any] = {"digest": DIGEST, "media_type": "application/vnd.oci.image.layer.v1.tar+zstd"}

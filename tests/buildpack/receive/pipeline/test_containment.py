@@ -1,29 +1,33 @@
 """Failing tasks, unreadable records and revoked tokens, with git-receive, a blob store and a real controller."""
 
 from __future__ import annotations
-from buildpack.receive import activator
-from buildpack.receive import daemon
+
+import asyncio
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from buildpack.receive import activator, daemon
 from buildpack.receive.bundles import BundleStore
 from buildpack.receive.cleanup import StorageCleanup
 from buildpack.receive.pipeline.types import BuildSettings
 from buildpack.receive.repositories import Repositories
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from controller import tables
 from controller.blobstore import daemon as blobstore
 from controller.blobstore.client import BlobClient
 from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
-from controller.model.apps import App
-from controller.model.apps import Bundle
-from controller.model.apps import BundleChain
+from controller.model.apps import App, Bundle, BundleChain
 from controller.model.auth import RoleGrant
-from controller.model.builds import BuildEvent
-from controller.model.builds import NewBuild
-from controller.model.releases import Artifact
-from controller.model.releases import NewRelease
+from controller.model.builds import BuildEvent, NewBuild
+from controller.model.releases import Artifact, NewRelease
 from controller.state.builds import BUILD_SERVICE
-from dataclasses import replace
 from discovery.client import Services
 from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import supervise
@@ -31,7 +35,6 @@ from discovery.kit.table import Table
 from discovery.types import Instance
 from discovery.wire.errors import Unauthorized
 from hostd.types import LayerRef
-from pathlib import Path
 from tests.buildpack.conftest import GitTestCluster
 from tests.buildpack.fakes import FakeController
 from tests.buildpack.receive.pipeline.conftest import next_job
@@ -41,16 +44,8 @@ from tests.controller.conftest import PUSH_KEY
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.api.access import connect
 from tests.support.memory_store import MemoryDiscovery
-from tests.support.task_faults import forbid_task_bugs
-from tests.support.task_faults import task_faults
+from tests.support.task_faults import forbid_task_bugs, task_faults
 from tests.support.users import sign_in
-from typing import Any
-
-import asyncio
-import os
-
-import msgspec
-import pytest
 
 
 @asynccontextmanager

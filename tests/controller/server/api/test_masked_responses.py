@@ -8,10 +8,10 @@ from contextlib import aclosing
 import pytest
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.deployments import Deployment, DeploymentEvent, NewDeployment
 from controller.model.jobs import NewJob
 from controller.model.releases import HIDDEN_VALUE, ProcessType, Release
-from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.wire.errors import Invalid

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.daemon import ControllerDaemon
 from controller.model.apps import App, NewApp
 from controller.model.auth import RoleGrant
 from controller.model.changes import ChangeLine
@@ -22,7 +23,6 @@ from controller.model.errors import AppExists, BudgetExceeded, ChangeNotFound, L
 from controller.model.quotas import Quota
 from controller.model.resources import NewResource
 from controller.server.changes import executor, output, records
-from controller.server.daemon import ControllerDaemon
 from discovery.client import Store
 from discovery.errors import RecordUnreadable
 from discovery.kit.table import Table

@@ -8,12 +8,12 @@ from collections.abc import Sequence
 
 import pytest
 
+from controller.daemon import ControllerDaemon
 from controller.model.changes import Change
 from controller.model.config_patch import ConfigPatch, EnvEdit, Rollback
 from controller.model.endpoints.app_config import APPLY_CONFIG
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.changes import PATCH_CONFIG
-from controller.server.daemon import ControllerDaemon
 from controller.state import leader
 from discovery.client import Store
 from discovery.types import Compare, TransactionResult, WriteOperation
