@@ -10,16 +10,18 @@ import pytest
 from msgspec.structs import replace
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import App, AppChange, Link, NetworkPeer, NewApp, PortReservation
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.apps import UPDATE_APP
+from controller.model.endpoints.network import ALLOW_NETWORK_PEER, REVOKE_NETWORK_PEER
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from controller.model.resources import CopySource, Inventory
 from controller.state.network_access import app_client
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict, NotFound
-from discovery.wire.http.client import HttpClient
 from hostd import cluster_version
 from hostd.tables import APP_NETWORKS, NETWORK_POLICY
 from hostd.types import BACKUP_CLIENT, PLATFORM_CLIENT, NetworkPolicy, Port
@@ -140,17 +142,17 @@ async def test_policy_follows_teams_and_rules(
         AppChange(links=(Link(hostname="a", port=80, service="shop-web"),)),
         NetworkPeer(kind="app", name="blog"),
     )
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
         with pytest.raises(Conflict) as refusal:
-            await http.request("POST", "/apps/blog", body=link)
+            await http.send(UPDATE_APP("blog", body=link))
         assert "flynn -a shop network allow blog" in refusal.value.hint
-        await http.request("POST", "/apps/shop/network/allow", body=peer)
-        await http.request("POST", "/apps/blog", body=link)
+        await http.send(ALLOW_NETWORK_PEER("shop", body=peer))
+        await http.send(UPDATE_APP("blog", body=link))
         await expect(blog, ports)
-        await http.request("POST", "/apps/shop/network/revoke", body=peer)
+        await http.send(REVOKE_NETWORK_PEER("shop", body=peer))
         await expect(blog, set())
         with pytest.raises(NotFound, match="no rule"):
-            await http.request("POST", "/apps/shop/network/revoke", body=peer)
+            await http.send(REVOKE_NETWORK_PEER("shop", body=peer))
     assert (await store.app("shop")).allowed_clients is msgspec.UNSET
     await store.change_app(blog.id, lambda app: replace(app, team_id="red"))
     await expect(blog, ports)

@@ -9,10 +9,13 @@ from msgspec.structs import replace
 
 from controller import tables
 from controller.admin.backup.selection import portable_records
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc
-from controller.model.apps import App, Link, NewApp
+from controller.model.apps import App, AppChange, Link, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.apps import UPDATE_APP
+from controller.model.endpoints.deletion import DELETE_APP
 from controller.model.errors import AppExists, AppNotFound
 from controller.model.releases import PLACEHOLDER_PROCESS, ProcessType
 from controller.model.routes import NewRoute
@@ -24,7 +27,6 @@ from controller.state.trash import AppTrash
 from discovery import clock
 from discovery.types import Delete, Put
 from discovery.wire.errors import Invalid, Unavailable
-from discovery.wire.http.client import HttpClient
 from discovery.wire.tls import certificates
 from router.certificates import Certificates, certificate_record
 from router.errors import RouteExists
@@ -160,13 +162,13 @@ async def test_expiry_depends_only_on_the_time_that_has_passed(
 async def test_only_an_app_that_merely_fetched_an_image_counts_as_temporary(
     controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
-    async with HttpClient(client.address, key=KEY) as http:
+    async with ControllerClient(client.address, key=KEY) as http:
         for name, type in (("check", PLACEHOLDER_PROCESS), ("real", "web")):
             app = await client.create_app(NewApp(name=name))
             await new_release(client, app, processes={type: ProcessType(args=("serve",))})
             with pytest.raises(Invalid, match="reserved"):
-                await http.request("POST", f"/apps/{name}", body={"meta": {"review.of": "other"}})
-            await http.request("DELETE", f"/apps/{name}?temporary")
+                await http.send(UPDATE_APP(name, body=AppChange(meta={"review.of": "other"})))
+            await http.send(DELETE_APP(name, query={"temporary": ""}))
     assert [deleted.app.name for deleted in await controller.store.trashed_apps()] == ["real"]
 
 

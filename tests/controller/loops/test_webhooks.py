@@ -11,12 +11,17 @@ from starlette.responses import Response
 
 from controller import tables
 from controller.admin.domain import set_domain
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops import webhooks as runner
-from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App
-from controller.model.audit import AuditPage
+from controller.model.apps import REVIEW_TEMPLATE_META_KEY, App, AppChange
 from controller.model.builds import BuildEvent, BuildOutcome, GitBranch, NewBuild
-from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue, WebhookInfo
+from controller.model.ci import Delivery, DeliveryLog, DeliveryQueue
+from controller.model.endpoints.apps import UPDATE_APP
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.webhooks import GET_DELIVERY, GET_WEBHOOK, PUT_WEBHOOK, RECEIVE_DELIVERY, REMOVE_WEBHOOK
 from controller.model.errors import WebhookNotFound
 from controller.state import builds
 from controller.state.certificates.acme.names import select_names
@@ -42,24 +47,26 @@ GIT = GitBranch(url="https://git.example.test/team/shop", token=TOKEN)
 
 
 @pytest.fixture
-async def http(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
+async def http(controller: ControllerDaemon) -> AsyncIterator[ControllerClient]:
     await controller.store.create_app(App(id="id-git", name="gitreceive", meta={"system": "true"}))
     await controller.store.create_app(App(id="id-shop", name="shop"))
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as client:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as client:
         yield client
 
 
 @pytest.fixture
-async def secret(http: HttpClient) -> str:
-    return (await http.request("PUT", "/apps/shop/webhook", body=GIT, into=WebhookInfo)).secret
+async def secret(http: ControllerClient) -> str:
+    return (await http.send(PUT_WEBHOOK("shop", body=GIT))).secret
 
 
-async def post(http: HttpClient, headers: dict[str, str], body: bytes) -> int:
+async def post(http: ControllerClient, headers: dict[str, str], body: bytes) -> int:
     async with HttpClient(http.address) as forge:
         return (await forge.exchange("POST", "/webhooks/id-shop", data=body, headers=headers, timeout_s=30))[0]
 
 
-async def test_forged_request_changes_nothing(controller: ControllerDaemon, http: HttpClient, secret: str) -> None:
+async def test_forged_request_changes_nothing(
+    controller: ControllerDaemon, http: ControllerClient, secret: str
+) -> None:
     before = (await controller.store.raw.range("/controller/webhook")).items
     for event in map(push_event, FORGES):
         for wrong_secret in ("", "é", secret[:-1]):
@@ -73,28 +80,33 @@ async def test_forged_request_changes_nothing(controller: ControllerDaemon, http
     assert (await controller.store.raw.range("/controller/webhook")).items == before
 
 
-async def test_secrets_are_not_shown_and_survive_an_update(http: HttpClient, secret: str) -> None:
-    text = (await http.request("GET", "/apps/shop/webhook")).decode()
+async def test_secrets_are_not_shown_and_survive_an_update(http: ControllerClient, secret: str) -> None:
+    async with HttpClient(http.address, key=KEY) as raw:
+        text = (await raw.request("GET", "/apps/shop/webhook")).decode()
     assert "https://gitreceive." in text
     assert secret not in text
     assert TOKEN not in text
-    assert (await http.request("PUT", "/apps/shop/webhook", body=GIT, into=WebhookInfo)).secret == secret
+    assert (await http.send(PUT_WEBHOOK("shop", body=GIT))).secret == secret
 
 
-@pytest.mark.parametrize("deleted_path", ["/apps/shop?purge", "/apps/shop/webhook"])
+@pytest.mark.parametrize("deletion", [DELETE_APP("shop", query={"purge": ""}), REMOVE_WEBHOOK("shop")])
 async def test_burst_is_accepted_and_an_outage_is_reported(
-    controller: ControllerDaemon, http: HttpClient, secret: str, monkeypatch: pytest.MonkeyPatch, deleted_path: str
+    controller: ControllerDaemon,
+    http: ControllerClient,
+    secret: str,
+    monkeypatch: pytest.MonkeyPatch,
+    deletion: JsonCall[object],
 ) -> None:
     monkeypatch.setattr(builds, "CONNECT_TIMEOUT_S", 0)  # Otherwise each attempt of each delivery polls for 40 s.
     events = [push_event(forge) for forge in FORGES * 10]
     assert set(await asyncio.gather(*(post(http, event.headers(secret), event.body) for event in events))) == {200}
 
     async def has_failed() -> bool:
-        last = (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries[-1]
+        last = (await http.send(GET_WEBHOOK("shop"))).deliveries[-1]
         return (last.number, last.state, last.attempt_count) == (len(events), "failed", runner.ATTEMPTS_MAX)
 
     await async_wait_until("the last delivery has failed", has_failed, 600)
-    await http.request("DELETE", deleted_path)
+    await http.send(deletion)
     assert await post(http, events[0].headers(secret), events[0].body) == 404
     assert not (await controller.store.raw.range("/controller/webhook")).items
 
@@ -146,20 +158,20 @@ async def build_requests(discovery: MemoryDiscovery) -> AsyncIterator[list[tuple
 
 
 async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
-    controller: ControllerDaemon, http: HttpClient, secret: str, build_requests: list[tuple[str, str, str]]
+    controller: ControllerDaemon, http: ControllerClient, secret: str, build_requests: list[tuple[str, str, str]]
 ) -> None:
     async def deliver(event: ForgeRequest) -> tuple[str, str, str]:
         assert await post(http, event.headers(secret), event.body) == 200
         await asyncio.sleep(1)
-        last = (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries[-1]
-        log = await http.request("GET", f"/apps/shop/webhook/deliveries/{last.number}", into=DeliveryLog)
+        last = (await http.send(GET_WEBHOOK("shop"))).deliveries[-1]
+        log = await http.send(GET_DELIVERY("shop", last.number))
         return last.state, last.message, log.output
 
     output = "fetching\nbuilding\n"
     assert await deliver(push_event()) == ("deployed", "shop v2", output)
     assert await deliver(push_event()) == ("skipped", "the branch has no new commit", output)
     assert (await deliver(pull_event("github", "opened")))[0] == "ignored"
-    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
+    await http.send(UPDATE_APP("shop", body=AppChange(meta={REVIEW_TEMPLATE_META_KEY: ""})))
     assert await deliver(pull_event("github", "synchronize", 1)) == (
         "released",
         "shop-review-fix v2 runs no processes",
@@ -175,8 +187,8 @@ async def test_deliveries_deploy_each_commit_once_and_manage_review_apps(
     assert await deliver(pull_event("github", "closed", 3)) == ("deleted", "shop-review-fix", "")
     assert {app.name for app in await controller.store.apps()} == {"gitreceive", "shop", "shop-review-broken"}
     assert review_id not in {route.owner for route in await controller.routes.list()}
-    await http.request("PUT", "/apps/shop/webhook", body={"url": GIT.url, "branch": "other"})
-    assert not (await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)).deliveries
+    await http.send(PUT_WEBHOOK("shop", body=GitBranch(url=GIT.url, branch="other")))
+    assert not (await http.send(GET_WEBHOOK("shop"))).deliveries
 
 
 async def test_history_survives_a_new_token_and_output_ends_with_its_delivery(store: ControllerStore) -> None:
@@ -224,30 +236,30 @@ async def test_interrupted_delivery_is_resumed_until_its_attempts_are_used(contr
             controller.backend.builds.build(App(id="1", name="shop"), new, "")
 
 
-async def test_settings_are_described(http: HttpClient, secret: str) -> None:
-    info = await http.request("GET", "/apps/shop/webhook", into=WebhookInfo)
+async def test_settings_are_described(http: ControllerClient, secret: str) -> None:
+    info = await http.send(GET_WEBHOOK("shop"))
     assert info.url.endswith("/webhooks/id-shop")
     assert (info.has_token, info.has_review_apps, info.has_public_certificate) == (True, False, False)
-    await http.request("POST", "/apps/shop", body={"meta": {REVIEW_TEMPLATE_META_KEY: ""}})
-    info = await http.request("PUT", "/apps/shop/webhook", body=GitBranch(url=GIT.url, branch="live"), into=WebhookInfo)
+    await http.send(UPDATE_APP("shop", body=AppChange(meta={REVIEW_TEMPLATE_META_KEY: ""})))
+    info = await http.send(PUT_WEBHOOK("shop", body=GitBranch(url=GIT.url, branch="live")))
     assert (info.repository_url, info.branch, info.has_token, info.has_review_apps) == (GIT.url, "live", False, True)
 
 
-async def test_only_a_signed_delivery_is_audited_as_the_webhook(http: HttpClient, secret: str) -> None:
+async def test_only_a_signed_delivery_is_audited_as_the_webhook(http: ControllerClient, secret: str) -> None:
     event = push_event()
     for key in (secret, "forged"):
         await post(http, event.headers(key), event.body)
-    entries = (await http.request("GET", "/audit?action=receive_delivery", into=AuditPage)).entries
+    entries = (await http.send(LIST_AUDIT_ENTRIES(query={"action": "receive_delivery"}))).entries
     assert {(entry.actor, entry.app, entry.outcome) for entry in entries} == {
         ("webhook:shop", "shop", "ok"),
         ("anonymous", "shop", "refused"),
     }
 
 
-async def test_delivery_does_not_reveal_whether_an_app_exists(http: HttpClient) -> None:
+async def test_delivery_does_not_reveal_whether_an_app_exists(http: ControllerClient) -> None:
     for app in ("id-shop", "shop", "unknown"):
         with pytest.raises(WebhookNotFound):
-            await http.request("POST", f"/webhooks/{app}")
+            await http.send(RECEIVE_DELIVERY(app))
 
 
 @pytest.mark.usefixtures("secret")

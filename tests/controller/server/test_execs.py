@@ -10,13 +10,14 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
+from controller.model.endpoints.jobs import EXEC_IN_JOB
 from controller.model.events import Event
 from controller.model.releases import Artifact
 from controller.state.fleet.translate import SLUG_RUNNER
 from controller.state.store import ControllerStore
 from discovery.wire.attach import frames
-from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RESPONSE_SENT, RequestContext, iter_frames, open_websocket, receive_first_message
 from hostd.types import ExecSpec
 from tests.controller.conftest import KEY
@@ -51,8 +52,8 @@ async def test_profile_is_loaded_only_in_a_slug_and_arguments_are_not_recorded(
 ) -> None:
     async def run(job_id: str, **query: str) -> list[object]:
         async with (
-            HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http,
-            http.websocket(f"/apps/shop/jobs/{job_id}/exec", query) as websocket,
+            ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http,
+            http.websocket(EXEC_IN_JOB("shop", job_id, query=query)) as websocket,
         ):
             await websocket.send_text(encode(ExecSpec(args=("SECRET",))).decode())
             return [frame async for frame in iter_frames(websocket)]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
-from controller.model.apps import AppStatus, NewApp
+from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
-from discovery.wire.http.client import HttpClient
+from controller.model.endpoints.apps import LIST_APP_STATUSES
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY
 from tests.support.users import sign_in
@@ -15,8 +16,8 @@ async def test_cached_statuses_are_current_and_filtered_for_each_caller(
     controller: ControllerDaemon, client: FullControllerClient
 ) -> None:
     async def names(secret: str) -> list[str]:
-        async with HttpClient(f"http://127.0.0.1:{controller.port}", key=secret) as api:
-            return [status.name for status in await api.request("GET", "/app-statuses", into=list[AppStatus])]
+        async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=secret) as api:
+            return [status.name for status in await api.send(LIST_APP_STATUSES())]
 
     shop = await client.create_app(NewApp(name="shop"))
     viewer = await sign_in(controller, "alice", RoleGrant(role="viewer", app_id=shop.id))

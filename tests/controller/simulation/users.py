@@ -8,19 +8,40 @@ import logging
 import random
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TypeVar
 
-import msgspec
-
+from controller.client.asynchronous import ControllerClient
+from controller.model.apps import NewApp, NewAppRestore
+from controller.model.deployments import AppRename, NewDeployment, NewRestart
+from controller.model.endpoints.apps import CREATE_APP, RENAME_APP
+from controller.model.endpoints.artifacts import CREATE_ARTIFACT
+from controller.model.endpoints.autoscaling import SET_AUTOSCALE_RULE
+from controller.model.endpoints.base import JsonCall
+from controller.model.endpoints.deletion import DELETE_APP, RESTORE_APP
+from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, RESTART_JOBS
+from controller.model.endpoints.formations import SCALE_APP
+from controller.model.endpoints.jobs import RUN_JOB
+from controller.model.endpoints.nodes import DRAIN_NODE, UNDRAIN_NODE
+from controller.model.endpoints.releases import CREATE_RELEASE
+from controller.model.endpoints.resources import ADD_RESOURCE
+from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE
+from controller.model.endpoints.schedules import ADD_SCHEDULE, RUN_SCHEDULE
+from controller.model.endpoints.volumes import MOVE_VOLUME
+from controller.model.formations import NewAutoscaleRule, Scale
+from controller.model.jobs import NewJob
 from controller.model.releases import NewArtifact, NewRelease, ProcessType
+from controller.model.resources import NewResource
+from controller.model.routes import NewRoute
+from controller.model.schedules import NewSchedule
+from controller.model.volumes import MoveVolume
 from discovery.wire.errors import AlreadyExists, ServiceError
-from discovery.wire.http.client import HttpClient
 from hostd.types import VolumeMount
 from tests.controller.conftest import KEY
 from tests.controller.fake_host import LAYERS
 from tests.controller.simulation.cluster import CONTROLLER_ADDRESSES, HOST_IDS
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 BYSTANDER_JOB_COUNT = 2
 _WEB_COMMANDS = (("serve",), ("serve",), ("up-after", "3"), ("launch-after", "2"), ("crash", "1"), ("never-up",))
@@ -55,7 +76,7 @@ class SimulatedUsers:
         self.bystander = AppModel("", web_counts={BYSTANDER_JOB_COUNT})
         self.accepted_actions: list[str] = []
         self._random = random.Random(f"users {seed}")
-        self._clients = [HttpClient(address, key=KEY) for address in CONTROLLER_ADDRESSES]
+        self._clients = [ControllerClient(address, key=KEY) for address in CONTROLLER_ADDRESSES]
         self._numbers = itertools.count(1)
         self._drained_ids: set[str] = set()
         actions = [self.deploy, self.scale, self.restart, self.rename, self.move_volume, self.create, self.drain]
@@ -63,22 +84,22 @@ class SimulatedUsers:
         # Each seed uses a subset, which makes repeated and conflicting actions likely (Groce et al., "Swarm Testing").
         self._actions = self._random.sample([*actions, self.add_database], self._random.randint(3, 8))
 
-    async def _request(self, method: str, path: str, body: object = None) -> Any:
+    async def send(self, call: JsonCall[T]) -> T:
         client = self._random.choice(self._clients)
-        log.info("%s %s %s", method, path, body if isinstance(body, dict) else "")
+        log.info("%s %s %s", call.method, call.target, call.body or "")
         try:
-            raw = await client.request(method, path, body=body)
+            response = await client.send(call)
         except ServiceError as error:
-            log.info("%s %s failed: %s", method, path, error)
+            log.info("%s %s failed: %s", call.method, call.target, error)
             raise
-        log.info("%s %s succeeded", method, path)
-        return msgspec.json.decode(raw or b"null")
+        log.info("%s %s succeeded", call.method, call.target)
+        return response
 
     async def set_up(self) -> None:
-        artifact = await self._request("POST", "/artifacts", NewArtifact(kind="image", layers=LAYERS))
-        self.artifact_id: str = artifact["id"]
+        artifact = await self.send(CREATE_ARTIFACT(body=NewArtifact(kind="image", layers=LAYERS)))
+        self.artifact_id: str = artifact.id
         # Database jobs take their code from the app with this name.
-        self.bystander.id = (await self._request("POST", "/apps", {"name": "controller"}))["id"]
+        self.bystander.id = (await self.send(CREATE_APP(body=NewApp(name="controller")))).id
         await self._deploy(self.bystander, ("serve",), {"web": BYSTANDER_JOB_COUNT})
         await self.create(self.bystander)
 
@@ -90,19 +111,19 @@ class SimulatedUsers:
 
     async def undrain_all(self) -> None:
         for host_id in sorted(self._drained_ids):
-            await self._request("DELETE", f"/nodes/{host_id}/drain")
+            await self.send(UNDRAIN_NODE(host_id))
 
     def _app_name(self) -> str:
         return self._random.choice(("red", "green", "blue"))  # so few that requests compete for them
 
     async def _deploy(self, app: AppModel, args: tuple[str, ...], counts: dict[str, int]) -> None:
         new = NewRelease(artifact_ids=(self.artifact_id,), processes=_OTHER_PROCESSES | {"web": ProcessType(args=args)})
-        release = await self._request("POST", f"/apps/{app.id}/releases", new)
-        body = {"release_id": release["id"], "processes": counts, "timeout_s": 20}
-        await self._request("POST", f"/apps/{app.id}/deployments", body)
+        release = await self.send(CREATE_RELEASE(app.id, body=new))
+        body = NewDeployment(release_id=release.id, processes=counts, timeout_s=20)
+        await self.send(CREATE_DEPLOYMENT(app.id, body=body))
 
     async def create(self, _: AppModel) -> None:
-        app = AppModel((await self._request("POST", "/apps", {"name": self._app_name()}))["id"])
+        app = AppModel((await self.send(CREATE_APP(body=NewApp(name=self._app_name())))).id)
         self.apps.append(app)
         await self._deploy(app, ("serve",), {"web": 1, "data": 1, "clock": 1})
 
@@ -113,7 +134,7 @@ class SimulatedUsers:
         counts = {"web": self._random.randint(1, 3), self._random.choice(("data", "clock")): self._random.randint(0, 1)}
         async with app.scale_lock:
             try:
-                await self._request("PUT", f"/apps/{app.id}/scale", {"processes": counts})
+                await self.send(SCALE_APP(app.id, body=Scale(processes=counts)))
             except ServiceError as error:
                 if error.http_status >= 500:
                     app.uncertain_counts.add(counts["web"])
@@ -122,50 +143,50 @@ class SimulatedUsers:
 
     async def autoscale(self, app: AppModel) -> None:
         app.uncertain_counts |= {2, 3}
-        await self._request("PUT", f"/apps/{app.id}/autoscaling/web", {"min_count": 2, "max_count": 3})
+        await self.send(SET_AUTOSCALE_RULE(app.id, "web", body=NewAutoscaleRule(min_count=2, max_count=3)))
 
     async def restart(self, app: AppModel) -> None:
-        await self._request("POST", f"/apps/{app.id}/restart", {})
+        await self.send(RESTART_JOBS(app.id, body=NewRestart()))
 
     async def rename(self, app: AppModel) -> None:
-        await self._request("POST", f"/apps/{app.id}/rename", {"name": self._app_name()})
+        await self.send(RENAME_APP(app.id, body=AppRename(name=self._app_name())))
 
     async def move_volume(self, app: AppModel) -> None:
-        await self._request("PUT", f"/apps/{app.id}/volumes/data/node", {"host_id": self._random.choice(HOST_IDS)})
+        await self.send(MOVE_VOLUME(app.id, "data", body=MoveVolume(host_id=self._random.choice(HOST_IDS))))
 
     async def delete(self, app: AppModel) -> None:
         app.may_be_deleted = True
         with suppress(ServiceError):
-            await self._request("DELETE", f"/apps/{app.id}?volumes=1")
+            await self.send(DELETE_APP(app.id, query={"volumes": "1"}))
         await asyncio.sleep(self._random.choice((0, 1, 10)))
-        await self._request("POST", f"/deleted-apps/{app.id}/restore", {})
+        await self.send(RESTORE_APP(app.id, body=NewAppRestore()))
 
     async def purge(self, app: AppModel) -> None:
         app.may_be_deleted = app.may_be_purged = True
-        await self._request("DELETE", f"/apps/{app.id}?volumes=1&purge=1")
+        await self.send(DELETE_APP(app.id, query={"volumes": "1", "purge": "1"}))
         await self.create(app)
 
     async def change_routes(self, app: AppModel) -> None:
         if len(app.domains) > 1:
-            await self._request("DELETE", f"/apps/{app.id}/routes/{app.domains.popitem()[0]}")
+            await self.send(REMOVE_ROUTE(app.id, app.domains.popitem()[0]))
         domain = f"www{next(self._numbers)}.example.test"
-        app.domains[(await self._request("POST", f"/apps/{app.id}/routes", {"domain": domain}))["id"]] = domain
+        app.domains[(await self.send(ADD_ROUTE(app.id, body=NewRoute(domain=domain)))).id] = domain
 
     async def schedule(self, app: AppModel) -> None:
-        body = {"name": "tick", "cron_expression": "* * * * *", "args": self._random.choice(_JOB_COMMANDS)}
+        body = NewSchedule(name="tick", cron_expression="* * * * *", args=self._random.choice(_JOB_COMMANDS))
         with suppress(AlreadyExists):
-            await self._request("POST", f"/apps/{app.id}/schedules", body)
-        await self._request("POST", f"/apps/{app.id}/schedules/tick/runs")
+            await self.send(ADD_SCHEDULE(app.id, body=body))
+        await self.send(RUN_SCHEDULE(app.id, "tick"))
 
     async def run_job(self, app: AppModel) -> None:
-        body = {"args": self._random.choice(_JOB_COMMANDS), "is_detached": True}
-        await self._request("POST", f"/apps/{app.id}/jobs", body)
+        body = NewJob(args=self._random.choice(_JOB_COMMANDS), is_detached=True)
+        await self.send(RUN_JOB(app.id, body=body))
 
     async def add_database(self, app: AppModel) -> None:
         provider = self._random.choice(("postgres", "redis"))
-        await self._request("POST", f"/apps/{app.id}/resources", {"provider": provider})
+        await self.send(ADD_RESOURCE(app.id, body=NewResource(provider=provider)))
 
     async def drain(self, _: AppModel) -> None:
         host_id = self._random.choice(HOST_IDS)
         self._drained_ids.add(host_id)
-        await self._request(self._random.choice(("PUT", "PUT", "DELETE")), f"/nodes/{host_id}/drain")
+        await self.send(self._random.choice((DRAIN_NODE, DRAIN_NODE, UNDRAIN_NODE))(host_id))

@@ -9,18 +9,18 @@ from collections.abc import AsyncIterator
 import pytest
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.alerts import AlertChannel
 from controller.state.alerts import channels
 from controller.state.store import ControllerStore
-from discovery.wire.http.client import HttpClient
 from tests.controller.conftest import KEY
 from tests.support.alert_receivers import HookReceiver, hook_receiver, run_sender_in_thread
 
 
 @pytest.fixture
-async def api(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
+async def api(controller: ControllerDaemon) -> AsyncIterator[ControllerClient]:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
         yield http
 
 

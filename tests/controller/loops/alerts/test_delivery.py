@@ -17,12 +17,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.dispatcher import BACKLOG_MAX, AlertDispatcher
-from controller.model.alerts import Alert, AlertChannel, AlertChannelInfo, NewAlertChannel, SendRequest, SendResult
+from controller.model.alerts import Alert, AlertChannel, NewAlertChannel, SendRequest, SendResult
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
+from controller.model.endpoints.alerts import (
+    ADD_ALERT_CHANNEL,
+    LIST_ALERT_CHANNELS,
+    REMOVE_ALERT_CHANNEL,
+    SEND_TEST_ALERT,
+)
 from controller.state.alerts import channels
 from controller.state.alerts.problems import from_condition
 from controller.state.alerts.send import build_email, send
@@ -32,7 +39,6 @@ from discovery.client import Store
 from discovery.kit.informer import Informers
 from discovery.kit.supervisor import supervise
 from discovery.wire.errors import Conflict, Invalid, ServiceError
-from discovery.wire.http.client import HttpClient
 from hostd.tables import PROBLEMS
 from hostd.types import Condition
 from router.routes import Routes
@@ -144,19 +150,21 @@ async def test_one_start_and_one_end_across_a_leader_change(
     assert DISK.hint in mail.messages[0].get_content()
 
 
-async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host: FakeHost, raw_store: Store) -> None:
+async def test_failing_channel_is_reported_and_catches_up(
+    api: ControllerClient, host: FakeHost, raw_store: Store
+) -> None:
     async with hook_receiver() as good, hook_receiver() as bad:
         bad.status = 302
         with pytest.raises(Invalid, match=r"not added.*status 302"):
-            await api.request("POST", "/alert-channels", body=NewAlertChannel(name="bad", url=bad.url))
-        await api.request("POST", "/alert-channels", body=NewAlertChannel(name="bad", url=bad.url, skips_test=True))
+            await api.send(ADD_ALERT_CHANNEL(body=NewAlertChannel(name="bad", url=bad.url)))
+        await api.send(ADD_ALERT_CHANNEL(body=NewAlertChannel(name="bad", url=bad.url, skips_test=True)))
         new = NewAlertChannel(name="good", url=good.url, skips_test=True)
-        secret = (await api.request("POST", "/alert-channels", body=new, into=AlertChannelInfo)).signing_secret
+        secret = (await api.send(ADD_ALERT_CHANNEL(body=new))).signing_secret
         host.conditions = (DISK,)
         await async_wait_until("the failure is reported", lambda: ("started", "alert-channel") in good.events(), 300)
         host.conditions = ()
         await async_wait_until("the problem has ended", lambda: ("ended", "disk") in good.events(), 300)
-        listing = await api.request("GET", "/alert-channels", into=list[AlertChannelInfo])
+        listing = await api.send(LIST_ALERT_CHANNELS())
         assert (listing[0].pending_count, "status 302" in listing[0].error) == (1, True)
         visible = repr((listing, good.requests, await raw_store.range(tables.EVENTS.prefix)))
         assert "secret-path" not in visible
@@ -175,15 +183,15 @@ async def test_failing_channel_is_reported_and_catches_up(api: HttpClient, host:
 
 @pytest.mark.real_time
 async def test_silent_receiver_times_out_and_removal_leaves_nothing(
-    api: HttpClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
+    api: ControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channels, "SEND_TIMEOUT_S", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         new = NewAlertChannel(name="silent", url=f"http://127.0.0.1:{silent.getsockname()[1]}", skips_test=True)
-        await api.request("POST", "/alert-channels", body=new)
+        await api.send(ADD_ALERT_CHANNEL(body=new))
         with pytest.raises(Conflict, match="no complete response"):
-            await api.request("POST", "/alert-channels/silent/test")
-    await api.request("DELETE", "/alert-channels/silent")
+            await api.send(SEND_TEST_ALERT("silent"))
+    await api.send(REMOVE_ALERT_CHANNEL("silent"))
     assert not [item.key for item in (await raw_store.range("/")).items if "alert" in item.key]
 
 

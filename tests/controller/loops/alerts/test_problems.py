@@ -10,13 +10,18 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.loops.alerts.debounce import ProblemDebouncer
 from controller.loops.alerts.monitor import ProblemMonitor
 from controller.loops.alerts.nodes import NodeChecker
-from controller.model.alerts import NodeJob, NodeList, NodeUsage, Problem
+from controller.model.alerts import NodeJob, NodeUsage, Problem
 from controller.model.apps import App
 from controller.model.ci import Delivery, DeliveryQueue
 from controller.model.deployments import Deployment, NewDeployment, RestartPlan
+from controller.model.endpoints.alerts import LIST_PROBLEMS
+from controller.model.endpoints.deletion import DELETE_APP
+from controller.model.endpoints.nodes import DRAIN_NODE, LIST_NODES, UNDRAIN_NODE
+from controller.model.endpoints.schedules import ADD_SCHEDULE, RUN_SCHEDULE
 from controller.model.events import Event
 from controller.model.formations import Scale
 from controller.model.schedules import NewSchedule, Schedule, ScheduleRun
@@ -27,7 +32,6 @@ from discovery.client import Services
 from discovery.kit.supervisor import supervise
 from discovery.types import Delete
 from discovery.wire.errors import Conflict, NotFound
-from discovery.wire.http.client import HttpClient
 from discovery.wire.http.server import RequestContext
 from hostd.client import NodeRecords
 from hostd.tables import PROBLEMS
@@ -42,11 +46,11 @@ from tests.support.records import list_of
 from tests.support.waiting import async_wait_until
 
 
-async def wait_for_kinds(api: HttpClient, *kinds: str) -> list[Problem]:
+async def wait_for_kinds(api: ControllerClient, *kinds: str) -> list[Problem]:
     found: list[Problem] = []
 
     async def has_kinds() -> bool:
-        found[:] = await api.request("GET", "/problems", into=list[Problem])
+        found[:] = await api.send(LIST_PROBLEMS())
         return tuple(problem.kind for problem in found) == kinds
 
     await async_wait_until(f"the problems are {kinds}", has_kinds, 120)
@@ -54,7 +58,7 @@ async def wait_for_kinds(api: HttpClient, *kinds: str) -> list[Problem]:
 
 
 async def test_node_problems_keep_their_identity_and_are_announced(
-    api: HttpClient, host: FakeHost, store: ControllerStore
+    api: ControllerClient, host: FakeHost, store: ControllerStore
 ) -> None:
     host.conditions = (Condition("disk", "86 % full", "Free some."),)
     (before,) = await wait_for_kinds(api, "disk")
@@ -70,7 +74,7 @@ async def test_node_problems_keep_their_identity_and_are_announced(
 
 
 async def test_app_problems_name_their_job_and_end(
-    api: HttpClient, client: FullControllerClient, host: FakeHost
+    api: ControllerClient, client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, 1)
     broken = await new_release(client, app, "crash", "7")
@@ -81,8 +85,8 @@ async def test_app_problems_name_their_job_and_end(
     await wait_for_kinds(api)
 
     schedule = NewSchedule(name="nightly", cron_expression="0 0 1 1 *", args=("crash", "3"))
-    await api.request("POST", "/apps/example/schedules", body=schedule)
-    await api.request("POST", "/apps/example/schedules/nightly/runs")
+    await api.send(ADD_SCHEDULE("example", body=schedule))
+    await api.send(RUN_SCHEDULE("example", "nightly"))
     (problem,) = await wait_for_kinds(api, "cron-failed")
     assert host.jobs[problem.job_id].ended_at == problem.log_at
 
@@ -90,21 +94,21 @@ async def test_app_problems_name_their_job_and_end(
     await client.scale(app.id, Scale(processes={"web": 1}))
     problem, _ = await wait_for_kinds(api, "app-failing", "cron-failed")
     assert (problem.severity, host.jobs[problem.job_id].exit_status) == ("critical", 7)
-    await api.request("DELETE", "/apps/example")
+    await api.send(DELETE_APP("example"))
     await wait_for_kinds(api)
 
 
-async def test_drain_spares_the_last_node(api: HttpClient, host: FakeHost, store: ControllerStore) -> None:
+async def test_drain_spares_the_last_node(api: ControllerClient, host: FakeHost, store: ControllerStore) -> None:
     host.lost_nodes = (Node(id="two", address="10.0.0.2"),)
     await NodeRecords(store.raw).add(host.lost_nodes[0])
     await wait_for_kinds(api, "node-unreachable")
     with pytest.raises(Conflict, match="only node"):
-        await api.request("PUT", "/nodes/one/drain")
+        await api.send(DRAIN_NODE("one"))
     with pytest.raises(NotFound):
-        await api.request("PUT", "/nodes/three/drain")
-    for method, is_draining in (("PUT", True), ("DELETE", False)):
-        await api.request(method, "/nodes/two/drain")
-        nodes = (await api.request("GET", "/nodes", into=NodeList)).nodes
+        await api.send(DRAIN_NODE("three"))
+    for endpoint, is_draining in ((DRAIN_NODE, True), (UNDRAIN_NODE, False)):
+        await api.send(endpoint("two"))
+        nodes = (await api.send(LIST_NODES())).nodes
         assert [(node.state, node.is_draining) for node in nodes] == [("up", False), ("unreachable", is_draining)]
 
 

@@ -14,12 +14,15 @@ from typing import Any
 import pytest
 
 from controller import daemon
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.missing_blobs import MissingBlobs
-from controller.model.alerts import Problem
 from controller.model.apps import App, NewApp
-from controller.model.audit import AuditPage
 from controller.model.auth import RoleGrant
+from controller.model.endpoints.alerts import LIST_PROBLEMS
+from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
+from controller.model.endpoints.meta import PING
+from controller.model.endpoints.metrics import SCRAPE_METRICS
 from controller.model.formations import Scale
 from controller.model.releases import ProcessType
 from controller.state.audit import storage
@@ -28,7 +31,6 @@ from discovery.kit.health import TaskHealth
 from discovery.kit.supervisor import Supervisor, supervise
 from discovery.kit.workqueue import WorkQueue
 from discovery.wire.errors import Unavailable
-from discovery.wire.http.client import HttpClient
 from discovery.wire.tls.services import TlsFiles
 from hostd.problems import FALLBACK_REPORT_TASK, REPORT_TASK, report_task_failures, task_condition, task_conditions
 from hostd.tables import CONTROLLER_LEADER, PROBLEMS
@@ -200,22 +202,22 @@ async def test_failing_task_of_a_node_or_a_system_job_causes_an_alert(scenario: 
                 await scenario.wait_for_alert("sweep", event, owner)
 
 
-async def test_only_cluster_roles_see_a_failing_task(scenario: FaultScenario, api: HttpClient) -> None:
+async def test_only_cluster_roles_see_a_failing_task(scenario: FaultScenario, api: ControllerClient) -> None:
     scenario.faults.set("problem monitor")
     scenario.queues["problem monitor"].add(scenario.app.id)
     await asyncio.sleep(5)
-    (problem,) = await api.request("GET", "/problems", into=list[Problem])
+    (problem,) = await api.send(LIST_PROBLEMS())
     assert (problem.kind, problem.severity) == ("task", "critical")
     count = scenario.controller.health.failure_counts["problem monitor"]
     sample = f'flynn_controller_task_failures_total{{controller="test",task="problem monitor"}} {count}.0'
-    assert sample.encode() in await api.request("GET", "/metrics")
+    assert sample.encode() in await api.send(SCRAPE_METRICS())
     token = await sign_in(scenario.controller, "alice", RoleGrant(role="admin", app_id=scenario.app.id))
-    async with HttpClient(api.address, key=token) as tenant:
-        assert await tenant.request("GET", "/problems", into=list[Problem]) == []
-        assert b"_task_" not in await tenant.request("GET", "/metrics")
+    async with ControllerClient(api.address, key=token) as tenant:
+        assert await tenant.send(LIST_PROBLEMS()) == []
+        assert b"_task_" not in await tenant.send(SCRAPE_METRICS())
 
 
-async def test_unwritten_audit_entry_is_a_critical_problem(scenario: FaultScenario, api: HttpClient) -> None:
+async def test_unwritten_audit_entry_is_a_critical_problem(scenario: FaultScenario, api: ControllerClient) -> None:
     async def refuse(*_: object) -> None:
         raise Unavailable("the disk is full")
 
@@ -225,16 +227,16 @@ async def test_unwritten_audit_entry_is_a_critical_problem(scenario: FaultScenar
         await scenario.wait_for_alert("audit log", "started")
     assert b"Critical" in scenario.hook.requests[0][1]
     await scenario.wait_for_alert("audit log", "ended")
-    assert (await api.request("GET", "/audit?app_name=late", into=AuditPage)).entries
+    assert (await api.send(LIST_AUDIT_ENTRIES(query={"app_name": "late"}))).entries
 
 
 async def test_health_check_passes_without_the_store_or_any_task(
-    scenario: FaultScenario, api: HttpClient, discovery: MemoryDiscovery
+    scenario: FaultScenario, api: ControllerClient, discovery: MemoryDiscovery
 ) -> None:
     scenario.faults.set(*scenario.controller.health.pass_counts)
     await discovery.stop()
     await asyncio.sleep(130)
-    assert await api.request("GET", "/ping", timeout_s=0.1) == b"ok\n"
+    assert await api.send(PING(), timeout_s=0.1) == b"ok\n"
     await discovery.start()
 
 

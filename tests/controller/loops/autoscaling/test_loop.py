@@ -12,12 +12,22 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from controller import tables
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.loops.autoscaling.loop import Autoscaler
 from controller.model.apps import App, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.autoscaling import LIST_AUTOSCALE_RULES, REMOVE_AUTOSCALE_RULE, SET_AUTOSCALE_RULE
+from controller.model.endpoints.sleep import SET_SLEEP
 from controller.model.errors import AppNotFound, AutoscaleRuleNotFound, NoRelease, UnknownProcessType
-from controller.model.formations import AutoscaleRule, AutoscaleStatus, Formation, NewAutoscaleRule, Scale
+from controller.model.formations import (
+    AutoscaleRule,
+    AutoscaleStatus,
+    Formation,
+    NewAutoscaleRule,
+    Scale,
+    SleepSettings,
+)
 from controller.model.releases import ProcessType
 from controller.state.autoscaling import records
 from controller.state.autoscaling.records import AutoscaleRules
@@ -27,7 +37,6 @@ from controller.state.store import ControllerStore
 from discovery.client import Store
 from discovery.types import Put
 from discovery.wire.errors import Invalid
-from discovery.wire.http.client import HttpClient
 from hostd.tables import SUSPENSIONS
 from hostd.types import VolumeMount
 from router.routes import Routes
@@ -43,8 +52,8 @@ from tests.support.waiting import async_wait_until
 
 
 @pytest.fixture
-async def http(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
+async def http(controller: ControllerDaemon) -> AsyncIterator[ControllerClient]:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as http:
         yield http
 
 
@@ -53,13 +62,13 @@ async def app(client: FullControllerClient, host: FakeHost) -> App:
     return await running_app(client, host, count=1)
 
 
-async def autoscale(http: HttpClient, type: str = "web", **fields: Any) -> AutoscaleRule:
+async def autoscale(http: ControllerClient, type: str = "web", **fields: Any) -> AutoscaleRule:
     body = {"min_count": 1, "max_count": 4, "down_after_s": records.DOWN_AFTER_MIN_S} | fields
-    return await http.request("PUT", f"/apps/example/autoscaling/{type}", into=AutoscaleRule, body=body)
+    return await http.send(SET_AUTOSCALE_RULE("example", type, body=NewAutoscaleRule(**body)))
 
 
-async def web_status(http: HttpClient) -> AutoscaleStatus:
-    return (await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus]))[0]
+async def web_status(http: ControllerClient) -> AutoscaleStatus:
+    return (await http.send(LIST_AUTOSCALE_RULES("example")))[0]
 
 
 async def report_requests(store: Store, app: App, count: int) -> None:
@@ -72,7 +81,7 @@ async def wait_for_jobs(host: FakeHost, count: int) -> None:
 
 
 async def test_count_follows_requests_and_each_change_has_a_reason(
-    http: HttpClient, host: FakeHost, app: App, raw_store: Store
+    http: ControllerClient, host: FakeHost, app: App, raw_store: Store
 ) -> None:
     await report_requests(raw_store, app, 30)
     await autoscale(http, metric="requests", target=10)
@@ -85,18 +94,18 @@ async def test_count_follows_requests_and_each_change_has_a_reason(
     assert (changes[-1].old_count, changes[-1].new_count, changes[0].new_count) == (1, 3, 1)
     assert changes[-1].reason == "30 concurrent requests per job; the target is 10 concurrent requests per job"
 
-    await http.request("DELETE", "/apps/example/autoscaling/web")
+    await http.send(REMOVE_AUTOSCALE_RULE("example", "web"))
 
     async def has_no_policy() -> bool:
         return await raw_store.get(POLICIES.key(app.id)) is None
 
     await async_wait_until("the routers stop reporting", has_no_policy)
     with pytest.raises(AutoscaleRuleNotFound):
-        await http.request("DELETE", "/apps/example/autoscaling/web")
+        await http.send(REMOVE_AUTOSCALE_RULE("example", "web"))
 
 
 async def test_count_follows_cpu_use_relative_to_a_quota_below_one_core(
-    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+    http: ControllerClient, client: FullControllerClient, host: FakeHost, app: App
 ) -> None:
     process = msgspec.convert({"args": ["serve"], "resources": {"cpu_quota_millicores": 100}}, ProcessType)
     await deploy(client, app, process)
@@ -114,7 +123,7 @@ async def deploy(client: FullControllerClient, app: App, process: ProcessType) -
 
 
 async def test_rule_pauses_during_a_deployment_and_applies_to_the_new_release(
-    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+    http: ControllerClient, client: FullControllerClient, host: FakeHost, app: App
 ) -> None:
     release = await new_release(client, app, "never-up")
     await client.create_deployment(app.id, NewDeployment(release_id=release.id))
@@ -135,7 +144,7 @@ async def test_rule_pauses_during_a_deployment_and_applies_to_the_new_release(
 
 
 async def test_manual_scale_is_limited_to_the_range_and_zero_pauses(
-    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App
+    http: ControllerClient, client: FullControllerClient, host: FakeHost, app: App
 ) -> None:
     await autoscale(http, min_count=2, down_after_s=3600)
     with pytest.raises(Invalid, match=r"web=5 is outside its autoscaling range 2\.\.4"):
@@ -150,7 +159,7 @@ async def test_manual_scale_is_limited_to_the_range_and_zero_pauses(
 
 
 async def test_range_does_not_limit_a_type_that_has_become_a_singleton(
-    http: HttpClient, client: FullControllerClient, app: App
+    http: ControllerClient, client: FullControllerClient, app: App
 ) -> None:
     await autoscale(http, min_count=2)
     await client.scale(app.id, Scale(processes={"web": 0}))
@@ -158,7 +167,9 @@ async def test_range_does_not_limit_a_type_that_has_become_a_singleton(
     assert (await client.scale(app.id, Scale(processes={"web": 1}))).processes == {"web": 1}
 
 
-async def test_requests_rule_needs_a_route_that_counts_requests(http: HttpClient, app: App, raw_store: Store) -> None:
+async def test_requests_rule_needs_a_route_that_counts_requests(
+    http: ControllerClient, app: App, raw_store: Store
+) -> None:
     await autoscale(http, metric="requests", target=10)
     routes = Routes(raw_store)
     (http_route,) = await routes.list(app.id)
@@ -170,12 +181,12 @@ async def test_requests_rule_needs_a_route_that_counts_requests(http: HttpClient
 
 
 async def test_sleeping_app_returns_to_its_minimum_without_being_woken(
-    http: HttpClient, client: FullControllerClient, host: FakeHost, app: App, store: ControllerStore
+    http: ControllerClient, client: FullControllerClient, host: FakeHost, app: App, store: ControllerStore
 ) -> None:
     await autoscale(http, min_count=2, down_after_s=3600)
     await client.scale(app.id, Scale(processes={"web": 4}))
     await wait_for_jobs(host, 4)
-    await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
+    await http.send(SET_SLEEP("example", body=SleepSettings(after_s=3600)))
     await store.raw.put(SLEEP_STATES.key(app.id), msgspec.json.encode(SleepState(phase="asleep")))
 
     async def is_at_minimum() -> bool:
@@ -190,7 +201,7 @@ async def test_sleeping_app_returns_to_its_minimum_without_being_woken(
 
 
 async def test_decision_is_not_applied_after_a_concurrent_change(
-    http: HttpClient, app: App, store: ControllerStore
+    http: ControllerClient, app: App, store: ControllerStore
 ) -> None:
     rules, rule = AutoscaleRules(store), await autoscale(http, down_after_s=3600)
     assert not await rules.apply(rule, app.release_id, 2, 3, "the count is outdated")
@@ -203,14 +214,14 @@ async def test_decision_is_not_applied_after_a_concurrent_change(
 
 
 async def test_deleting_the_app_removes_its_rules(
-    http: HttpClient, client: FullControllerClient, app: App, raw_store: Store
+    http: ControllerClient, client: FullControllerClient, app: App, raw_store: Store
 ) -> None:
     await autoscale(http, metric="requests", target=5)
     await client.delete_app(app.id, purges=True)
     assert not (await raw_store.range(tables.AUTOSCALE_RULES.prefix)).items
 
 
-async def test_invalid_rules_are_refused(http: HttpClient, client: FullControllerClient) -> None:
+async def test_invalid_rules_are_refused(http: ControllerClient, client: FullControllerClient) -> None:
     app = await client.create_app(NewApp(name="example"))
     with pytest.raises(NoRelease):
         await autoscale(http)
@@ -236,7 +247,7 @@ async def test_invalid_rules_are_refused(http: HttpClient, client: FullControlle
     for type, fields, message in invalid_rules:
         with pytest.raises(Invalid, match=message):
             await autoscale(http, type, **fields)
-    assert await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus]) == []
+    assert await http.send(LIST_AUTOSCALE_RULES("example")) == []
 
 
 async def test_unusable_records_do_not_stop_autoscaling_and_policies_are_repaired(
@@ -307,7 +318,7 @@ async def test_rule_needs_its_app_allows_its_minimum_and_lists_only_its_changes(
 
 
 async def test_status_has_the_load_of_each_measurable_type_and_why_jobs_wait(
-    http: HttpClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
+    http: ControllerClient, client: FullControllerClient, host: FakeHost, store: ControllerStore
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     serve = ProcessType(args=("serve",))
@@ -324,7 +335,7 @@ async def test_status_has_the_load_of_each_measurable_type_and_why_jobs_wait(
         await autoscale(http, type, min_count=2)
     await client.scale(app.id, Scale(processes={"paused": 0}))
     await asyncio.sleep(5)
-    statuses = await http.request("GET", "/apps/example/autoscaling", into=list[AutoscaleStatus])
+    statuses = await http.send(LIST_AUTOSCALE_RULES("example"))
     assert {item.rule.type: (item.count, item.load_per_job, item.wait_reason) for item in statuses} == {
         "web": (1, None, ""),  # No router has reported.
         "worker": (2, pytest.approx(50, abs=5), ""),
@@ -334,7 +345,7 @@ async def test_status_has_the_load_of_each_measurable_type_and_why_jobs_wait(
 
 
 async def test_new_rule_keeps_the_count_and_starts_nothing_during_a_deployment(
-    http: HttpClient, client: FullControllerClient, app: App, store: ControllerStore
+    http: ControllerClient, client: FullControllerClient, app: App, store: ControllerStore
 ) -> None:
     await client.scale(app.id, Scale(processes={"web": 3}))
     await autoscale(http)
@@ -345,9 +356,11 @@ async def test_new_rule_keeps_the_count_and_starts_nothing_during_a_deployment(
     assert (await web_status(http)).count == 0
 
 
-async def test_app_that_fails_to_wake_is_not_reported_as_asleep(http: HttpClient, app: App, raw_store: Store) -> None:
+async def test_app_that_fails_to_wake_is_not_reported_as_asleep(
+    http: ControllerClient, app: App, raw_store: Store
+) -> None:
     await autoscale(http)
-    await http.request("PUT", "/apps/example/sleep", body={"after_s": 3600})
+    await http.send(SET_SLEEP("example", body=SleepSettings(after_s=3600)))
     await raw_store.put(SLEEP_STATES.key(app.id), msgspec.json.encode(SleepState(phase="failing")))
     assert not (await web_status(http)).pause_reason
 

@@ -12,10 +12,11 @@ from msgspec.structs import replace
 from controller import tables
 from controller.daemon import ControllerDaemon
 from controller.loops.scheduler import gc, loop
-from controller.model.alerts import Problem
 from controller.model.apps import App
 from controller.model.auth import RoleGrant
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.alerts import LIST_PROBLEMS
+from controller.model.endpoints.formations import GET_WAITING_REASONS
 from controller.model.errors import AppSuspended
 from controller.model.formations import Scale
 from controller.model.jobs import NewJob
@@ -33,20 +34,16 @@ from hostd.tables import NODES, SUSPENSIONS, VOLUMES
 from hostd.types import MIB, Node, Resources, Suspension
 from router.tables import ROUTES, SLEEP_STATES
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import KEY, new_release, running_app, running_controller
+from tests.controller.conftest import new_release, running_app, running_controller
 from tests.controller.fake_host import LAYERS, FakeHost
 from tests.controller.loops.scheduler.test_gc import app_with_volume
 from tests.controller.loops.scheduler.test_loop import start_scheduler
-from tests.controller.server.api.access import connect
+from tests.controller.server.api.access import client_of
 from tests.controller.state.fleet.test_hosts import leader_term, tracking
 from tests.controller.state.test_store import APP, RELEASE
 from tests.support.memory_store import MemoryDiscovery
 from tests.support.users import sign_in
 from tests.support.waiting import async_wait_until
-
-
-def client_of(controller: ControllerDaemon, key: str = KEY) -> FullControllerClient:
-    return FullControllerClient(f"http://127.0.0.1:{controller.port}", key)
 
 
 def up_ids(host: FakeHost, app: App) -> list[str]:
@@ -197,9 +194,9 @@ async def test_suspended_app_gets_no_work_and_only_a_cluster_admin_can_repair_it
     host.end(up_ids(host, app)[0])
     await asyncio.sleep(90)
     assert (len(host.starts), len(host.up_jobs())) == (2, 1)
-    async with connect(controller, key) as http:
-        reasons = await http.request("GET", f"/apps/{app.id}/waiting-reasons", into=dict[str, str])
-        (problem,) = await http.request("GET", "/problems", into=list[Problem])
+    async with client_of(controller, key) as http:
+        reasons = await http.send(GET_WAITING_REASONS(app.id))
+        (problem,) = await http.send(LIST_PROBLEMS())
     assert (problem.kind, problem.app_id) == ("app-suspended", app.id)
     assert "`hostd resume example`" in reasons["web"]
 

@@ -19,7 +19,7 @@ from controller.server.api.routing import ApiEndpoint
 from discovery.wire.http.client import HttpClient
 from hostd.types import SecretFile
 from tests.controller.client import FullControllerClient
-from tests.controller.conftest import new_release
+from tests.controller.conftest import KEY, new_release
 from tests.support.waiting import async_wait_until
 
 SECRET = "hunter22"
@@ -71,7 +71,12 @@ def request_body(endpoint: ApiEndpoint) -> bytes:
 
 
 def connect(controller: ControllerDaemon, key: str) -> HttpClient:
+    """Return a client for raw requests, which need not match a definition."""
     return HttpClient(f"http://127.0.0.1:{controller.port}", key=key)
+
+
+def client_of(controller: ControllerDaemon, key: str = KEY) -> FullControllerClient:
+    return FullControllerClient(f"http://127.0.0.1:{controller.port}", key)
 
 
 async def add_tenant(controller: ControllerDaemon, client: FullControllerClient, name: str) -> dict[str, str]:

@@ -16,10 +16,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from controller import tables
 from controller.cli.metrics import sparkline
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.alerts import Problem
 from controller.model.apps import NewApp
 from controller.model.deployments import RenamePlan, RestartPlan
+from controller.model.endpoints.metrics import GET_APP_METRICS, GET_NODE_METRICS, GET_USAGE, SCRAPE_METRICS
 from controller.model.metrics import RANGES_S, ClusterUsage, CurrentUsage, MetricSeries
 from controller.model.metrics_summary import summarize
 from controller.server.metrics.prometheus import ClusterCollector
@@ -28,7 +30,6 @@ from controller.state.fleet.diff import JobGroup, ObservedJob
 from controller.state.store import ControllerStore
 from discovery import clock
 from discovery.wire.errors import Invalid, NotFound
-from discovery.wire.http.client import HttpClient
 from hostd.client import NodeRecords
 from hostd.types import MIB, NODE_SERIES, Node, NodeStats, UsageReport, UsageSums
 from tests.controller.client import FullControllerClient
@@ -52,13 +53,17 @@ BUSY = UsageSums(
 
 
 @pytest.fixture
-async def api(controller: ControllerDaemon) -> AsyncIterator[HttpClient]:
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=KEY) as api:
+async def api(controller: ControllerDaemon) -> AsyncIterator[ControllerClient]:
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=KEY) as api:
         yield api
 
 
 async def test_nodes_are_merged_and_lost_or_frozen_ones_are_named(
-    api: HttpClient, client: FullControllerClient, host: FakeHost, discovery: MemoryDiscovery, store: ControllerStore
+    api: ControllerClient,
+    client: FullControllerClient,
+    host: FakeHost,
+    discovery: MemoryDiscovery,
+    store: ControllerStore,
 ) -> None:
     app = await running_app(client, host, 1)
     await NodeRecords(store.raw).add(Node(id="lost", address="10.0.0.3"))
@@ -68,48 +73,50 @@ async def test_nodes_are_merged_and_lost_or_frozen_ones_are_named(
     second.usage = {app.id: UsageSums(duration_ms=5000, request_count=10, timed_request_count=10, latency_ms=1100)}
 
     async def has_both_nodes() -> bool:
-        return (await api.request("GET", "/apps/example/metrics", into=MetricSeries)).requests_per_s[-1] == 11
+        return (await api.send(GET_APP_METRICS("example"))).requests_per_s[-1] == 11
 
     async with second.serve(), second.register():
         await async_wait_until("both nodes report", has_both_nodes)
         merged = CurrentUsage(requests_per_s=11, errors_per_s=0.5, latency_ms=20, cpu_cores=0.5, memory_bytes=64 * MIB)
         expected = ClusterUsage(apps={app.id: merged}, missing_nodes=("lost",))
-        assert await api.request("GET", "/usage", into=ClusterUsage) == expected
+        assert await api.send(GET_USAGE()) == expected
         async with second.history_lock:
-            series = await api.request("GET", "/apps/example/metrics", into=MetricSeries)
+            series = await api.send(GET_APP_METRICS("example"))
     assert series.missing_nodes == ("lost", "two")
     assert [summary.average for summary in summarize(series)] == ["9/s", "0.5/s", "10 ms", "50%", "64 MiB"]
     assert [mark.release_number for mark in series.deploys] == [1]
 
 
 async def test_app_has_no_values_before_its_creation(
-    api: HttpClient, client: FullControllerClient, host: FakeHost
+    api: ControllerClient, client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await running_app(client, host, 1)
     host.usage = {app.id: UsageSums(duration_ms=10_000)}
-    series = await api.request("GET", "/apps/example/metrics", into=MetricSeries)
+    series = await api.send(GET_APP_METRICS("example"))
     assert (series.missing_nodes, series.memory_bytes[0]) == ((), None)
 
 
-async def test_each_range_is_covered_and_unknown_names_are_refused(api: HttpClient, store: ControllerStore) -> None:
+async def test_each_range_is_covered_and_unknown_names_are_refused(
+    api: ControllerClient, store: ControllerStore
+) -> None:
     await NodeRecords(store.raw).add(Node(id="one", address="10.0.0.1"))
     for name, range_s in RANGES_S.items():
-        series = await api.request("GET", "/nodes/one/metrics", query={"range": name}, into=MetricSeries)
+        series = await api.send(GET_NODE_METRICS("one", query={"range": name}))
         assert series.cpu_cores == [None] * (range_s // series.step_s)
     with pytest.raises(Invalid):
-        await api.request("GET", "/nodes/one/metrics", query={"range": "1y"})
+        await api.send(GET_NODE_METRICS("one", query={"range": "1y"}))
     with pytest.raises(NotFound):
-        await api.request("GET", "/nodes/two/metrics")
+        await api.send(GET_NODE_METRICS("two"))
 
 
 async def test_grafana_dashboard_uses_exactly_the_exposed_metrics(
-    api: HttpClient, client: FullControllerClient, host: FakeHost
+    api: ControllerClient, client: FullControllerClient, host: FakeHost
 ) -> None:
     app = await client.create_app(NewApp(name="example"))
     host.usage = {NODE_SERIES: BUSY, app.id: BUSY}
 
     async def scrape() -> dict[str, float] | None:
-        families = text_string_to_metric_families((await api.request("GET", "/metrics")).decode())
+        families = text_string_to_metric_families((await api.send(SCRAPE_METRICS())).decode())
         values = {sample.name: sample.value for family in families for sample in family.samples}
         return values if values.get("flynn_node_up") else None
 

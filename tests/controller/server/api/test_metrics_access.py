@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import NewApp
 from controller.model.auth import RoleGrant
-from controller.model.metrics import ClusterUsage
-from discovery.wire.http.client import HttpClient
+from controller.model.endpoints.metrics import GET_USAGE, SCRAPE_METRICS
 from hostd.types import NODE_SERIES, UsageSums
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import running_app
@@ -20,8 +20,8 @@ async def test_viewer_of_one_app_sees_no_other_app_and_no_node(
     own, other = await running_app(client, host, 1), await client.create_app(NewApp(name="hidden"))
     host.usage = dict.fromkeys((own.id, other.id, NODE_SERIES), UsageSums(duration_ms=1000))
     token = await sign_in(controller, "alice", RoleGrant(role="viewer", app_id=own.id))
-    async with HttpClient(f"http://127.0.0.1:{controller.port}", key=token) as api:
-        usage, text = await api.request("GET", "/usage", into=ClusterUsage), await api.request("GET", "/metrics")
+    async with ControllerClient(f"http://127.0.0.1:{controller.port}", key=token) as api:
+        usage, text = await api.send(GET_USAGE()), await api.send(SCRAPE_METRICS())
     assert (list(usage.apps), usage.nodes) == ([own.id], {})
     assert b'app="example"' in text
     assert b"hidden" not in text

@@ -7,15 +7,16 @@ from msgspec.structs import replace
 
 from buildpack.errors import PushRefused
 from buildpack.receive.review_resources import wait_for_resources
+from controller.client.asynchronous import ControllerClient
 from controller.daemon import ControllerDaemon
 from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY, App, NewApp
 from controller.model.deployments import NewDeployment
+from controller.model.endpoints.resources import ADD_RESOURCE
 from controller.model.resources import CopySource, Inventory, NewResource
 from controller.state.resources.inventory import InventoryStore
 from controller.state.resources.service import ResourceService
 from controller.state.store import ControllerStore
 from discovery.wire.errors import Conflict
-from discovery.wire.http.client import HttpClient
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, new_release
 
@@ -28,12 +29,12 @@ async def parent(client: FullControllerClient, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(ResourceService, "_check_source", accept)
     meta = {REVIEW_TEMPLATE_META_KEY: "", REVIEW_COPY_META_KEY: "shop-postgres"}
     app = await client.create_app(NewApp(name="shop", meta=meta))
-    async with HttpClient(client.address, key=KEY) as http:
+    async with ControllerClient(client.address, key=KEY) as http:
         for new in (
             NewResource(provider="postgres", is_dedicated=True),
             NewResource(provider="redis", variable="CACHE_URL"),
         ):
-            await http.request("POST", "/apps/shop/resources", body=new)
+            await http.send(ADD_RESOURCE("shop", body=new))
     return app
 
 
@@ -81,15 +82,15 @@ async def test_copy_reuses_a_variable_only_for_the_same_unfinished_copy(
 
     source = CopySource(resource="shop-postgres", is_from_backup=True, target_at=1)
     new = NewResource(provider="postgres", variable="COPY_URL", is_dedicated=True, source=source)
-    async with HttpClient(client.address, key=KEY) as http:
+    async with ControllerClient(client.address, key=KEY) as http:
         for _ in range(2):
-            await http.request("POST", "/apps/shop/resources", body=new)
+            await http.send(ADD_RESOURCE("shop", body=new))
         for other in (replace(new, variable="DATABASE_URL"), replace(new, source=replace(source, target_at=2))):
             with pytest.raises(Conflict, match="is set by resource"):
-                await http.request("POST", "/apps/shop/resources", body=other)
+                await http.send(ADD_RESOURCE("shop", body=other))
         await InventoryStore(store.raw).update(finish_copy)
         with pytest.raises(Conflict, match="is set by resource shop-postgres-2"):
-            await http.request("POST", "/apps/shop/resources", body=new)
+            await http.send(ADD_RESOURCE("shop", body=new))
 
 
 async def test_only_a_resource_of_the_parent_is_copied(
