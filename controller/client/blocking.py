@@ -73,12 +73,15 @@ class SyncControllerClient(Generic[TransportT]):
         try:
             yield
         except (Invalid, NotFound) as error:
-            if error.hint.startswith(_UNKNOWN_REQUEST_HINT) and self.server_api_version < API_VERSION:
-                raise ClusterOutdated(
-                    f"the cluster is older than this client, and refused the request: {error.message}",
-                    hint="update the cluster, or use the flynn of the cluster's release",
-                ) from error
-            raise
+            if not error.hint.startswith(_UNKNOWN_REQUEST_HINT) or self.server_api_version == API_VERSION:
+                raise
+            if self.server_api_version > API_VERSION:
+                message = f"this client is older than the cluster, which refused the request: {error.message}"
+                raise ClientOutdated(message, hint=UPDATE_CLIENT_HINT) from error
+            message = f"the cluster is older than this client, and refused the request: {error.message}"
+            raise ClusterOutdated(
+                message, hint="update the cluster, or use the flynn of the cluster's release"
+            ) from error
         except msgspec.DecodeError as error:
             problem = f"cannot decode the response to {call.method} {call.path}: {error}"
             if self.server_api_version > API_VERSION:
