@@ -81,7 +81,10 @@ def with_cluster(callback: CommandCallback) -> CommandCallback:
     @functools.wraps(callback)
     def wrapper(**parameters: Any) -> int | None:
         session = Session.from_context(click.get_current_context())
-        status = callback(session, **parameters)
+        try:
+            status = callback(session, **parameters)
+        finally:
+            session.report_newer_cluster()
         session.refresh_profile()
         return status
 

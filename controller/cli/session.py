@@ -22,13 +22,14 @@ import msgspec
 
 from controller.cli import ssh
 from controller.cli.config import ClientConfig, ClusterProfile, from_environment, load, save
-from controller.cli.output import Spinner
+from controller.cli.output import Spinner, print_notice
 from controller.client.blocking import SyncControllerClient
 from discovery import clock
 from discovery.kit.cli import WriteFailed, parse_url
 from discovery.wire.errors import DeadlineExceeded, Invalid, ServiceError, Unauthorized, Unavailable
 from discovery.wire.http.sync_client import SyncHttpClient
 from discovery.wire.tls.services import CA_FILE, TlsFiles, server_name
+from discovery.wire.version import VERSION
 
 if TYPE_CHECKING:
     from controller.model.apps import App, NewApp
@@ -145,6 +146,17 @@ class Session:
             if not self._environment_cluster:
                 refresh_cluster_profile(self.cluster, self.client)
 
+    def report_newer_cluster(self) -> None:
+        """Say how to update if the last response came from a newer release. On a node, `hostd update` does that."""
+        if "client" not in vars(self) or self.cluster.host_socket:
+            return
+        if _release_number(self.client.server_version) > _release_number(VERSION):
+            selection = "" if self._environment_cluster else f" --cluster {self.cluster.name}"
+            print_notice(
+                f"flynn: the cluster runs {self.client.server_version}, and this client is {VERSION}; "
+                f"to update, run the line that `flynn cluster installer --update{selection}` prints"
+            )
+
     def create_app(self, new: NewApp) -> App:
         """Create an app. `FLYNN_TEAM` is the default of its team."""
         from controller.model.endpoints.apps import CREATE_APP  # Shell completion starts faster without this module.
@@ -166,6 +178,11 @@ class Session:
                     if call.method not in ("GET", "PUT") or clock.monotonic_s() > deadline_s:
                         raise
                     time.sleep(0.25)
+
+
+def _release_number(version: str) -> tuple[int, ...]:
+    """Parse `1.2.3`. Anything else sorts before every release."""
+    return tuple(map(int, version.split("."))) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]{1,9})*", version) else ()
 
 
 def refresh_cluster_profile(cluster: ClusterProfile, client: ClusterClient) -> None:
@@ -223,6 +240,7 @@ class ClusterTransport(SyncHttpClient):
             with contextlib.suppress(OSError):
                 context = TlsFiles(Path(self._host_socket).parent.parent / "tls" / CA_FILE).client_context()
                 tcp_socket = socket.create_connection(address, LOCAL_TIMEOUT_S)
+                tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 connection = context.wrap_socket(tcp_socket, server_hostname=server_name("controller"))
                 connection.settimeout(self.timeout_s)
                 self.has_connected = True

@@ -10,7 +10,7 @@ FIRST_API_VERSION = 1
 """The API of release 0.3.0, whose clients and servers state no version."""
 API_VERSION_HEADER = "Flynn-API-Version"
 SERVER_VERSION_HEADER = "Flynn-Version"
-UPDATE_CLIENT_HINT = "update flynn: the cluster's dashboard shows the command that installs the matching client"
+UPDATE_CLIENT_HINT = "update flynn with the line that `flynn cluster installer --update` prints, or from the dashboard"
 
 
 class ClientOutdated(Invalid):
