@@ -61,6 +61,7 @@ BENCHMARKS = {
     "idle_apps": Benchmark(1, ("idle_apps_cpu",)),
     "sleep": Benchmark(8, ("sleep_memory", "sleep_cpu", "sleep_wake")),
     "scale": Benchmark(15, ("scale_2000",)),
+    "client": Benchmark(7, ("client_env_set", "client_ps", "client_size")),
     "push_to_200": Benchmark(6, ("push_to_200",)),
     "dockerfile": Benchmark(2, ("dockerfile_build", "dockerfile_disk", "dockerfile_disk_all", "dockerfile_change")),
     "dashboard": Benchmark(3, ("overview_paint", "overview_transfer", "open_pages_p99")),

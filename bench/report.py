@@ -98,6 +98,11 @@ SECTIONS: dict[str, dict[str, RowSpec]] = {
         "dockerfile_disk_all": RowSpec("the same until the app answers, including the layers unpacked to run it"),
         "dockerfile_change": RowSpec("from `git push` to the first answer after a change in the last step", 0.15),
     },
+    "Client": {
+        "client_env_set": RowSpec("time from `flynn env set` to its deployment, with 50 ms of round-trip time", 0.35),
+        "client_ps": RowSpec("`flynn ps` on the same link", 0.7),
+        "client_size": RowSpec("the installed client with its libraries", 0.1),
+    },
     "Dashboard": {
         "overview_paint": RowSpec("time to paint the overview of 200 apps, with an empty browser cache", 1.0),
         "overview_transfer": RowSpec("data transferred for that page", 1.0),
