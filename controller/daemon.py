@@ -14,6 +14,7 @@ Environment variables:
     CLUSTER_DOMAIN: Domain under which apps get their default routes, until `hostd domain set` changes it.
     GIT_ADDRESS: Address of git-receive, as reported to clients.
     APP_VOLUME_MIB: Size of an app's volume. Defaults to 10240.
+    CLIENT_DIR: Directory with the client's installer and wheels, which anyone may download.
     TLS_DIR: Directory with the service certificate. If it is set, the API is served over TLS only.
 """
 
@@ -29,6 +30,7 @@ from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 from controller.loops.alerts.dispatcher import AlertDispatcher
 from controller.loops.alerts.fallback import FallbackAlerts
@@ -100,6 +102,7 @@ class ControllerSettings:
     controller_id: str = ""
     volume_bytes: int = DEFAULT_VOLUME_BYTES
     host_sockets_dir: str = ""
+    client_dir: Path | None = None
     tls: TlsFiles | None = None
 
 
@@ -122,6 +125,7 @@ def read_settings(environment: Mapping[str, str]) -> ControllerSettings:
         discoverd=environment["DISCOVERD"],
         port=int(environment["PORT"]),
         domain=environment.get("CLUSTER_DOMAIN", ""),
+        client_dir=Path(environment["CLIENT_DIR"]) if environment.get("CLIENT_DIR") else None,
         git_address=environment.get("GIT_ADDRESS", ""),
         bind_address=environment.get("BIND_ADDRESS", "0.0.0.0"),  # noqa: S104 — as above
         controller_id=environment.get("CONTROLLER_ID") or socket.gethostname(),
@@ -157,6 +161,7 @@ class ControllerDaemon:
             health=self.health,
             controller_id=settings.controller_id,
             domain=settings.domain,
+            client_dir=settings.client_dir,
             git_address=settings.git_address,
             dashboard_keys=settings.dashboard_keys,
         )

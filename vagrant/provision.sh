@@ -404,6 +404,7 @@ up() {
     fi
     print_next_steps
     echo
+    "$boot_venv/bin/flynn" cluster installer --cluster default && echo
     # The link is a secret, so it is printed outside the logged steps. A cluster without a dashboard is still up.
     "$boot_venv/bin/hostd-signin" link --if-first || true
 }

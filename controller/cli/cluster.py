@@ -6,6 +6,7 @@ import os
 import re
 import socket
 import sys
+from importlib.util import find_spec
 from itertools import pairwise
 
 import click
@@ -13,8 +14,9 @@ import msgspec
 
 from controller.cli import completion, config, output, ssh
 from controller.cli.config import GIT_PORT, parse_cluster
-from controller.cli.options import json_option
-from controller.cli.session import ClusterClient, is_plaintext, refresh_cluster_profile
+from controller.cli.options import json_option, with_cluster
+from controller.cli.session import ClusterClient, Session, is_plaintext, refresh_cluster_profile
+from controller.model.endpoints.client import GET_INSTALL_COMMANDS
 from controller.model.endpoints.cluster import GET_CLUSTER
 from discovery.kit.cli import CliCommand, CliGroup
 from discovery.wire.errors import Invalid, ServiceError, Unavailable
@@ -154,6 +156,26 @@ def connect(name: str, config_file: str | None) -> None:
         raise Unavailable(
             f"cannot connect ssh to {host}:{port}: {error}", hint="run `hostd doctor` on that node"
         ) from error
+
+
+@group.command("installer", example="flynn cluster installer")
+@click.option("--update", "is_update", is_flag=True, help="Print only the line that updates flynn on this computer.")
+@json_option
+@with_cluster
+def installer(session: Session, is_update: bool, is_json: bool) -> None:
+    """Print the line that installs the cluster's version of flynn and signs in.
+
+    The line contains no secret. The computer needs curl, Python 3.11 or later, and uv or pipx.
+    """
+    commands = session.send(GET_INSTALL_COMMANDS(query={"address": session.cluster.address}))
+    if is_json:
+        output.print_json(commands)
+    elif is_update:
+        line = commands.powershell if sys.platform == "win32" else commands.posix
+        print(f"{line} --no-login" + (" --mcp" if find_spec("mcp") else ""))
+    else:
+        print(f"To install flynn on Linux or macOS and sign in (needs uv or pipx):\n\n    {commands.posix}\n")
+        print(f"On Windows, in PowerShell:\n\n    {commands.powershell}")
 
 
 @group.command("remove", example="flynn cluster remove staging")

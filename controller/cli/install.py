@@ -113,7 +113,9 @@ def install_wheel(wheel: Path, *, has_mcp: bool) -> Path:
     else:
         raise InstallFailed("neither uv nor pipx is on the PATH; install one of them, and run this command again")
 
-    if has_mcp or subprocess.call(without_index) != 0:
+    # Do not try without pip's wheel: a new pipx that fails to update its pip stays unusable.
+    has_libraries = not has_mcp and any(wheel.parent.glob("pip-*.whl"))
+    if not has_libraries or subprocess.call(without_index) != 0:
         print("Using your package index for the libraries that the cluster does not have.", file=sys.stderr)
         if subprocess.call(with_index) != 0:
             raise InstallFailed(f"{with_index[0]} failed, as shown above; flynn needs Python 3.11 or later")

@@ -56,6 +56,13 @@ class DashboardInfo(msgspec.Struct, frozen=True, kw_only=True):
     origins: tuple[str, ...]
 
 
+class InstallCommands(msgspec.Struct, frozen=True, kw_only=True):
+    """The line that installs the cluster's client and signs in, for each shell. Installer options can be appended."""
+
+    posix: str
+    powershell: str
+
+
 class BucketAccess(msgspec.Struct, frozen=True, kw_only=True):
     """The location of an S3-compatible blob bucket, and the credentials for it.
 

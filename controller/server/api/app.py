@@ -21,6 +21,7 @@ from controller.server.api.endpoints import (
     apps,
     artifacts,
     changes,
+    client,
     cluster,
     deployments,
     events,
@@ -86,6 +87,7 @@ async def get_openapi_document(request: ApiRequest[None]) -> Response:
 
 _RESOURCE_ENDPOINTS = (
     *cluster.endpoints,
+    *client.endpoints,
     *nodes.endpoints,
     *metrics.endpoints,
     *alerts.endpoints,

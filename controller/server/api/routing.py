@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from types import NoneType
 from typing import Any, Generic, Literal, overload
 
@@ -87,6 +88,7 @@ class ApiBackend:
         domain: str,
         git_address: str,
         dashboard_keys: tuple[str, ...] = (),
+        client_dir: Path | None = None,
     ) -> None:
         self.store = store
         self.hosts = hosts
@@ -99,6 +101,7 @@ class ApiBackend:
         self.controller_id = controller_id
         self.failing_tasks = partial(job_task_conditions, health, "controller", controller_id)
         self.git_address = git_address
+        self.client_dir = client_dir
         self.dashboard_keys = dashboard_keys
         self.audit = AuditRecorder(store.raw)
         self.certificates = CertificateService(store.raw)

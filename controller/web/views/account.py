@@ -1,9 +1,10 @@
-"""The signed-in user's own credentials and sessions, and the approval of `flynn login`."""
+"""The signed-in user's own credentials and sessions, and the installation and sign-in of `flynn`."""
 
 from __future__ import annotations
 
 from starlette.responses import Response
 
+from controller.model.endpoints.client import GET_INSTALL_COMMANDS
 from controller.model.endpoints.credentials import (
     ADD_SECOND_FACTOR,
     APPROVE_CLI_LOGIN,
@@ -72,6 +73,11 @@ async def end_session(request: PageRequest) -> Response:
 async def end_other_sessions(request: PageRequest) -> Response:
     await request.api.send(END_OTHER_SESSIONS())
     return request.redirect("/account", "Your other sessions have ended.")
+
+
+@pages.add("GET", "/client", Permission.CLUSTER_READ)
+async def show_install_commands(request: PageRequest) -> Response:
+    return request.render("client.html", commands=await request.api.send(GET_INSTALL_COMMANDS()))
 
 
 @pages.add("GET", "/cli", Permission.OWN)
