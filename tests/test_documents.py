@@ -25,7 +25,12 @@ from tests.hostd.cli.reference import command_tree
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("netns", "rootfs", "discovery", "hostd", "router", "controller", "buildpack")
 GUIDE_PATTERNS = ("README.md", "examples/README.md", "docs/*.md")
-NON_GUIDE_PAGES = ("docs/benchmarks.md", "docs/measurements.md", "docs/reference/flynn.md", "docs/reference/hostd.md")
+NON_GUIDE_PAGES = (
+    "docs/benchmarks.md",
+    "docs/reports/measurements.md",
+    "docs/reference/flynn.md",
+    "docs/reference/hostd.md",
+)
 CODE_BLOCK = re.compile(r"^ *```.*?^ *```$", re.MULTILINE | re.DOTALL)
 CODE_SPAN = re.compile(r"`([^`]+)`")
 
@@ -124,7 +129,7 @@ def test_pages_mentioned_in_the_code_exist() -> None:
     mentions = {
         (name, page)
         for name in sources
-        for page in re.findall(r"\bdocs/(?:reference/)?[\w-]+\.md", read_tracked_file(name))
+        for page in re.findall(r"\bdocs/(?:reference/|reports/)?[\w-]+\.md", read_tracked_file(name))
     }
     assert not [f"{name}: {page}" for name, page in sorted(mentions) if not (ROOT / page).exists()]
 
