@@ -1,4 +1,7 @@
-"""The only module that reads the clock, so that tests can control time."""
+"""The wall clock and the monotonic clock, which tests can replace.
+
+Code that must measure real time, or that cannot import this package, calls `time.monotonic` itself.
+"""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ def _without_defaults(route: Route) -> Route:
     return _StoredRoute(**msgspec.structs.asdict(route))
 
 
-ROUTES = CATALOG.add(Table("/router/routes/", Route, owner=Owner.CLUSTER, backup=INCLUDE, to_stored=_without_defaults))
+ROUTES = CATALOG.add(Table(ROUTES_PREFIX, Route, owner=Owner.CLUSTER, backup=INCLUDE, to_stored=_without_defaults))
 """By `http/DOMAIN/PATH` or `KIND/PORT[/DOMAIN]`. Only the value names the app."""
 LAST_ADDED = CATALOG.add(Table("/router/last_added", bytes, owner=Owner.CLUSTER, backup=INCLUDE, is_json=False))
 """Its revision changes with every new route, so that two conflicting routes cannot be added concurrently."""

@@ -1,4 +1,4 @@
-"""Records that the platform keeps about an app, and that the API does not expose."""
+"""Apps, the requests that change them, and the records that the platform keeps about them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ from discovery.wire.limits import LineStr, Metadata, NameStr, max_entries, max_i
 from hostd.types import LINKS_MAX, Variables
 
 SYSTEM_META_KEY = "system"
-
 REVIEW_TEMPLATE_META_KEY = "review.template"
 """Metadata key that enables review apps. Its value is the ID of the app whose variables they copy, or empty."""
 REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY = "review.of", "review.branch"
@@ -28,49 +27,6 @@ REVIEW_COPY_META_KEY = "review.copy"
 DELETED_APP_RETENTION_S = 7 * 86400.0
 SETUP_COUNT_MAX = 4
 """The maximum number of jobs of one process type that app.json can start."""
-
-
-class RestoreJournal(msgspec.Struct, frozen=True, kw_only=True):
-    """A restore in progress. `staged_volumes` maps each uploaded but uncommitted volume to its host."""
-
-    backup_id: str
-    staged_volumes: dict[str, str] = {}
-    is_committed: bool = False
-
-
-class ParkedRecord(msgspec.Struct, frozen=True):
-    """The stored value of a route or certificate, and the name that its app had."""
-
-    app_name: str
-    value: bytes
-
-
-class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
-    """The ports `first` to `last`, inclusive. `type` is the process type, or empty for a fixed port."""
-
-    first: int
-    last: int
-    app_id: str
-    type: str = ""
-
-
-class Bundle(msgspec.Struct, frozen=True, kw_only=True):
-    """A git bundle in the blob store. `refs_digest` identifies the repository's refs after the bundle is applied."""
-
-    digest: str
-    size_bytes: int
-    refs_digest: str
-
-
-class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository as stored in the cluster: one complete bundle, followed by incremental ones.
-
-    `head` is the ref of the deployed branch. `lfs_digests` identify the deployed commit's Git LFS objects.
-    """
-
-    bundles: tuple[Bundle, ...]
-    head: str
-    lfs_digests: tuple[str, ...] = ()
 
 
 class NetworkPeer(msgspec.Struct, frozen=True, kw_only=True, order=True):
@@ -233,3 +189,49 @@ def check_changeable(app: App) -> None:
             f"{app.name} is part of the platform and cannot be deleted or changed through the API",
             hint="to update it, run `hostd bootstrap` as root on a node",
         )
+
+
+# The API does not expose the following records.
+
+
+class RestoreJournal(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore in progress. `staged_volumes` maps each uploaded but uncommitted volume to its host."""
+
+    backup_id: str
+    staged_volumes: dict[str, str] = {}
+    is_committed: bool = False
+
+
+class ParkedRecord(msgspec.Struct, frozen=True):
+    """The stored value of a route or certificate, and the name that its app had."""
+
+    app_name: str
+    value: bytes
+
+
+class PortReservation(msgspec.Struct, frozen=True, kw_only=True):
+    """The ports `first` to `last`, inclusive. `type` is the process type, or empty for a fixed port."""
+
+    first: int
+    last: int
+    app_id: str
+    type: str = ""
+
+
+class Bundle(msgspec.Struct, frozen=True, kw_only=True):
+    """A git bundle in the blob store. `refs_digest` identifies the repository's refs after the bundle is applied."""
+
+    digest: str
+    size_bytes: int
+    refs_digest: str
+
+
+class BundleChain(msgspec.Struct, frozen=True, kw_only=True):
+    """A repository as stored in the cluster: one complete bundle, followed by incremental ones.
+
+    `head` is the ref of the deployed branch. `lfs_digests` identify the deployed commit's Git LFS objects.
+    """
+
+    bundles: tuple[Bundle, ...]
+    head: str
+    lfs_digests: tuple[str, ...] = ()

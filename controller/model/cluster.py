@@ -1,4 +1,4 @@
-"""Cluster-wide records that hold secrets."""
+"""What the API reports about the cluster, and the cluster-wide records that hold secrets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Validate, store and report log drains. hostd ships the lines. An empty `app_id` means the cluster-wide drains."""
+"""Validate, store and list log drains. hostd ships the lines. An empty `app_id` means the cluster-wide drains."""
 
 from __future__ import annotations
 

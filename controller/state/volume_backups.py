@@ -1,4 +1,4 @@
-"""Describe volume backups for `flynn volume`, the app's events and `hostd doctor`. All functions are pure."""
+"""Interpret the records of volume backups, and describe them for users and `hostd doctor`. Performs no I/O."""
 
 from __future__ import annotations
 

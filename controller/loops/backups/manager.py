@@ -27,7 +27,7 @@ from controller.loops.backups.executor import HOST_TIMEOUT_S, VolumeRuns
 from controller.loops.backups.planning import VolumePlanningInput
 from controller.model.errors import ResourceNotReady
 from controller.model.volume_backups import VolumeBackupState, VolumeBackupStatus, VolumeJobResult, VolumeRun
-from controller.state import volume_backups as reports
+from controller.state import volume_backups
 from controller.state.desired import DesiredState
 from controller.state.fleet.hosts import HostTracker
 from controller.state.jobs.service import AppJobs
@@ -236,7 +236,7 @@ class VolumeBackupManager:
         garbage = {name: host_id for name, host_id in state.garbage.items() if not await self._delete(name, host_id)}
         for name, status in state.volumes.items():
             restored_at = status.last_restore.restored_at if status.last_restore else 0
-            is_recent = not has_elapsed(restored_at, reports.RESTORE_NOTICE_PERIOD_S, observed.now_s)
+            is_recent = not has_elapsed(restored_at, volume_backups.RESTORE_NOTICE_PERIOD_S, observed.now_s)
             kept = {
                 found_name: host_id
                 for copy, host_id in status.replaced_copies.items()
@@ -276,7 +276,7 @@ class VolumeBackupManager:
         if state.waiting_reason:
             self._waiting_since_s[app_id] = since_s
         is_stuck = bool(state.waiting_reason) and now_s - since_s >= WAITING_GRACE_S
-        problems = reports.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
+        problems = volume_backups.find_conditions(app.name, state, is_stuck=is_stuck) if app else []
         await publish_tenant_problems(self._store.raw, f"{_PROBLEM_SOURCE}/{app_id}", problems)
 
 
@@ -288,8 +288,8 @@ async def _swap_volume(
     if await transaction.get(VOLUMES, name) != old or not await transaction.exists(tables.APPS, new.app_id):
         raise Conflict(f"volume {new.name} was modified concurrently", retry=True)
     assert status.last_restore is not None
-    notes = [f"Volume {reports.describe_restore(new.name, status.last_restore)}"]
-    message = " ".join(notes + reports.describe_replaced_copies(status))
+    notes = [f"Volume {volume_backups.describe_restore(new.name, status.last_restore)}"]
+    message = " ".join(notes + volume_backups.describe_replaced_copies(status))
     event_data = {"message": message, **msgspec.to_builtins(status.last_restore)}
     await transaction.put(VOLUMES, name, new)
     transaction.add(event_put("volume_restored", new.app_id, new.name, event_data))

@@ -1,4 +1,4 @@
-"""The one-off jobs that work on databases: clients, copies and test restores."""
+"""Place the one-off jobs that work on databases: clients, copies and test restores."""
 
 from __future__ import annotations
 

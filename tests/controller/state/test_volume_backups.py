@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from controller.model.volume_backups import VolumeBackupReport
-from controller.state import volume_backups as reports
+from controller.state import volume_backups
 from tests.controller.loops.backups.test_planning import (
     BACKUP,
     DATA,
@@ -25,7 +25,7 @@ def test_report_has_the_policy_requests_and_errors_of_its_own_volume() -> None:
     state = backup_state(**ERRORS, verified_at=5, is_verification_requested=True, pending_restore=RESTORE_REQUEST)
     run = replace(run_of("failover"), items=run_of("failover").items + run_of("failover", name="logs").items)
     state = replace(state, run=run)
-    assert reports.build_report("data", POLICY, state, NOW_S) == VolumeBackupReport(
+    assert volume_backups.build_report("data", POLICY, state, NOW_S) == VolumeBackupReport(
         name="data",
         interval_s=3600,
         has_failover=True,
@@ -35,20 +35,22 @@ def test_report_has_the_policy_requests_and_errors_of_its_own_volume() -> None:
         pending=("verify", "restore", "failover"),
         errors={"backup": "b", "verify": "v", "restore": "r", "failover": "f"},
     )
-    assert reports.build_report("other", None, state, NOW_S) == VolumeBackupReport(name="other")
-    assert not reports.build_report("data", replace(POLICY, has_failover=False), state, NOW_S).has_failover
+    assert volume_backups.build_report("other", None, state, NOW_S) == VolumeBackupReport(name="other")
+    assert not volume_backups.build_report("data", replace(POLICY, has_failover=False), state, NOW_S).has_failover
 
 
 def test_restore_is_noted_for_a_day_or_while_a_replaced_copy_exists() -> None:
     for age_s, copies, count in ((86399, {}, 1), (86400, {}, 0), (86400, {"old": "one"}, 2)):
         state = backup_state(last_restore=FAILOVER, replaced_copies=copies)
-        assert len(reports.build_report("data", None, state, NOW_S + age_s).notes) == count
+        assert len(volume_backups.build_report("data", None, state, NOW_S + age_s).notes) == count
 
 
 def test_restore_is_described_with_its_nodes_and_the_age_of_the_backup() -> None:
-    assert "failed over from node one to node two at 2001-09-09T01:46:40Z" in reports.describe_restore("a", FAILOVER)
+    assert "failed over from node one to node two at 2001-09-09T01:46:40Z" in volume_backups.describe_restore(
+        "a", FAILOVER
+    )
     for age_s, age in {-5: "0 seconds", 1: "1 second", 119: "119 seconds", 7200: "2 hours", 172800: "2 days"}.items():
-        text = reports.describe_restore(
+        text = volume_backups.describe_restore(
             "a", replace(FAILOVER, is_failover=False, restored_at=BACKUP.finished_at + age_s)
         )
         assert text.startswith("a was restored on node two")
@@ -57,7 +59,7 @@ def test_restore_is_described_with_its_nodes_and_the_age_of_the_backup() -> None
 
 def test_doctor_reports_each_failure_with_its_reason() -> None:
     state = replace(backup_state(**ERRORS, backups=(replace(BACKUP, finished_at=1), BACKUP)), waiting_reason="w")
-    problems = reports.find_conditions("shop", state, is_stuck=True)
+    problems = volume_backups.find_conditions("shop", state, is_stuck=True)
     assert [(item.kind, item.app, item.subject, item.message.partition(": ")[2]) for item in problems] == [
         ("volume-backup-waiting", "shop", "", "w."),
         ("volume-backup-failed", "shop", "data", "b. The newest backup is from 2001-09-09T01:45:00Z."),
@@ -71,4 +73,4 @@ def test_doctor_reports_only_the_copy_that_a_failover_replaced() -> None:
         state = backup_state(
             last_restore=replace(FAILOVER, is_failover=is_failover), replaced_copies={copy.name_on_host: "one"}
         )
-        assert len(reports.find_conditions("shop", state, is_stuck=False)) == count
+        assert len(volume_backups.find_conditions("shop", state, is_stuck=False)) == count
