@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import importlib
+import inspect
 import json
 import re
 import subprocess
@@ -48,3 +50,17 @@ def test_every_type_survives_a_round_trip_from_release_0_3_0(tmp_path: Path) -> 
     assert run_in_release("check", rewritten) == {}, "0.3.0 cannot read what this code writes"
     with_new_field = json.dumps(json.loads(rewritten["App"]) | {"new_field": 1})
     assert "unknown field" in run_in_release("check", {"App": with_new_field})["App"]
+
+
+def test_appliance_programs_exist_in_this_code_and_in_release_0_3_0(tmp_path: Path) -> None:
+    """During an update or a rollback, the leader of either version starts them in the code layer of the other."""
+    export_release("0.3.0", tmp_path, "controller")
+
+    def programs(root: Path) -> set[str]:
+        source = "".join(path.read_text() for path in (root / "controller").rglob("*.py"))
+        return set(re.findall(r'"python3", "-m", "(controller\.[\w.]+)"', source))
+
+    assert len(programs(tmp_path)) == 3
+    assert programs(ROOT) == programs(tmp_path)
+    for name in programs(ROOT):
+        assert 'if __name__ == "__main__":' in inspect.getsource(importlib.import_module(name))
