@@ -19,6 +19,7 @@ from discovery.wire.errors import ServiceError
 from discovery.wire.version import VERSION
 from hostd.cli.node import run_daemon
 from hostd.config import SETTINGS
+from tests import store_keys
 from tests.e2e import readme
 from tests.hostd.cli.reference import command_tree
 
@@ -206,6 +207,11 @@ def test_readme_script_stops_at_the_first_failure() -> None:
     result = subprocess.run(["bash", "-c", readme.shell_script(page)], capture_output=True, text=True, check=False)
     assert result.returncode != 0
     assert result.stdout.splitlines() == ["$ echo one", "one", "$ nosuch && true"]
+
+
+def test_store_keys_match_the_tables() -> None:
+    page = "docs/reference/store-keys.md"
+    assert read_tracked_file(page) == store_keys.render_page(), f"run `python -m tests.store_keys > {page}`"
 
 
 def test_every_setting_is_documented() -> None:
