@@ -228,6 +228,12 @@ def test_names_in_the_design_documents_exist(page: str) -> None:
     assert not [name for name in names if not is_importable(name)]
 
 
+@pytest.mark.parametrize("page", ["ARCHITECTURE.md", "CONTRIBUTING.md", "DECISIONS.md", "SECURITY.md"])
+def test_paths_in_the_contributor_documents_exist(page: str) -> None:
+    paths = re.findall(rf"[` ]((?:tests|{'|'.join(PACKAGES)})/[\w/.]+)[`\s]", read_tracked_file(page))
+    assert not [path for path in paths if not (ROOT / path).exists()]
+
+
 def is_importable(name: str) -> bool:
     try:
         pkgutil.resolve_name(name)
