@@ -183,6 +183,12 @@ def test_decisions_are_short_and_numbered_in_order() -> None:
         assert re.findall(r"^- \*\*(\w+):", entry, re.MULTILINE) == ["Context", "Decision", "Cost"], entry
 
 
+def test_index_lists_every_decision() -> None:
+    index, *entries = read_tracked_file("DECISIONS.md").split("\n## ")
+    listed = re.findall(r"\d+", index.partition("| Topic |")[2])
+    assert set(listed) == {entry.partition(".")[0] for entry in entries}, "update the topics at the top of DECISIONS.md"
+
+
 def test_documented_make_targets_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):.*##", read_tracked_file("Makefile"), re.MULTILINE))
     text = "".join(read_tracked_file(name) for name in [*guides(), "CONTRIBUTING.md"])

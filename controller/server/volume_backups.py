@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Literal
 
 from msgspec.structs import asdict, replace
@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 from controller import tables
 from controller.model.apps import App
 from controller.model.errors import AppNotFound, VolumeNotFound
-from controller.model.resources import Inventory, VolumeBackupPolicy
+from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy
 from controller.model.volume_backups import (
     NewVolumeBackupPolicy,
     NewVolumeRestore,
@@ -20,7 +20,7 @@ from controller.model.volume_backups import (
 )
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.state.volume_backups import build_report, repository_host, select_backup, unsupported_reason
+from controller.state.volume_backups import build_report, repository_host, unsupported_reason
 from discovery import clock
 from discovery.kit.table import Transaction, transact
 from discovery.wire.errors import Conflict, Invalid, NotFound
@@ -140,3 +140,14 @@ def _not_enabled(app: App, name: str) -> NotFound:
         f"backups are not enabled for volume {name[:80]!r} of {app.name}",
         hint="check the name with `flynn volume`, and enable them with `flynn volume backups enable NAME`",
     )
+
+
+def select_backup(backups: Sequence[StoredBackup], name: str, id_prefix: str) -> StoredBackup:
+    """Return the backup with this ID prefix, or the newest if it is empty. Raises `NotFound` or `Invalid`."""
+    matches = [backup for backup in backups if backup.id.startswith(id_prefix)]
+    hint = f"run `flynn volume backups {name}` to list its backups"
+    if not matches:
+        raise NotFound(f"volume {name} has no backup {repr(id_prefix[:80]) if id_prefix else 'yet'}", hint=hint)
+    if id_prefix and len(matches) > 1:
+        raise Invalid(f"{len(matches)} backups of volume {name} start with {id_prefix!r}", hint=hint)
+    return matches[-1]

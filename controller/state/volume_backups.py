@@ -1,11 +1,11 @@
-"""Interpret the records of volume backups, and describe them for users and `hostd doctor`. Performs no I/O."""
+"""Interpret the records of volume backups, and describe them for users and `hostd doctor`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from controller.model.releases import ProcessType
-from controller.model.resources import Inventory, StoredBackup, VolumeBackupPolicy, format_time
+from controller.model.resources import Inventory, VolumeBackupPolicy, format_time
 from controller.model.volume_backups import (
     CompletedRestore,
     VolumeBackupReport,
@@ -14,7 +14,6 @@ from controller.model.volume_backups import (
     VolumeRunKind,
 )
 from controller.state.store import ControllerStore
-from discovery.wire.errors import Invalid, NotFound
 from hostd.types import BUILD_CACHE_VOLUME, Condition, parse_volume_name
 
 CLOCK_SKEW_S = 60.0
@@ -133,14 +132,3 @@ async def repository_host(store: ControllerStore, inventory: Inventory, reposito
     appliance = inventory.appliances.get(resource.appliance) if resource else None
     volumes = (await store.volumes(appliance.id)).values() if appliance else ()
     return next((volume.host_id for volume in volumes if volume.has_data), "")
-
-
-def select_backup(backups: Sequence[StoredBackup], name: str, id_prefix: str) -> StoredBackup:
-    """Return the backup with this ID prefix, or the newest if it is empty. Raises `NotFound` or `Invalid`."""
-    matches = [backup for backup in backups if backup.id.startswith(id_prefix)]
-    hint = f"run `flynn volume backups {name}` to list its backups"
-    if not matches:
-        raise NotFound(f"volume {name} has no backup {repr(id_prefix[:80]) if id_prefix else 'yet'}", hint=hint)
-    if id_prefix and len(matches) > 1:
-        raise Invalid(f"{len(matches)} backups of volume {name} start with {id_prefix!r}", hint=hint)
-    return matches[-1]

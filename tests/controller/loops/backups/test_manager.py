@@ -25,11 +25,10 @@ from controller.model.volume_backups import (
     VolumeJobRequest,
     VolumeJobResult,
 )
-from controller.server.volume_backups import VolumeBackupService, check_policy
+from controller.server.volume_backups import VolumeBackupService, check_policy, select_backup
 from controller.state.resources import records
 from controller.state.resources.inventory import InventoryStore
 from controller.state.store import ControllerStore
-from controller.state.volume_backups import select_backup
 from discovery import clock
 from discovery.kit.cli import run_cli
 from discovery.wire.errors import Conflict, Invalid, NotFound
