@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Annotated, Literal
+from urllib.parse import urlsplit
 
 import msgspec
 
@@ -165,3 +166,16 @@ class ReleaseRef(msgspec.Struct, frozen=True, kw_only=True):
 
     release_id: NameStr
     base_id: NameStr | msgspec.UnsetType = msgspec.UNSET
+
+
+def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -> dict[str, str]:
+    """Replace each `RESOURCE_REFERENCE` in the values. One that names no attached resource is left as it is."""
+
+    def expand(match: re.Match[str]) -> str:
+        if match[1] not in resource_env:
+            return match[0]
+        url = urlsplit(resource_env[match[1]])
+        login = {"user": url.username, "password": url.password}
+        return str({**login, "host": url.hostname, "port": url.port, "database": url.path[1:]}[match[2]] or "")
+
+    return {name: RESOURCE_REFERENCE.sub(expand, value) for name, value in env.items()}

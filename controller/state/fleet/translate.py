@@ -22,7 +22,7 @@ from controller.model.apps import App, is_system
 from controller.model.builds import BUILD_COMMAND
 from controller.model.jobs import AppJob, JobState, NewJob
 from controller.model.names import is_port, is_web, service_name
-from controller.model.releases import DETECTED_PORT_META_KEY, RESOURCE_REFERENCE, Artifact, ProcessType, Release
+from controller.model.releases import DETECTED_PORT_META_KEY, Artifact, ProcessType, Release, expand_references
 from discovery.types import Instance
 from discovery.wire.tls.services import SERVICES_DIR
 from hostd.types import (
@@ -192,19 +192,6 @@ def with_resource_env(release: Release, resource_env: Mapping[str, str]) -> Rele
     }
     env = {**expand_references(release.env, resource_env), **resource_env}
     return msgspec.structs.replace(release, env=env, processes=processes)
-
-
-def expand_references(env: Mapping[str, str], resource_env: Mapping[str, str]) -> dict[str, str]:
-    """Replace each `RESOURCE_REFERENCE` in the values. One that names no attached resource is left as it is."""
-
-    def expand(match: re.Match[str]) -> str:
-        if match[1] not in resource_env:
-            return match[0]
-        url = urlsplit(resource_env[match[1]])
-        login = {"user": url.username, "password": url.password}
-        return str({**login, "host": url.hostname, "port": url.port, "database": url.path[1:]}[match[2]] or "")
-
-    return {name: RESOURCE_REFERENCE.sub(expand, value) for name, value in env.items()}
 
 
 def _links(app: App, env: Mapping[str, str]) -> tuple[JobLink, ...] | msgspec.UnsetType:

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from msgspec.structs import replace
 
 from controller.model.jobs import NewJob
-from controller.state.fleet.translate import expand_references
+from controller.model.releases import expand_references
 from hostd.types import MIB
 
 PLACEHOLDER_HOST = "unavailable-during-build.invalid"
