@@ -154,6 +154,9 @@ class HostApi:
             raise Invalid(f"invalid signal {request.body.number}", hint="use a number from 1 to 64")
         await self._jobs.signal(request.path["id"], request.body.number)
 
+    async def tunnel(self, request: RequestContext) -> Response:
+        return await self._jobs.tunnels.serve(self._jobs.run_of(request.path["id"]), request)
+
     async def exec_detached(self, request: RequestContext) -> ExecStarted:
         run = await self._execs.start(request.path["id"], request.body)
         run.detach()
@@ -373,6 +376,10 @@ class HostApi:
                 "GET", "/jobs/{id}/exec", partial(exec_client, self._execs),
                 "Run a command inside a job and attach to it. The first message is an ExecSpec, as text",
                 kind="websocket",
+            ),
+            Endpoint(
+                "GET", "/jobs/{id}/tunnel", self.tunnel, "Connect to a TCP port on a job's loopback interface",
+                kind="websocket", query={"port": "the port; without it, only check that the job allows a tunnel"},
             ),
             Endpoint(
                 "POST", "/jobs/{id}/exec", self.exec_detached,

@@ -157,6 +157,10 @@ class HostClient:
         """Open a WebSocket that carries `wire.attach` frames. This starts a job that waits for its first client."""
         return self._http.websocket(_job_path(job_id) + "/attach", {"logs": "true"} if replay_log else None)
 
+    def tunnel(self, job_id: str, port: int | None) -> AbstractAsyncContextManager[ClientWebSocket]:
+        """Connect to a loopback port of a job (`wire.attach.tunnel`). Without a port, only check that it is allowed."""
+        return self._http.websocket(_job_path(job_id) + "/tunnel", {"port": str(port)} if port else None)
+
     @asynccontextmanager
     async def exec(self, job_id: str, spec: ExecSpec) -> AsyncIterator[ClientWebSocket]:
         """Run a command inside a job, and attach to it. Leaving the block terminates the command."""

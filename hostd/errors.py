@@ -29,6 +29,12 @@ class JobNotRunning(Conflict):
     code = "job_not_running"
 
 
+class PortClosed(Conflict):
+    """No program in the job accepts connections on the port of a tunnel."""
+
+    code = "port_closed"
+
+
 class VolumeInUse(Conflict):
     """A job has the volume mounted."""
 

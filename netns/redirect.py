@@ -1,7 +1,7 @@
 """NAT rules inside a job's network namespace: redirects to a fixed port, and forwards of virtual addresses.
 
 The rules are independent of the host's rules and disappear with the namespace, so they need no cleanup. `nft` runs as a
-subprocess, because the daemon never enters another namespace.
+subprocess, because the daemon's event loop never enters another namespace.
 
 Source: nft(8), "NAT statements".
 """

@@ -11,6 +11,7 @@ FOREIGN_COMMANDS = {
     "cert": "certs:auto certs:check certs:info certs:report certs:show letsencrypt",
     "cert add FILE": "certs:create certs:update",
     "team": "orgs",
+    "tunnel APP:PORT": "ps:forward",
     "user me": "auth:whoami whoami",
     "login": "auth",
     "logout": "auth:logout",

@@ -40,6 +40,8 @@ COMMANDS = {
     "run": "controller.cli.job:run",
     "exec": "controller.cli.exec:exec_in_job",
     "cp": "controller.cli.copy:copy",
+    "tunnel": "controller.cli.tunnel.commands:tunnel",
+    "local": "controller.cli.tunnel.commands:local",
     "cron": "controller.cli.cron:group",
     "log": "controller.cli.log:log",
     "metrics": "controller.cli.metrics:metrics",
@@ -79,7 +81,7 @@ HELP_SECTIONS = {
     "Apps": ("apps", "info", "dashboard", "compose", "apply", "export", "rename", "delete", "trash"),
     "Releases and sources": ("release", "deployment", "review", "webhook", "registry", "remote", "repository"),
     "Processes": ("scale", "restart", "kill", "limit", "healthcheck", "autoscale", "sleep", "cron"),
-    "Develop and debug": ("run", "exec", "cp"),
+    "Develop and debug": ("run", "exec", "cp", "tunnel", "local"),
     "Databases and storage": ("resource", "pg", "mysql", "redis", "volume"),
     "Domains and networking": ("route", "cert", "maintenance", "port", "link", "network"),
     "Monitoring": ("problems", "metrics", "alert", "drain", "access-log", "node"),
@@ -153,7 +155,7 @@ class FlynnGroup(CliGroup):
         return names, selection, args
 
     def _refuse_foreign_command(self, ctx: click.Context, names: list[str], rest: list[str]) -> None:
-        if names == ["run"]:  # Its arguments are the user's own command.
+        if names in (["run"], ["local"]):  # Their arguments are the user's own command.
             return
         words = [*names, *rest] if names else [*rest[0].split(":"), *rest[1:]]
         known_names = self._split(ctx, words)[0]

@@ -138,6 +138,8 @@ class Permission(StrEnum):
     SCHEDULE_WRITE = auto()
     SECRET_READ = auto()
     """Read the values of variables and mounted files."""
+    TUNNEL_OPEN = auto()
+    """Connect to the app's resources, and to any port inside its jobs. A debugger's port runs any code."""
     VOLUME_MOVE = auto()
     VOLUME_READ = auto()
     VOLUME_WRITE = auto()
@@ -270,6 +272,7 @@ _PERMISSIONS_BY_ROLE: dict[AccessRole, set[Permission]] = {
         Permission.SCHEDULE_RUN,
         Permission.SCHEDULE_WRITE,
         Permission.SOURCE_UPLOAD,
+        Permission.TUNNEL_OPEN,
     },
 }
 """The permissions that each role adds. Every other permission needs the admin role."""
@@ -289,6 +292,7 @@ _SECRET_PERMISSIONS = {
     Permission.RESOURCE_CONNECT,
     Permission.SCHEDULE_WRITE,
     Permission.SECRET_READ,
+    Permission.TUNNEL_OPEN,
     Permission.USER_WRITE,
     Permission.WEBHOOK_WRITE,
 }

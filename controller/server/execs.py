@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 from starlette.websockets import WebSocket
 
 from controller.model.apps import App
+from controller.model.releases import Artifact
 from controller.state.fleet import translate
 from controller.state.fleet.hosts import HostTracker
 from controller.state.store import ControllerStore, event_put
@@ -13,6 +16,16 @@ from discovery.wire.errors import Forbidden, Unavailable
 from discovery.wire.http.relay import relay
 from discovery.wire.http.server import receive_first_message, transport_of
 from hostd.types import ExecSpec, Job
+
+
+async def own_artifacts(store: ControllerStore, app: App, job: Job) -> Sequence[Artifact]:
+    """Return the artifacts of a job's release. Raises `Forbidden` if the job runs other code."""
+    release_id = job.spec.labels.get("release")
+    artifacts = await store.artifacts((await store.release(app.id, release_id)).artifact_ids) if release_id else []
+    if [layer.digest for layer in job.spec.layers] != [layer.digest for layer in translate.layers_of(artifacts)]:
+        hint = "choose one of the app's processes in `flynn ps`"
+        raise Forbidden(f"job {job.spec.id} does not run the code of {app.name}", hint=hint)
+    return artifacts
 
 
 async def relay_exec(
@@ -27,11 +40,7 @@ async def relay_exec(
         Unavailable: The job's node is down.
     """
     spec = await receive_first_message(client, ExecSpec)
-    release_id = job.spec.labels.get("release")
-    artifacts = await store.artifacts((await store.release(app.id, release_id)).artifact_ids) if release_id else []
-    if [layer.digest for layer in job.spec.layers] != [layer.digest for layer in translate.layers_of(artifacts)]:
-        hint = "choose one of the app's processes in `flynn ps`"
-        raise Forbidden(f"job {job.spec.id} does not run the code of {app.name}", hint=hint)
+    artifacts = await own_artifacts(store, app, job)
     if loads_profile and translate.has_runner(artifacts):
         spec = msgspec.structs.replace(spec, args=(*translate.SLUG_RUNNER, "--", *spec.args))
     if (host := hosts.by_id.get(job.host_id)) is None:

@@ -30,6 +30,7 @@ from hostd.jobs.execs import ExecManager
 from hostd.jobs.lifecycle import JobRun, undo
 from hostd.jobs.records import has_labels, job_lost_error
 from hostd.jobs.store import JobRecord
+from hostd.jobs.tunnels import JobTunnels
 from hostd.runtime.cgroup.tree import LimitEvents
 from hostd.runtime.network.manager import NetworkState
 from hostd.runtime.spawner.messages import AdoptionInfo, ProcessEntry, ProcessExit, SpawnerListing
@@ -105,6 +106,7 @@ class JobManager:
     def __init__(self, context: HostContext, execs: ExecManager, supervisor: Supervisor) -> None:
         self.records = context.records
         self.logs = context.logs
+        self.tunnels = JobTunnels(context.launcher)
         self._context = context
         self._execs = execs
         self._supervisor = supervisor

@@ -33,6 +33,7 @@ from controller.server.api.endpoints import (
     review_apps,
     schedules,
     ssh_keys,
+    tunnels,
     volumes,
 )
 from controller.server.api.endpoints.auth import credentials, signin, tokens, users
@@ -105,6 +106,7 @@ _RESOURCE_ENDPOINTS = (
     *builds.endpoints,
     *webhooks.endpoints,
     *jobs.endpoints,
+    *tunnels.endpoints,
     *schedules.endpoints,
     *logs.endpoints,
     *access_log.endpoints,

@@ -46,6 +46,7 @@ from controller.server.certificates import CertificateService
 from controller.server.changes.caller import CallerApi
 from controller.server.metrics.service import MetricsService
 from controller.server.status import AppStatusCache
+from controller.server.tunnels import TunnelService
 from controller.server.volume_backups import VolumeBackupService
 from controller.state.admission.usage import APP_STORE_MAX_BYTES, APP_STORE_RESERVE_BYTES
 from controller.state.alerts.channels import AlertChannels
@@ -118,6 +119,7 @@ class ApiBackend:
         self.schedules = ScheduleStore(store)
         self.trash = AppTrash(store)
         self.signin = SigninService(store, self.directory)
+        self.tunnels = TunnelService(store, hosts, jobs)
         self.flows = RequestFlows()
         self.unfinished_bodies = UnfinishedBodies()
         self.volumes = AppVolumes(store, hosts)

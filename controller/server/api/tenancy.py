@@ -31,6 +31,7 @@ from controller.server.api.targets import resource_owners
 from controller.state.resources.records import find_resource, resource_not_found
 from controller.state.store import app_not_found
 from discovery.wire.errors import Forbidden
+from hostd.types import Job
 
 _PLATFORM_META_KEYS = {APPLIANCE_META_KEY, REVIEW_PARENT_META_KEY, REVIEW_BRANCH_META_KEY}
 _COMPOSE_META_KEYS = {COMPOSE_PROJECT_META_KEY, COMPOSE_SERVICE_META_KEY}
@@ -43,11 +44,7 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
     if name := request.http.path.get("resource"):
         await _check_resource(permission, request, name)
     if permission in (Permission.JOB_ATTACH, Permission.JOB_EXEC):
-        job = await request.backend.jobs.find(request.app, request.http.path["job"])
-        if job.spec.labels.get("purpose") == "build":  # It has signed blob URLs, and possibly registry passwords.
-            raise _reserved("enter a build job")
-        if job.spec.labels.get("purpose") == ROOT_TRANSFER_PURPOSE:  # It runs outside the team's quota.
-            raise _reserved("enter a cluster admin's dump or restore job")
+        check_job_entry(await request.backend.jobs.find(request.app, request.http.path["job"]))
     match body := request.body:
         case NewApp():
             if body.id:  # The data of a purged app is still stored under its ID for a while.
@@ -63,6 +60,14 @@ async def check_request(permission: Permission, request: ApiRequest[Any]) -> Non
                 raise _reserved("start a job with its own artifacts, labels or the privileges of a build")
         case NewResource() if body.source:
             await _check_resource(permission, request, body.source.resource)
+
+
+def check_job_entry(job: Job) -> None:
+    """Raise `Forbidden` for a job that has more rights than its app."""
+    if job.spec.labels.get("purpose") == "build":  # It has signed blob URLs, and possibly registry passwords.
+        raise _reserved("enter a build job")
+    if job.spec.labels.get("purpose") == ROOT_TRANSFER_PURPOSE:  # It runs outside the team's quota.
+        raise _reserved("enter a cluster admin's dump or restore job")
 
 
 def is_root_transfer(request: ApiRequest[Any]) -> bool:

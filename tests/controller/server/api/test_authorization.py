@@ -46,7 +46,12 @@ PUSH_KEY_ORDINARY_APP_ENDPOINTS = PUSH_KEY_SYSTEM_APP_ENDPOINTS | {
     "PUT /apps/{app}/setup",
     "GET /deployments/{deployment}/events",
 }
-JOB_ACCESS_ENDPOINTS = {"GET /apps/{app}/jobs/{job}/attach", "GET /apps/{app}/jobs/{job}/exec"}
+JOB_ACCESS_ENDPOINTS = {
+    "GET /apps/{app}/jobs/{job}/attach",
+    "GET /apps/{app}/jobs/{job}/exec",
+    "GET /apps/{app}/ports/{port}/tunnel",
+    "GET /apps/{app}/resources/{resource}/tunnel",
+}
 APP_WRITE_ENDPOINTS = {
     name for name in ALL_ENDPOINTS if re.search(r"{(app|resource)}", name) and not name.startswith("GET ")
 }
