@@ -12,7 +12,6 @@ import click
 
 from controller.cli import completion, output
 from controller.cli.session import APP_OPTION, CLUSTER_OPTION, Session
-from controller.model.endpoints.apps import LIST_APPS
 from discovery.wire.errors import Invalid
 
 CommandCallback = Callable[..., int | None]
@@ -103,6 +102,7 @@ def job_args(command: tuple[str, ...]) -> tuple[str, ...]:
 
 def refuse_misplaced_app(session: Session, command: tuple[str, ...]) -> None:
     """Raise `Invalid` for `flynn run COMMAND -a APP`, which is valid on Heroku but would run in the default app."""
+    from controller.model.endpoints.apps import LIST_APPS  # Every command imports this module.
 
     ctx = click.get_current_context()
     names = {value for option, value in pairwise(command) if option in ("-a", "--app")}

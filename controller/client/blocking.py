@@ -14,7 +14,6 @@ from controller.model.api_version import (
     SERVER_VERSION_HEADER,
     UPDATE_CLIENT_HINT,
     ClientOutdated,
-    ClusterOutdated,
     parse_api_version,
 )
 from discovery.wire.errors import Internal, Invalid, NotFound
@@ -76,12 +75,12 @@ class SyncControllerClient(Generic[TransportT]):
             if not error.hint.startswith(_UNKNOWN_REQUEST_HINT) or self.server_api_version == API_VERSION:
                 raise
             if self.server_api_version > API_VERSION:
-                message = f"this client is older than the cluster, which refused the request: {error.message}"
-                raise ClientOutdated(message, hint=UPDATE_CLIENT_HINT) from error
-            message = f"the cluster is older than this client, and refused the request: {error.message}"
-            raise ClusterOutdated(
-                message, hint="update the cluster, or use the flynn of the cluster's release"
-            ) from error
+                reason, hint = "this client is older than the cluster", UPDATE_CLIENT_HINT
+            else:
+                reason = "the cluster is older than this client"
+                hint = "update the cluster, or use the flynn of the cluster's release"
+            # The class stays, because a command may do without an endpoint that is not found.
+            raise type(error)(f"{reason}: {error.message}", hint=hint) from error
         except msgspec.DecodeError as error:
             problem = f"cannot decode the response to {call.method} {call.path}: {error}"
             if self.server_api_version > API_VERSION:

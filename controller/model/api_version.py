@@ -19,12 +19,6 @@ class ClientOutdated(Invalid):
     code = "client_outdated"
 
 
-class ClusterOutdated(Invalid):
-    """The controller is too old for this request."""
-
-    code = "cluster_outdated"
-
-
 def parse_api_version(header: str | None) -> int:
     """Return the version in an `API_VERSION_HEADER`, which may be absent. Raises `Invalid`."""
     if header is None:

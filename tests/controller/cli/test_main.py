@@ -271,6 +271,7 @@ def test_command_modules_are_imported_lazily() -> None:
     script = "import sys; from controller.cli.main import main; main(['version']); print(*sys.modules)"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert not {target.partition(":")[0] for target in cli.COMMANDS.values()} & set(result.stdout.split())
+    assert "controller.model.endpoints" not in result.stdout.split()
 
 
 def test_compose_takes_options_before_its_subcommand(
