@@ -31,9 +31,10 @@ def export(session: Session, has_secrets: bool, is_json: bool) -> None:
     certificates or route passwords.
     """
     from controller.cli.apply import read_snapshot
+    from controller.cli.config_file import format_config
+    from controller.model.app_config import to_document
     from controller.model.apps import check_changeable
     from controller.server.changes.appconfig.diff import without_secrets
-    from controller.server.changes.appconfig.document import format_config, to_document
     from controller.server.changes.appconfig.snapshot import exported_config
 
     app = session.send(GET_APP(session.app))
@@ -64,10 +65,10 @@ def apply(session: Session, file: str, is_dry_run: bool, prunes: bool, is_confir
     if necessary. No database or volume is ever deleted. Repeating the command completes an interrupted one.
     """
     from controller.cli.apply import apply_plan, plan_config
+    from controller.cli.config_file import parse_config
     from controller.cli.deploy_checks import check_image, not_serving, probe_app
     from controller.model.app_config import PRUNABLE_SECTIONS
     from controller.server.changes.appconfig.diff import for_app
-    from controller.server.changes.appconfig.document import parse_config
 
     config = parse_config(_read_file(file), "<stdin>" if file == "-" else file)
     if session.has_explicit_app or not config.name:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -19,6 +19,9 @@ NO_RELEASE = Release(artifact_ids=(), app_id="", number=0)
 """The settings of an app that has no release."""
 PRUNABLE_SECTIONS = ("env", "processes", "routes", "links", "cron")
 """The sections whose entries can be removed without losing data."""
+COMMAND_FIELDS = ("command", "args")
+"""Argument lists that can also be written as one string for the shell."""
+SIZE_UNITS = {"T": 2**40, "G": 2**30, "M": 2**20, "K": 2**10}
 ConfigVariables = Annotated[dict[str, TextStr | None], max_entries(4096)]
 
 
@@ -146,3 +149,21 @@ class PlanSummary(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[ConfigChange, ...]
     notes: tuple[str, ...]
     needs_upload: bool
+
+
+def to_document(value: Any, field_name: str = "") -> Any:
+    """Convert a configuration, or a part of one, to dicts and lists. Fields that have their default are omitted."""
+    if isinstance(value, msgspec.Struct):
+        return {
+            field.name: to_document(getattr(value, field.name), field.name)
+            for field in msgspec.structs.fields(value)
+            if getattr(value, field.name)
+            != (field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
+        }
+    if isinstance(value, dict):
+        return {key: to_document(item) for key, item in sorted(value.items())}
+    if isinstance(value, tuple):
+        return [to_document(item) for item in value]
+    if field_name.endswith("_bytes") and value:
+        return next((f"{value // size}{unit}" for unit, size in SIZE_UNITS.items() if value % size == 0), value)
+    return int(value) if isinstance(value, float) and value.is_integer() else value

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from controller.cli.apply import apply_plan, plan_config
+from controller.cli.config_file import parse_config
 from controller.cli.session import Session
 from controller.daemon import ControllerDaemon
-from controller.server.changes.appconfig.document import parse_config
 from tests.controller.cli import test_integration
 from tests.controller.cli.test_integration import AsyncFlynnRunner
 from tests.controller.client import FullControllerClient

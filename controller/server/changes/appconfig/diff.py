@@ -8,11 +8,17 @@ from typing import Any, TypeVar
 
 from msgspec.structs import asdict, replace
 
-from controller.model.app_config import AppConfig, ConfigChange, ProcessConfig, ResourceConfig
+from controller.model.app_config import (
+    COMMAND_FIELDS,
+    AppConfig,
+    ConfigChange,
+    ProcessConfig,
+    ResourceConfig,
+    to_document,
+)
 from controller.model.names import is_web, service_name
 from controller.model.releases import HIDDEN_VALUE, RELEASE_PROCESS
 from controller.model.routes import NewRoute
-from controller.server.changes.appconfig.document import COMMAND_FIELDS, to_document
 from discovery.wire.errors import Invalid
 from hostd.types import Port, SecretFile
 

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from controller.cli.config_file import format_config
 from controller.model.app_config import AppConfig, ProcessConfig, ResourceConfig
 from controller.server.changes.appconfig.diff import diff, resolve, without_secrets
-from controller.server.changes.appconfig.document import format_config
 from discovery.wire.errors import Invalid
 from tests.controller.server.changes.appconfig.test_planning import config
 

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from controller.cli.config_file import parse_config
 from controller.model.app_config import PRUNABLE_SECTIONS, AppConfig, ProcessConfig, SourceConfig
 from controller.model.apps import App
 from controller.model.formations import AutoscaleRule
 from controller.model.releases import ProcessType, Release
 from controller.model.resources import ResourceInfo
 from controller.server.changes.appconfig.diff import diff, for_app, resolve
-from controller.server.changes.appconfig.document import parse_config
 from controller.server.changes.appconfig.planning import RESTART_META_KEY, plan
 from controller.server.changes.appconfig.snapshot import AppSnapshot, exported_config, target_release
 from discovery.wire.errors import Invalid

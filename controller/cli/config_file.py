@@ -11,35 +11,13 @@ import math
 import re
 from typing import Any
 
-import msgspec
 import yaml
 from msgspec import inspect
 
-from controller.model.app_config import AppConfig
+from controller.model.app_config import COMMAND_FIELDS, SIZE_UNITS, AppConfig, to_document
 from discovery.wire.errors import Invalid
 
-COMMAND_FIELDS = ("command", "args")
-"""Argument lists that can also be written as one string for the shell."""
-_SIZE_UNITS = {"T": 2**40, "G": 2**30, "M": 2**20, "K": 2**10}
 _NULL_TAG, _MERGE_TAG = "tag:yaml.org,2002:null", "tag:yaml.org,2002:merge"
-
-
-def to_document(value: Any, field_name: str = "") -> Any:
-    """Convert a configuration, or a part of one, to dicts and lists. Fields that have their default are omitted."""
-    if isinstance(value, msgspec.Struct):
-        return {
-            field.name: to_document(getattr(value, field.name), field.name)
-            for field in msgspec.structs.fields(value)
-            if getattr(value, field.name)
-            != (field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory())
-        }
-    if isinstance(value, dict):
-        return {key: to_document(item) for key, item in sorted(value.items())}
-    if isinstance(value, tuple):
-        return [to_document(item) for item in value]
-    if field_name.endswith("_bytes") and value:
-        return next((f"{value // size}{unit}" for unit, size in _SIZE_UNITS.items() if value % size == 0), value)
-    return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
 def format_config(config: AppConfig) -> str:
@@ -143,7 +121,7 @@ def _read_scalar(node: yaml.Node, expected: inspect.Type, name: str) -> Any:
             case inspect.IntType() if name.endswith("_bytes"):
                 description = "a size such as 512M"
                 size = re.fullmatch(r"([0-9]+)([KMGT])(?:I?B)?", text.upper())
-                return int(size[1]) * _SIZE_UNITS[size[2]] if size else int(text)
+                return int(size[1]) * SIZE_UNITS[size[2]] if size else int(text)
             case inspect.IntType():
                 description = "a whole number"
                 return int(text, 8 if text.startswith("0") else 10)

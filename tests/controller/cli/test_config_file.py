@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from controller.model.app_config import AppConfig
-from controller.server.changes.appconfig.document import format_config, parse_config, to_document
+from controller.cli.config_file import format_config, parse_config
+from controller.model.app_config import AppConfig, to_document
 from discovery.wire.errors import Invalid
 
 
