@@ -12,6 +12,7 @@ from msgspec import UNSET, UnsetType
 
 from controller.cli import output
 from controller.cli.app import get_release, release_label
+from controller.cli.change import STREAM_READ_TIMEOUT_S
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
 from controller.model.apps import COMPOSE_PROJECT_META_KEY, AppChange
@@ -21,14 +22,12 @@ from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT, GET_DEPLOYMENT, LIST_DEPLOYMENTS, WATCH_DEPLOYMENT
 from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, LIST_RELEASES, SET_CURRENT_RELEASE
 from controller.model.errors import DeploymentInProgress
+from controller.model.progress import deployment_lines
 from controller.model.releases import NewRelease, Release, ReleaseRef, initial_counts
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
 from discovery.wire.errors import Invalid, NotFound, Unavailable
 from discovery.wire.fields import refuse_unknown_fields
-
-STREAM_READ_TIMEOUT_S = 20.0
-"""The idle time after which an event stream is reopened. A healthy controller sends a keepalive every 15 s."""
 
 group = CliGroup("deployment", help="Inspect deployments and set their timeout.", default_command="list")
 
@@ -146,14 +145,8 @@ def watch_deployment(session: Session, deployment: Deployment) -> str | None:
 
 
 def _print_event(spinner: output.Spinner, event: DeploymentEvent) -> None:
-    prefix = f"{output.format_time_of_day(event.timestamp)} ==>"
-    if event.job_id:
-        reason = f": {event.error}" if event.error else ""
-        spinner.print_line(f"{prefix} {event.job_type} {event.job_id} {event.job_state}{reason}")
-    elif event.error and event.status == "running":
-        spinner.print_line(f"{prefix} rolling back: {event.error.splitlines()[0]}")
-    if event.wait_reason:
-        spinner.print_line(f"{prefix} {event.job_type} is waiting: {event.wait_reason}")
+    for line in deployment_lines(event):
+        spinner.print_line(f"{output.format_time_of_day(event.timestamp)} ==> {line}")
 
 
 @group.command("list", example="flynn deployment")

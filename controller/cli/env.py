@@ -1,4 +1,7 @@
-"""`flynn env`: manage an app's environment variables. Every change creates and deploys a release."""
+"""`flynn env`: manage an app's environment variables. Every change creates and deploys a release.
+
+Only the commands that read variables import the types of releases, so that the others send their request sooner.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,15 @@ import re
 from collections.abc import Iterable
 
 import click
-import msgspec
 
 from controller.cli import completion, output
-from controller.cli.app import current_release
-from controller.cli.deployment import apply_release, next_release
+from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.endpoints.resources import GET_RESOURCE_ENV
+from controller.model.config_patch import ConfigPatch, EnvEdit
 from controller.model.envfile import check_value, parse_env_file, quote_value
-from controller.model.redaction import hidden_values_error
-from controller.model.releases import HIDDEN_VALUE, Release
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Invalid, NotFound
 
 _VARIABLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _type_option = click.option(
@@ -55,8 +54,11 @@ def parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
     return env
 
 
-def _env(release: Release | None, process_type: str) -> dict[str, str]:
-    """Return the variables of a release, or of one of its process types. Raises `NotFound`."""
+def _env(session: Session, process_type: str) -> dict[str, str]:
+    """Return the variables of the current release, or of one of its process types. Raises `NotFound`."""
+    from controller.cli.app import current_release
+
+    release = current_release(session)
     if not process_type:
         return release.env if release else {}
     processes = release.processes if release else {}
@@ -67,22 +69,23 @@ def _env(release: Release | None, process_type: str) -> dict[str, str]:
 
 
 def _resource_env(session: Session) -> dict[str, str]:
+    from controller.model.endpoints.resources import GET_RESOURCE_ENV
+
     return session.send(GET_RESOURCE_ENV(session.app))
 
 
 def _visible_env(session: Session, process_type: str) -> dict[str, str]:
     """Return the variables of the app and its resources, or those of one process type."""
-    env = _env(current_release(session), process_type)
+    env = _env(session, process_type)
     return env if process_type else env | _resource_env(session)
 
 
-def _refuse_resource_variables(session: Session, keys: Iterable[str]) -> None:
-    if managed_keys := sorted(_resource_env(session).keys() & keys):
-        raise Conflict(
-            f"{managed_keys[0]} is set by a resource",
-            hint="`flynn resource` lists them; free the variable with `flynn resource attach NAME --as OTHER` or "
-            "`flynn resource remove NAME`",
-        )
+def _refuse_hidden(session: Session, values: Iterable[str]) -> None:
+    from controller.model.redaction import hidden_values_error
+    from controller.model.releases import HIDDEN_VALUE
+
+    if HIDDEN_VALUE in values:
+        raise hidden_values_error(session.app)
 
 
 @group.command("list", example="flynn env")
@@ -111,8 +114,7 @@ def get(session: Session, key: str, process_type: str, is_json: bool) -> None:
     env = _visible_env(session, process_type)
     if key not in env:
         raise NotFound(f"{key} is not set", hint="`flynn env` lists the variables")
-    if env[key] == HIDDEN_VALUE:
-        raise hidden_values_error(session.app)
+    _refuse_hidden(session, [env[key]])
     if is_json:
         output.print_json(env[key])
     else:
@@ -130,10 +132,7 @@ def set_variables(session: Session, assignments: tuple[str, ...], process_type: 
 
     This creates and deploys a release. New jobs start before the old ones stop.
     """
-    changes = parse_assignments(assignments)
-    _refuse_resource_variables(session, changes)
-    current = current_release(session)
-    _replace_env(session, current, process_type, _env(current, process_type) | changes)
+    patch_config(session, ConfigPatch(env=EnvEdit(process_type=process_type, values=parse_assignments(assignments))))
 
 
 @group.command("unset", example="flynn env unset COLOR")
@@ -146,12 +145,7 @@ def unset(session: Session, keys: tuple[str, ...], process_type: str) -> None:
     This creates and deploys a release. New jobs start before the old ones stop.
     """
     keys = tuple(parse_variable_name(key) for key in keys)
-    current = current_release(session)
-    env = _env(current, process_type)
-    if missing_keys := [key for key in keys if key not in env]:
-        _refuse_resource_variables(session, missing_keys)
-        raise NotFound(f"{missing_keys[0]} is not set", hint="`flynn env` lists the variables")
-    _replace_env(session, current, process_type, {key: value for key, value in env.items() if key not in keys})
+    patch_config(session, ConfigPatch(env=EnvEdit(process_type=process_type, unset=keys)))
 
 
 @group.command("import", example="flynn env import .env")
@@ -174,10 +168,8 @@ def import_variables(session: Session, file: str, replaces_all: bool, process_ty
         raise Invalid(f"{file_name} contains no variables", hint="write one NAME=VALUE per line")
     for key, value in changes.items():
         check_value(key, value)
-    changes = dict(changes.items() - _resource_env(session).items())
-    _refuse_resource_variables(session, changes)
-    current = current_release(session)
-    _replace_env(session, current, process_type, changes if replaces_all else _env(current, process_type) | changes)
+    edit = EnvEdit(process_type=process_type, values=changes, replaces_all=replaces_all, skips_resource_values=True)
+    patch_config(session, ConfigPatch(env=edit))
 
 
 @group.command("export", example="flynn env export")
@@ -190,26 +182,15 @@ def export_variables(session: Session, with_resources: bool, process_type: str, 
 
     The variables of resources are omitted, so that a copy of the app does not use this app's database.
     """
-    env, resource_env = _env(current_release(session), process_type), {} if process_type else _resource_env(session)
+    env, resource_env = _env(session, process_type), {} if process_type else _resource_env(session)
     if with_resources:
         env = env | resource_env
     elif resource_env:
         env = {key: value for key, value in env.items() if key not in resource_env}
         output.print_notice(f"Omitted {', '.join(sorted(resource_env))}; --with-resources includes resources")
-    if HIDDEN_VALUE in env.values():
-        raise hidden_values_error(session.app)
+    _refuse_hidden(session, env.values())
     if is_json:
         output.print_json(env)
         return
     for key, value in sorted(env.items()):
         print(f"{key}={quote_value(value)}")
-
-
-def _replace_env(session: Session, current: Release | None, process_type: str, env: dict[str, str]) -> None:
-    if current is not None and env == _env(current, process_type):
-        print("nothing to change")
-    elif process_type and current is not None:
-        process = msgspec.structs.replace(current.processes[process_type], env=env)
-        apply_release(session, current, next_release(current, processes=current.processes | {process_type: process}))
-    else:
-        apply_release(session, current, next_release(current, env=env))

@@ -4,23 +4,20 @@ from __future__ import annotations
 
 import re
 import shlex
-from typing import Any
 
 import click
 from msgspec import UNSET
-from msgspec.structs import replace
 
 from controller.cli import completion, output
 from controller.cli.app import current_release
-from controller.cli.limit import get_process_type, update_process_type
+from controller.cli.change import patch_config
 from controller.cli.options import job_args, json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.endpoints.apps import GET_APP
+from controller.model.config_patch import ConfigPatch, HealthCheckEdit
 from controller.model.endpoints.artifacts import GET_IMAGE_DEFAULTS
-from controller.model.names import is_web, service_name
 from discovery.kit.cli import CliGroup, WholeNumber
 from discovery.wire.errors import Invalid
-from hostd.types import HealthCheck, Port
+from hostd.types import HealthCheck
 
 _DEFAULT_CHECK = HealthCheck()
 _DEFAULT_TIMING = {name: getattr(_DEFAULT_CHECK, name) for name in ("interval_s", "timeout_s", "failures_until_down")}
@@ -97,58 +94,25 @@ def set_check(
     returns a status below 400. With --command, it is healthy while that command exits with status 0. Omitted options
     keep their values. This creates and deploys a release.
     """
-    changes = _parse_changes(path, host, status, command, start_timeout_s)
-    changes |= {field: value for field, value in timing.items() if value is not None}
-    if not changes:
+    _check_options(path, host, status)
+    edit = HealthCheckEdit(
+        process_type=process_type,
+        path=path,
+        host=host,
+        status=None if status is None else int(status or 0),
+        command=None if command is None else job_args((command,)) if command else (),
+        start_timeout_s=start_timeout_s,
+        **timing,
+    )
+    if edit == HealthCheckEdit(process_type=process_type):
         raise Invalid("no setting was given", hint="pass --path, --command or another option from --help")
-    current = current_release(session)
-    process = get_process_type(current, process_type)
-    ports = process.ports
-    if not ports and is_web(process_type):  # Before the first push, the process type has no port yet.
-        app = session.send(GET_APP(session.app))
-        ports = (Port(service=service_name(app.name, process_type)),)
-    if not ports:
-        raise Invalid(f"process type {process_type!r} has no port to check", hint="`flynn port add` declares one")
-    if ports[0].protocol == "udp" and changes.get("kind") == "http":
-        hint = "use --command instead"
-        raise Invalid(f"the first port of {process_type!r} is a UDP port, which cannot have an HTTP check", hint=hint)
-    if "kind" in changes:  # A command also passes for a server that listens only on localhost.
-        changes["requires_connection"] = True if command and ports[0].protocol == "tcp" else UNSET
-    check = replace(ports[0].check, **changes)
-    if check.kind == _DEFAULT_CHECK.kind and ports[0].protocol == "udp":
-        check = replace(check, kind="udp")
-    elif check.kind == _DEFAULT_CHECK.kind and is_web(process_type) and any(timing.values()):
-        # The scheduler would take it for a plain TCP check, which passes before the app responds.
-        raise Invalid("the default check of a web process has fixed timing", hint="also pass --path or --command")
-    ports = (replace(ports[0], check=check), *ports[1:])
-    update_process_type(session, current, process_type, replace(process, ports=ports))
+    patch_config(session, ConfigPatch(health_check=edit))
 
 
-def _parse_changes(
-    path: str | None, host: str | None, status: str | None, command: str | None, start_timeout_s: int | None
-) -> dict[str, Any]:
-    """Convert the options to fields of `HealthCheck`. Raises `Invalid`."""
+def _check_options(path: str | None, host: str | None, status: str | None) -> None:
     if path and not re.fullmatch(r"/\S*", path):
         raise Invalid(f"invalid path {path!r}", hint="start with a slash and use no spaces, as in --path /health")
     if host and not re.fullmatch(r"[A-Za-z0-9.-]{1,253}", host):
         raise Invalid(f"invalid host name {host!r}", hint="for example: --host example.com")
     if status and not re.fullmatch(r"[2-5][0-9][0-9]", status):
         raise Invalid(f"invalid HTTP status {status!r}", hint="use a number from 200 to 599")
-    if command and (path or host or status):
-        raise Invalid("--command cannot be combined with --path, --host or --status", hint="choose one kind of check")
-    changes: dict[str, Any] = dict(_DEFAULT_TIMING) if "" in (path, command) else {}
-    if path == "" or command is not None:
-        changes.update(kind=_DEFAULT_CHECK.kind, path=_DEFAULT_CHECK.path, host=UNSET, status=UNSET, command=())
-    if command:
-        changes.update(kind="command", command=job_args((command,)))
-    if path or host or status:
-        changes.update(kind="http", command=())
-    if path:
-        changes["path"] = path
-    if host is not None:
-        changes["host"] = host or UNSET
-    if status is not None:
-        changes["status"] = int(status) if status else UNSET
-    if start_timeout_s is not None:
-        changes["start_timeout_s"] = float(start_timeout_s) or UNSET
-    return changes

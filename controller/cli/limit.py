@@ -10,18 +10,17 @@ import msgspec
 
 from controller.cli import completion, output
 from controller.cli.app import current_release
-from controller.cli.deployment import apply_release, next_release
+from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app, with_cluster
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model.apps import AppChange
 from controller.model.builds import BUILD_MEMORY_META_KEY
+from controller.model.config_patch import ConfigPatch, LimitsEdit
 from controller.model.endpoints.apps import GET_APP, UPDATE_APP
 from controller.model.endpoints.quotas import GET_JOB_MAXIMUM, SET_JOB_MAXIMUM
-from controller.model.names import parse_process_type
 from controller.model.quotas import AMOUNT_LABELS, JobMaximum, format_amount
-from controller.model.releases import NewRelease, ProcessType, Release, common_volumes
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Invalid
 
 LimitsT = TypeVar("LimitsT", bound=JobMaximum)
 
@@ -47,23 +46,22 @@ def format_size(size_bytes: int) -> str:
     return f"{size_bytes // 1024**power}{' KMGT'[power].strip()}"
 
 
-def with_limit(process: ProcessType, name: str, value: str) -> ProcessType:
-    """Return a copy of `process` with one limit changed. Raises `Invalid`."""
+def parse_limit(text: str) -> dict[str, int]:
+    """Convert `LIMIT=VALUE` to a field of `LimitsEdit` and its value. Raises `Invalid`."""
+    name, _, value = text.partition("=")
     if name not in _LIMIT_NAMES:
         raise Invalid(f"unknown limit {name!r}", hint=f"available limits: {', '.join(_LIMIT_NAMES)}")
     if name in _SIZE_FIELDS and re.fullmatch(r"[1-9][0-9]{0,3}", value):
         raise Invalid(f"{name}={value} is too small, because it is in bytes", hint=f"did you mean {name}={value}M?")
     if name in _SIZE_FIELDS:
-        resources = {_SIZE_FIELDS[name]: parse_size_bytes(value)}
-    elif name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
-        resources = {_COUNT_FIELDS[name]: int(value)}
-    elif name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
-        resources = {"cpu_quota_millicores": round(float(value) * 1000)}
-    elif name == "stop-timeout" and re.fullmatch(r"[0-9]{1,4}", value):
-        return msgspec.structs.replace(process, stop_grace_s=float(value))
-    else:
-        raise Invalid(f"invalid value {value!r} for limit {name}", hint="`flynn limit set --help` shows examples")
-    return msgspec.structs.replace(process, resources=msgspec.structs.replace(process.resources, **resources))
+        return {_SIZE_FIELDS[name]: parse_size_bytes(value)}
+    if name in _COUNT_FIELDS and re.fullmatch(r"[0-9]{1,18}", value):
+        return {_COUNT_FIELDS[name]: int(value)}
+    if name == "cpu" and re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,3})?", value):
+        return {"cpu_quota_millicores": round(float(value) * 1000)}
+    if name == "stop-timeout" and re.fullmatch(r"[0-9]{1,4}", value):
+        return {"stop_grace_s": int(value)}
+    raise Invalid(f"invalid value {value!r} for limit {name}", hint="`flynn limit set --help` shows examples")
 
 
 @group.command("list", example="flynn limit")
@@ -109,15 +107,13 @@ def set_limits(session: Session, process_type: str, limits: tuple[str, ...]) -> 
     `flynn limit set build memory=4G` sets the memory of the app's builds, and `memory=auto` restores the default, which
     depends on the node.
     """  # noqa: D301 - click does not rewrap a paragraph that starts with \b.
-    current = current_release(session)
-    if process_type == "build" and not (current and "build" in current.processes):
-        _set_build_memory(session, limits)
-        return
-    process = get_process_type(current, process_type)
-    for limit in limits:
-        name, _, value = limit.partition("=")
-        process = with_limit(process, name, value)
-    update_process_type(session, current, process_type, process)
+    if process_type == "build":
+        current = current_release(session, WITHOUT_SECRETS)
+        if not (current and "build" in current.processes):
+            _set_build_memory(session, limits)
+            return
+    fields = {field: value for limit in limits for field, value in parse_limit(limit).items()}
+    patch_config(session, ConfigPatch(limits=LimitsEdit(process_type=process_type, **fields)))
 
 
 @group.command("max", example="flynn limit max memory=8G processes=4096")
@@ -171,28 +167,6 @@ def _set_build_memory(session: Session, limits: tuple[str, ...]) -> None:
     meta = dict(session.send(GET_APP(session.app)).meta)
     meta.pop(BUILD_MEMORY_META_KEY, None)
     if value != "auto":
-        meta[BUILD_MEMORY_META_KEY] = str(with_limit(ProcessType(), name, value).resources.memory_bytes)
+        meta[BUILD_MEMORY_META_KEY] = str(parse_limit(limits[0])["memory_bytes"])
     session.send(UPDATE_APP(session.app, body=AppChange(meta=meta)))
     print(f"Build memory is {value}, starting with the next build")
-
-
-def get_process_type(release: Release | None, name: str) -> ProcessType:
-    """Return a process type of a release. Before the first push, any name is accepted. Raises `NotFound`."""
-    processes = release.processes if release else {}
-    if name not in processes and release is not None and release.artifact_ids:
-        available_types = ", ".join(sorted(processes)) or "none; check the Procfile"
-        raise NotFound(f"no process type {name!r}", hint=f"available types: {available_types}")
-    return processes.get(parse_process_type(name), ProcessType(volumes=common_volumes(processes.values())))
-
-
-def update_process_type(session: Session, current: Release | None, name: str, process: ProcessType) -> None:
-    """Create and deploy a release in which `process` replaces the process type `name`, unless they are equal."""
-    if current is not None and process == get_process_type(current, name):
-        print("nothing to change")
-    else:
-        apply_release(session, current, with_processes(current, {name: process}))
-
-
-def with_processes(release: Release | None, processes: dict[str, ProcessType]) -> NewRelease:
-    """Return a copy of `release` in which `processes` replace the process types of the same names."""
-    return next_release(release, processes=(release.processes if release else {}) | processes)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import click
 
 from controller.cli import output
+from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app
 from controller.cli.session import Session
-from controller.model.apps import AppChange, Link
-from controller.model.endpoints.apps import GET_APP, UPDATE_APP
+from controller.model.config_patch import ConfigPatch, LinkEdit
+from controller.model.endpoints.apps import GET_APP
 from controller.model.names import is_port
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Invalid, NotFound
+from discovery.wire.errors import Invalid
 
 _address_argument = click.argument("address", metavar="NAME:PORT", help="The address that the app connects to.")
 
@@ -23,7 +24,7 @@ group = CliGroup("link", help="Manage the names at which an app reaches other ap
 @with_app
 def list_links(session: Session, is_json: bool) -> None:
     """List the app's links and their targets."""
-    links = list(_read_links(session).values())
+    links = list(session.send(GET_APP(session.app)).links or ())
     if is_json:
         output.print_json(links)
         return
@@ -37,8 +38,8 @@ def list_links(session: Session, is_json: bool) -> None:
 @with_app
 def add_link(session: Session, address: str, service: str) -> None:
     """Forward the app's TCP connections to NAME:PORT to the jobs of a service, on any node."""
-    hostname, port = key = _parse_address(address)
-    _write_links(session, _read_links(session) | {key: Link(hostname=hostname, port=port, service=service)})
+    hostname, port = _parse_address(address)
+    patch_config(session, ConfigPatch(link=LinkEdit(hostname=hostname, port=port, service=service)))
 
 
 @group.command("remove", example="flynn link remove api:8080")
@@ -46,10 +47,8 @@ def add_link(session: Session, address: str, service: str) -> None:
 @with_app
 def remove_link(session: Session, address: str) -> None:
     """Remove a link."""
-    links = _read_links(session)
-    if links.pop(_parse_address(address), None) is None:
-        raise NotFound(f"the app has no link {address[:80]!r}", hint="`flynn link` lists them")
-    _write_links(session, links)
+    hostname, port = _parse_address(address)
+    patch_config(session, ConfigPatch(link=LinkEdit(hostname=hostname, port=port, removes=True)))
 
 
 def _parse_address(text: str) -> tuple[str, int]:
@@ -57,12 +56,3 @@ def _parse_address(text: str) -> tuple[str, int]:
     if not hostname or not is_port(port):
         raise Invalid(f"invalid address {text[:80]!r}", hint="use NAME:PORT, as in api:8080")
     return hostname.lower(), int(port)
-
-
-def _read_links(session: Session) -> dict[tuple[str, int], Link]:
-    return {(link.hostname, link.port): link for link in session.send(GET_APP(session.app)).links or ()}
-
-
-def _write_links(session: Session, links: dict[tuple[str, int], Link]) -> None:
-    session.send(UPDATE_APP(session.app, body=AppChange(links=tuple(links.values()))))
-    print("Saved the links. To apply them to the running jobs: flynn restart")

@@ -74,12 +74,22 @@ COMMANDS = {
     "team": "controller.cli.auth.team:group",
     "token": "controller.cli.auth.token:group",
     "audit": "controller.cli.audit:audit",
+    "change": "controller.cli.change:group",
     "deployment": "controller.cli.deployment:group",
 }
 HELP_SECTIONS = {
     "Get started": ("login", "create", "deploy", "open", "log", "env", "ps"),
     "Apps": ("apps", "info", "dashboard", "compose", "apply", "export", "rename", "delete", "trash"),
-    "Releases and sources": ("release", "deployment", "review", "webhook", "registry", "remote", "repository"),
+    "Releases and sources": (
+        "release",
+        "deployment",
+        "change",
+        "review",
+        "webhook",
+        "registry",
+        "remote",
+        "repository",
+    ),
     "Processes": ("scale", "restart", "kill", "limit", "healthcheck", "autoscale", "sleep", "cron"),
     "Develop and debug": ("run", "exec", "cp", "tunnel", "local"),
     "Databases and storage": ("resource", "pg", "mysql", "redis", "volume"),

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import re
 from typing import Literal
 
 import click
-from msgspec.structs import replace
 
 from controller.cli import completion, output
 from controller.cli.app import current_release
-from controller.cli.limit import get_process_type, update_process_type
+from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app
 from controller.cli.session import WITHOUT_SECRETS, Session
-from controller.model.endpoints.apps import GET_APP
-from controller.model.names import is_port, is_web, service_name
+from controller.model.config_patch import ConfigPatch, PortEdit
+from controller.model.names import is_port
 from discovery.kit.cli import CliGroup
-from discovery.wire.errors import Invalid, NotFound
-from hostd.types import HealthCheck, Port
+from discovery.wire.errors import Invalid
+from hostd.types import Port
 
-_SERVICE_PATTERN = re.compile(r"[a-z0-9][a-z0-9-]{0,61}[a-z0-9]")
 _type_argument = click.argument("process_type", metavar="TYPE", shell_complete=completion.process_types)
 _port_argument = click.argument("text", metavar="PORT[/udp]", help="The port that the process listens on.")
 
@@ -57,22 +54,8 @@ def add_port(session: Session, process_type: str, text: str, service: str | None
     its ports. This creates and deploys a release.
     """
     number, protocol = _parse_port(text)
-    app = session.send(GET_APP(session.app))
-    current = current_release(session)
-    process = get_process_type(current, process_type)
-    service = service or service_name(app.name, f"{process_type.lower().replace('_', '-')}-{number}")
-    if not _SERVICE_PATTERN.fullmatch(service):
-        hint = f"pass --service {app.name}--NAME, with at most 63 lowercase letters, digits and dashes"
-        raise Invalid(f"invalid service name {service[:80]!r}", hint=hint)
-    # Before the first push, a web type does not have its default port yet.
-    ports = process.ports or ((Port(service=service_name(app.name, process_type)),) if is_web(process_type) else ())
-    port = Port(protocol=protocol, target=number, service=service, check=HealthCheck(kind=protocol))
-    if old := _find_port(ports, number, protocol):
-        ports = tuple(replace(other, service=service) if other is old else other for other in ports)
-    else:
-        ports = (*ports, port)
-    update_process_type(session, current, process_type, replace(process, ports=ports))
-    print(f"To make the port public, run: flynn route add {protocol} --service {service}")
+    edit = PortEdit(process_type=process_type, number=number, protocol=protocol, service=service or "")
+    patch_config(session, ConfigPatch(port=edit))
 
 
 @group.command("remove", example="flynn port remove dns 5353/udp")
@@ -82,13 +65,8 @@ def add_port(session: Session, process_type: str, text: str, service: str | None
 def remove_port(session: Session, process_type: str, text: str) -> None:
     """Remove a declared port. This creates and deploys a release."""
     number, protocol = _parse_port(text)
-    current = current_release(session)
-    process = get_process_type(current, process_type)
-    port = _find_port(process.ports, number, protocol)
-    if port is None:
-        raise NotFound(f"process type {process_type!r} has no port {number}/{protocol}", hint="`flynn port` lists them")
-    ports = tuple(other for other in process.ports if other is not port)
-    update_process_type(session, current, process_type, replace(process, ports=ports))
+    edit = PortEdit(process_type=process_type, number=number, protocol=protocol, removes=True)
+    patch_config(session, ConfigPatch(port=edit))
 
 
 def _parse_port(text: str) -> tuple[int, Literal["tcp", "udp"]]:
@@ -101,7 +79,3 @@ def _parse_port(text: str) -> tuple[int, Literal["tcp", "udp"]]:
 def _listen_port(port: Port) -> int:
     """Return the port that the process listens on, or 0 if each job gets its own."""
     return port.target or port.number
-
-
-def _find_port(ports: tuple[Port, ...], number: int, protocol: str) -> Port | None:
-    return next((port for port in ports if (_listen_port(port), port.protocol) == (number, protocol)), None)

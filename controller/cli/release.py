@@ -10,10 +10,11 @@ import click
 
 from controller.cli import output
 from controller.cli.app import current_release, get_release
-from controller.cli.deployment import deploy
+from controller.cli.change import patch_config
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import WITHOUT_SECRETS, Session
 from controller.model import release_history
+from controller.model.config_patch import ConfigPatch, Rollback
 from controller.model.endpoints.apps import GET_APP
 from controller.model.endpoints.releases import LIST_RELEASES
 from controller.model.redaction import has_hidden_values
@@ -118,7 +119,7 @@ def rollback(session: Session, reference: str | None, is_confirmed: bool) -> Non
         origin = f" from v{current.number}" if current else ""
         if not output.confirm(f"Roll back{origin} to v{target.number}?"):
             raise CommandFailed("cancelled; the app was not rolled back")
-    deploy(session, target)
+    patch_config(session, ConfigPatch(rollback=Rollback(release_id=target.id)))
 
 
 def _previous_release(session: Session, current: Release | None) -> Release:

@@ -3,43 +3,42 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import Literal
 
 import click
-import msgspec
 
 from controller.cli import completion, output
 from controller.cli.app import current_release, get_release
-from controller.cli.deployment import create_release, deploy, next_release
+from controller.cli.change import patch_config
 from controller.cli.job import waiting_reasons
 from controller.cli.options import json_option, with_app
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
+from controller.model.config_patch import ConfigPatch, PlacementEdit
 from controller.model.endpoints.formations import LIST_FORMATIONS, SCALE_APP
 from controller.model.endpoints.jobs import LIST_JOBS
 from controller.model.formations import PROCESS_COUNT_MAX, Scale
 from controller.model.jobs import AppJob
 from controller.model.names import parse_process_type
+from controller.model.progress import ScaleProgress, scale_not_reached
 from controller.model.releases import ProcessType, Release
 from discovery import clock
-from discovery.kit.cli import CliCommand, CommandFailed
-from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
+from discovery.kit.cli import CliCommand
+from discovery.wire.errors import Invalid, Unavailable
 
-TERMINAL_JOB_STATES = ("down", "crashed", "failed")
-JOB_FAILURES_MAX = 5
 POLL_INTERVAL_MIN_S = 0.1
 POLL_INTERVAL_MAX_S = 0.5
-PLACEMENT_MODES = ("global", "singleton")
+PLACEMENT_MODES: tuple[Literal["global", "singleton"], ...] = ("global", "singleton")
 
 
 @dataclass(frozen=True)
 class ScaleRequest:
-    """The requested job count, node tags and mode (one of `PLACEMENT_MODES`, or empty) of a process type."""
+    """The requested job count, node tags and mode of a process type."""
 
     count: int
     tags: dict[str, str]
-    mode: str = ""
+    mode: Literal["global", "singleton"] | None = None
 
 
 def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
@@ -51,7 +50,7 @@ def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
         if not separator:
             raise Invalid(f"{argument!r} is not TYPE=N", hint="for example: flynn scale web=3")
         parse_process_type(name)
-        mode = count if count in PLACEMENT_MODES else ""
+        mode = next((mode for mode in PLACEMENT_MODES if mode == count), None)
         if not mode and (not (count.isascii() and count.isdigit()) or len(count) > 6 or int(count) > PROCESS_COUNT_MAX):
             raise Invalid(
                 f"invalid count {count!r} for {name}",
@@ -66,15 +65,9 @@ def parse_requests(arguments: Iterable[str]) -> dict[str, ScaleRequest]:
     return requests
 
 
-def with_placement(process: ProcessType, request: ScaleRequest) -> ProcessType:
-    """Apply the requested tags and mode. The mode changes only if another mode or a count above 1 is requested."""
-    keeps_mode = not request.mode and request.count <= 1
-    return msgspec.structs.replace(
-        process,
-        tags={name: value for name, value in (process.tags | request.tags).items() if value},
-        is_global=process.is_global if keeps_mode else request.mode == "global",
-        is_singleton=process.is_singleton if keeps_mode else request.mode == "singleton",
-    )
+def placement_edit(request: ScaleRequest) -> PlacementEdit:
+    """Return the requested tags and mode. The mode changes only if another mode or a count above 1 is requested."""
+    return PlacementEdit(tags=request.tags, mode=request.mode or ("scaled" if request.count > 1 else None))
 
 
 @click.command("scale", cls=CliCommand, example="flynn scale web=3,ssd=true worker=1")
@@ -108,7 +101,7 @@ def scale(
         _print_scale(processes, old_counts, is_json=is_json)
         return
     counts = {name: request.count for name, request in requests.items()}
-    job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
+    old_jobs = _jobs(session)
     body = Scale(processes=counts, release_id=release.id if release and reference else "")
     formation = session.send(SCALE_APP(session.app, body=body))
     changed_counts = {name: count for name, count in counts.items() if old_counts.get(name, 0) != count}
@@ -121,15 +114,16 @@ def scale(
         print(f"scaling {summary}", flush=True)
     if changed_counts and not no_wait:
         global_types = {name for name, process in processes.items() if process.is_global}
-        _ScaleWatcher(session, formation.release_id, changed_counts, global_types, job_states, is_json).wait(timeout_s)
+        progress = ScaleProgress(formation.release_id, changed_counts, global_types, old_jobs)
+        _wait_for_scale(session, progress, timeout_s, is_quiet=is_json)
 
 
 def scale_and_wait(session: Session, release: Release, counts: dict[str, int], timeout_s: float) -> None:
-    """Scale the current release and print its jobs' changes. Raises `CommandFailed` or `DeadlineExceeded`."""
-    job_states: dict[str, str] = {job.id: job.state for job in _jobs(session)}
+    """Scale the current release and print its jobs' changes. Raises `ChangeFailed` or `DeadlineExceeded`."""
+    old_jobs = _jobs(session)
     formation = session.send(SCALE_APP(session.app, body=Scale(processes=counts)))
     global_types = {name for name, process in release.processes.items() if process.is_global}
-    _ScaleWatcher(session, formation.release_id, counts, global_types, job_states, is_quiet=False).wait(timeout_s)
+    _wait_for_scale(session, ScaleProgress(formation.release_id, counts, global_types, old_jobs), timeout_s)
 
 
 def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Release | None:
@@ -137,15 +131,11 @@ def _deploy_placement(session: Session, requests: dict[str, ScaleRequest]) -> Re
     current = current_release(session)
     if current is None:
         return None
-    processes = {
-        name: with_placement(process, requests[name]) if name in requests else process
-        for name, process in current.processes.items()
-    }
-    if processes == current.processes:
+    edits = {name: placement_edit(request) for name, request in requests.items() if name in current.processes}
+    if all(edit.applied_to(current.processes[name]) == current.processes[name] for name, edit in edits.items()):
         return current
-    release = create_release(session, next_release(current, processes=processes))
-    deploy(session, release, current.id)
-    return release
+    patch_config(session, ConfigPatch(placement=edits))
+    return current_release(session)
 
 
 def _print_scale(processes: Mapping[str, ProcessType], counts: dict[str, int], *, is_json: bool) -> None:
@@ -164,82 +154,31 @@ def _jobs(session: Session) -> list[AppJob]:
     return session.client.send(LIST_JOBS(session.app, query={"all": "1"}))
 
 
-@dataclass
-class _ScaleWatcher:
-    """Poll an app's jobs and print their state changes until `counts` is reached."""
+def _wait_for_scale(session: Session, progress: ScaleProgress, timeout_s: float, *, is_quiet: bool = False) -> None:
+    """Poll the jobs and print their changes. Raises `ChangeFailed` for a crash loop, or `DeadlineExceeded`."""
 
-    session: Session
-    release_id: str
-    counts: dict[str, int]
-    global_types: set[str]
-    job_states: dict[str, str]
-    is_quiet: bool
-    failure_counts: Counter[str] = field(default_factory=Counter)
-    reported_reasons: dict[str, str] = field(default_factory=dict)
+    def report(lines: list[str]) -> None:
+        for line in () if is_quiet else lines:  # Jobs do not record when they became healthy.
+            spinner.print_line(f"{output.format_time_of_day(clock.now_s())} ==> {line}")
 
-    def wait(self, timeout_s: float) -> None:
-        """Block until the scale is reached. Raises `CommandFailed` for a crash loop, or `DeadlineExceeded`."""
-        started_s = last_response_s = clock.monotonic_s()
-        interval_s = POLL_INTERVAL_MIN_S
-        with output.Spinner(", ".join(f"{name}={count}" for name, count in self.counts.items())) as spinner:
-            while True:
-                now_s = clock.monotonic_s()
-                try:
-                    jobs = [job for job in _jobs(self.session) if job.type in self.counts]
-                    last_response_s = now_s
-                    self._report_jobs(spinner, jobs)
-                    if self._is_scale_reached(jobs):
-                        break
-                    self._report_waiting(spinner)
-                except Unavailable:
-                    if now_s - last_response_s > RECONNECT_TIMEOUT_S:
-                        raise
-                self._check_failures_and_timeout(now_s - started_s, timeout_s)
-                time.sleep(interval_s)
-                interval_s = min(POLL_INTERVAL_MAX_S, interval_s * 1.3)
-        if not self.is_quiet:
-            print(f"scale completed in {clock.monotonic_s() - started_s:.2f} s")
-
-    def _report(self, spinner: output.Spinner, text: str) -> None:
-        # Print the current time, because jobs do not record when they became healthy.
-        if not self.is_quiet:
-            spinner.print_line(f"{output.format_time_of_day(clock.now_s())} ==> {text}")
-
-    def _report_jobs(self, spinner: output.Spinner, jobs: list[AppJob]) -> None:
-        for job in sorted(jobs, key=lambda job: job.created_at):
-            if self.job_states.get(job.id) == job.state:
-                continue
-            self.job_states[job.id] = job.state
-            self.failure_counts[job.type] += job.state in ("crashed", "failed")
-            has_status = job.state == "crashed" and job.exit_status is not None
-            status = f" (exit status {job.exit_status})" if has_status else ""
-            reason = f": {job.error}" if job.error else ""
-            self._report(spinner, f"{job.type} {job.id} {job.state}{status}{reason}")
-
-    def _report_waiting(self, spinner: output.Spinner) -> None:
-        for name, reason in waiting_reasons(self.session).items():
-            if name in self.counts and self.reported_reasons.get(name) != reason:
-                self.reported_reasons[name] = reason
-                self._report(spinner, f"{name} is waiting: {reason}")
-
-    def _is_scale_reached(self, jobs: list[AppJob]) -> bool:
-        active_counts = Counter(job.type for job in jobs if job.state not in TERMINAL_JOB_STATES)
-        healthy_counts = Counter(job.type for job in jobs if job.state == "up" and job.release_id == self.release_id)
-        for name, count in self.counts.items():
-            expected_count = max(healthy_counts[name], 1) if count and name in self.global_types else count
-            if not active_counts[name] == healthy_counts[name] == expected_count:
-                return False
-        return True
-
-    def _check_failures_and_timeout(self, elapsed_s: float, timeout_s: float) -> None:
-        for name, count in self.failure_counts.items():
-            if count >= JOB_FAILURES_MAX:
-                raise CommandFailed(
-                    f"{name} failed {count} times; the scheduler keeps restarting it with increasing delays",
-                    f"see `flynn log -t {name} -n 50`",
-                )
-        if elapsed_s > timeout_s:
-            raise DeadlineExceeded(
-                f"the scale was not reached in {timeout_s:g} s",
-                hint="scaling continues in the background; see `flynn ps` and `flynn log`",
-            )
+    started_s = last_response_s = clock.monotonic_s()
+    interval_s = POLL_INTERVAL_MIN_S
+    with output.Spinner(", ".join(f"{name}={count}" for name, count in progress.counts.items())) as spinner:
+        while True:
+            now_s = clock.monotonic_s()
+            try:
+                jobs, last_response_s = _jobs(session), now_s
+                report(progress.job_lines(jobs))
+                if progress.is_reached(jobs):
+                    break
+                report(progress.waiting_lines(waiting_reasons(session)))
+            except Unavailable:
+                if now_s - last_response_s > RECONNECT_TIMEOUT_S:
+                    raise
+            progress.check_failures()
+            if now_s - started_s > timeout_s:
+                raise scale_not_reached(timeout_s)
+            time.sleep(interval_s)
+            interval_s = min(POLL_INTERVAL_MAX_S, interval_s * 1.3)
+    if not is_quiet:
+        print(f"scale completed in {clock.monotonic_s() - started_s:.2f} s")

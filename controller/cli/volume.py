@@ -5,20 +5,20 @@ from __future__ import annotations
 import time
 
 import click
-import msgspec
 
 from controller.cli import output, volume_backups
 from controller.cli.app import current_release
-from controller.cli.deployment import apply_release
-from controller.cli.limit import format_size, get_process_type, parse_size_bytes, with_processes
+from controller.cli.change import patch_config
+from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.options import json_option, with_app, yes_option
 from controller.cli.session import RECONNECT_TIMEOUT_S, WITHOUT_SECRETS, Session
+from controller.model.config_patch import ConfigPatch, VolumeEdit
 from controller.model.endpoints.volumes import LIST_VOLUMES, MOVE_VOLUME, RESET_VOLUME
-from controller.model.releases import ProcessType, Release
+from controller.model.releases import Release
 from controller.model.volumes import AppVolume, MoveVolume
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
-from discovery.wire.errors import AlreadyExists, Invalid, NotFound, Unavailable
+from discovery.wire.errors import Invalid, Unavailable
 from hostd.types import VolumeMount
 
 _LIST_HINT = "`flynn volume` lists the volumes"
@@ -78,18 +78,9 @@ def add(session: Session, volume: str, size: str | None, process_type: str | Non
     name, _, path = volume.partition(":")
     if not name or not path.startswith("/") or path == "/":
         raise Invalid(f"{volume!r} is not NAME:PATH", hint="for example: flynn volume add data:/data")
-    mount = VolumeMount(name=name, path=path, size_bytes=parse_size_bytes(size) if size else 0)
-    current = current_release(session)
-    type_names = [process_type] if process_type else sorted(current.processes if current else ()) or ["web"]
-    processes = {}
-    for type_name in type_names:
-        process = get_process_type(current, type_name)
-        if current and type_name not in current.processes:  # Its own volume replaces an inherited one at that path.
-            process = ProcessType(volumes=tuple(other for other in process.volumes if other.path != path))
-        if any(existing.path == path for existing in process.volumes):
-            raise AlreadyExists(f"{type_name} already has a volume at {path}", hint=_LIST_HINT)
-        processes[type_name] = msgspec.structs.replace(process, volumes=(*process.volumes, mount))
-    apply_release(session, current, with_processes(current, processes))
+    size_bytes = parse_size_bytes(size) if size else 0
+    edit = VolumeEdit(name=name, path=path, size_bytes=size_bytes, process_type=process_type or "")
+    patch_config(session, ConfigPatch(volume=edit))
 
 
 @group.command("remove", example="flynn volume remove data")
@@ -101,16 +92,7 @@ def remove(session: Session, name: str) -> None:
     This creates and deploys a release. The data is kept until the app is deleted, and `flynn volume add` mounts it
     again.
     """
-    current = current_release(session)
-    processes = {}
-    if current:
-        for process_type, process in current.processes.items():
-            remaining_mounts = tuple(mount for mount in process.volumes if _short_name(current, mount) != name)
-            if remaining_mounts != process.volumes:
-                processes[process_type] = msgspec.structs.replace(process, volumes=remaining_mounts)
-    if not processes:
-        raise NotFound(f"no process type mounts volume {name!r}", hint=_LIST_HINT)
-    apply_release(session, current, with_processes(current, processes))
+    patch_config(session, ConfigPatch(volume=VolumeEdit(name=name, removes=True)))
 
 
 @group.command("move", example="flynn volume move data node2")

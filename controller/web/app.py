@@ -29,7 +29,6 @@ from controller.model.endpoints.users import LIST_TEAMS
 from controller.model.permissions import Permission
 from controller.web import security, views
 from controller.web.assets import StaticAssets
-from controller.web.background import DetachedTasks
 from controller.web.creations import AppCreations
 from controller.web.pacing import UpdatePacer
 from controller.web.pages import PageRequest, WebPage
@@ -74,7 +73,6 @@ class WebFrontend:
         self._assets = StaticAssets(assets_dir)
         self._templates = create_templates(self._assets)
         self._origins = security.KnownOrigins(controller)
-        self.tasks = DetachedTasks(supervisor)
         self._pacer = UpdatePacer()
         self.creations = AppCreations(supervisor)
         self._unfinished_forms = UnfinishedBodies()
@@ -96,7 +94,6 @@ class WebFrontend:
             api=self._api(http.raw),
             templates=self._templates,
             page_permissions=self._permissions,
-            tasks=self.tasks,
             creations=self.creations,
         )
         try:

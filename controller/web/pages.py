@@ -25,7 +25,6 @@ from controller.model.apps import App
 from controller.model.auth import Team
 from controller.model.endpoints.base import quote_segment
 from controller.model.permissions import Permission
-from controller.web.background import DetachedTasks
 from controller.web.creations import AppCreations
 from controller.web.security import local_url, read_cookie, set_cookie
 from controller.web.viewer import Viewer
@@ -42,7 +41,6 @@ class PageRequest:
 
     http: RequestContext
     api: ControllerClient
-    tasks: DetachedTasks
     templates: jinja2.Environment
     creations: AppCreations
     page_permissions: Mapping[str, Permission]

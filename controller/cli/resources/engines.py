@@ -293,7 +293,7 @@ def _copy(session: Session, engine: DatabaseEngine, source: CopySource, copy_opt
         }
     )
     if new.variable:  # The app's code does not read a generated variable, so it needs no restart.
-        operations.redeploy(session, app)
+        operations.redeploy(session)
 
 
 def _bind(template: click.Command, engine: DatabaseEngine) -> click.Command:

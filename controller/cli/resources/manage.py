@@ -30,6 +30,7 @@ from controller.model.endpoints.resources import (
 )
 from controller.model.errors import ResourceNotFound
 from controller.model.jobs import AppJob
+from controller.model.progress import are_replaced
 from controller.model.resources import RETENTION_S, ApplianceResize, NewAttachment, NewResource, ResourceInfo
 from discovery import clock
 from discovery.kit.cli import CliGroup, CommandFailed
@@ -107,7 +108,7 @@ def add(
     print(f"{resource.name} is ready, and its URL is in {resource.attachments[app.name]}", flush=True)
     report = session.send(GET_BACKUPS(resource.name))
     output.print_fields({"Guarantee": resource.guarantee, "Backups": operations.format_destination(report)})
-    redeploy(session, app)
+    redeploy(session)
 
 
 @group.command("info", example="flynn resource info DATABASE_URL")
@@ -136,7 +137,7 @@ def attach(session: Session, reference: str, variable: str, may_displace: bool) 
     resource = wait_until_ready(session, session.send(ATTACH_RESOURCE(session.app, name, body=body)))
     app = session.send(GET_APP(session.app))
     print(f"Attached {resource.name} to {app.name} as {resource.attachments[app.name]}")
-    redeploy(session, app)
+    redeploy(session)
 
 
 @group.command("remove", example="flynn resource remove example-postgres")
@@ -210,14 +211,12 @@ def resize_resource(session: Session, old: ResourceInfo, memory_bytes: int, volu
 
 def _wait_for_restart(session: Session, name: str, old_jobs: list[AppJob]) -> None:
     """Wait until each member among `old_jobs` runs in a new job. One-off jobs have no type and are ignored."""
-    old_ids = {job.id for job in old_jobs}
     deadline_s = clock.monotonic_s() + RESTART_TIMEOUT_S
 
     def is_restarted(jobs: list[AppJob]) -> bool:
         if clock.monotonic_s() > deadline_s:
             raise CommandFailed("the restart has not finished yet", "check the members with `flynn resource info`")
-        restarted_types = {job.type for job in jobs if job.state == "up" and job.id not in old_ids}
-        return all(job.type in restarted_types for job in old_jobs if job.type)
+        return are_replaced(old_jobs, jobs)
 
     def progress(_: list[AppJob]) -> str:
         return request_with_retry(session, GET_RESOURCE(name)).message

@@ -10,18 +10,16 @@ from typing import TypeVar
 import click
 
 from controller.cli import output
-from controller.cli.app import get_release
-from controller.cli.deployment import apply_release, next_release
+from controller.cli.change import patch_config
 from controller.cli.limit import format_size, parse_size_bytes
 from controller.cli.resources.selection import parse_url_variable
 from controller.cli.session import RECONNECT_TIMEOUT_S, Session
-from controller.model.apps import App
-from controller.model.endpoints.apps import GET_APP
+from controller.model.config_patch import ConfigPatch, Redeploy
 from controller.model.endpoints.base import JsonCall
 from controller.model.endpoints.resources import ADD_RESOURCE, GET_BACKUPS, GET_RESOURCE
+from controller.model.progress import resource_not_ready
 from controller.model.resources import BackupReport, NewResource, ResourceInfo
 from discovery import clock
-from discovery.kit.cli import CommandFailed
 from discovery.wire.errors import DeadlineExceeded, Invalid, Unavailable
 
 T = TypeVar("T")
@@ -98,7 +96,7 @@ def poll(
 
 
 def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
-    """Print a resource's progress until it is ready. Raises `CommandFailed` if it fails or stays unavailable."""
+    """Print a resource's progress until it is ready. Raises `ChangeFailed` if it fails or stays unavailable."""
     deadline_s = math.inf
 
     def is_final_state(info: ResourceInfo) -> bool:
@@ -113,11 +111,7 @@ def wait_until_ready(session: Session, resource: ResourceInfo) -> ResourceInfo:
     )
     if resource.state == "ready":
         return resource
-    hint = f"see `flynn resource info {name}` and `flynn -a {resource.appliance} log`"
-    if resource.state == "failed":
-        hint += f"; to start over, run `flynn resource remove {name}`"
-    problem = "failed" if resource.state == "failed" else f"is {resource.state}"
-    raise CommandFailed(f"{name} {problem}" + (f": {resource.message}" if resource.message else ""), hint)
+    raise resource_not_ready(resource)
 
 
 def create_resource(session: Session, new: NewResource) -> ResourceInfo:
@@ -133,12 +127,9 @@ def create_resource(session: Session, new: NewResource) -> ResourceInfo:
     return wait_until_ready(session, resource)
 
 
-def redeploy(session: Session, app: App | None = None) -> None:
+def redeploy(session: Session) -> None:
     """Deploy a copy of the app's current release, so that its jobs get the current resource variables."""
-    app = app or session.send(GET_APP(session.app))
-    if app.release_id and (release := get_release(session, app.release_id)).artifact_ids:
-        print(f"Restarting {app.name}", flush=True)
-        apply_release(session, release, next_release(release))
+    patch_config(session, ConfigPatch(redeploy=Redeploy()))
 
 
 def format_destination(report: BackupReport) -> str:

@@ -160,6 +160,7 @@ async def watch_events(store: Store, id: str, after: int) -> AsyncIterator[Chang
                 continue
             event = table.decode(write.key.removeprefix(table.prefix), write.value)
             if event.number > after or event.outcome:
+                after = event.number  # An unconfirmed write is repeated.
                 yield event
             if event.outcome:
                 return

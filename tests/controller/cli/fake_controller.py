@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import hashlib
 import threading
 from collections.abc import AsyncIterator, Iterator
@@ -13,12 +14,16 @@ from typing import Any
 import msgspec
 from starlette.requests import HTTPConnection
 
+from controller.model.app_config import NO_RELEASE
 from controller.model.apps import App, AppChange, AppDeleted, AppStatus, NewApp
+from controller.model.changes import Change, ChangeEvent, ChangeLine, ChangeOutcome
 from controller.model.cluster import ClusterInfo
+from controller.model.config_patch import ConfigPatch
 from controller.model.deployments import Deployment, DeploymentEvent, DeploymentStatus, NewDeployment
 from controller.model.errors import (
     AppExists,
     AppNotFound,
+    DeploymentRolledBack,
     NoRelease,
     ReleaseNotFound,
     SshKeyExists,
@@ -27,11 +32,14 @@ from controller.model.errors import (
 )
 from controller.model.formations import Formation, Scale
 from controller.model.jobs import AppJob, JobState, NewJob
+from controller.model.progress import deployment_lines
 from controller.model.releases import NewRelease, ProcessType, Release, ReleaseRef
 from controller.model.resources import NewResourceJob, ResourceInfo
 from controller.model.routes import Maintenance, NewRoute, RouteChange, RouteUrl
 from controller.model.ssh_keys import NewSshKey, SshKey
 from controller.model.volumes import AppVolume
+from controller.server.changes import edits
+from controller.server.changes.operations import deployment_result
 from controller.state.admission import specs
 from discovery import clock
 from discovery.wire.attach import frames
@@ -57,6 +65,7 @@ class FakeControllerApi:
         self.deploys_jobs = True
         self.jobs: dict[str, AppJob] = {}
         self.deployments: list[Deployment] = []
+        self.change_progress: dict[str, tuple[list[ChangeLine], ChangeOutcome]] = {}
         self.routes: list[Route] = []
         self.volumes: dict[str, list[AppVolume]] = {}
         self.resources: dict[str, ResourceInfo] = {}
@@ -362,33 +371,60 @@ class FakeControllerApi:
         return next(deployment for deployment in self.deployments if deployment.id == request.path["id"])
 
     async def deployment_events(self, request: server.RequestContext) -> Any:
-        deployment = await self.get_deployment(request)
+        return await server.send_events(request, self._with_faults(_events_of(await self.get_deployment(request))))
 
-        async def events() -> AsyncIterator[DeploymentEvent]:
-            for index, state in enumerate(("starting", "up")):
-                if index == 1 and "stream_disconnects" in self.faults:
-                    self.faults.discard("stream_disconnects")
-                    raise Unavailable("the controller is shutting down")
-                if index == 1 and "stream_hangs" in self.faults:
-                    self.faults.discard("stream_hangs")
-                    await asyncio.Event().wait()
-                yield DeploymentEvent(
-                    deployment_id=deployment.id,
-                    status="running",
-                    timestamp=1700000000.0 + index,
-                    job_type="web",
-                    job_id="job0099",
-                    job_state=state,
-                )
-            if deployment.error:
-                yield DeploymentEvent(
-                    deployment_id=deployment.id, status="running", timestamp=1700000001.5, error=deployment.error
-                )
-            yield DeploymentEvent(
-                deployment_id=deployment.id, status=deployment.status, timestamp=1700000002.0, error=deployment.error
-            )
+    async def _with_faults(self, events: list[Any]) -> AsyncIterator[Any]:
+        for index, event in enumerate(events):
+            if index == 2 and "stream_disconnects" in self.faults:
+                self.faults.discard("stream_disconnects")
+                raise Unavailable("the controller is shutting down")
+            if index == 2 and "stream_hangs" in self.faults:
+                self.faults.discard("stream_hangs")
+                await asyncio.Event().wait()
+            yield event
 
-        return await server.send_events(request, events())
+    async def patch_config(self, request: server.RequestContext) -> Change:
+        """Apply a patch at once, with the real controller's edits and messages."""
+        app, patch = self.find_app(request.path["app"]), request.body
+        change = Change(id=self.new_id("change"), kind="config", summary=edits.describe(patch), actor="admin")
+        lines, outcome = [], ChangeOutcome()
+        try:
+            async for line in self._apply_patch(request, app, patch):
+                lines.append(line)
+            lines += map(ChangeLine, edits.closing_lines(app, patch))
+        except DeploymentRolledBack as error:
+            outcome = ChangeOutcome(error=error.to_body(), unchanged=(change.summary,))
+        self.change_progress[change.id] = lines, outcome
+        return change
+
+    async def _apply_patch(
+        self, request: server.RequestContext, app: App, patch: ConfigPatch
+    ) -> AsyncIterator[ChangeLine]:
+        current = await self.current_release(request) if app.release_id else NO_RELEASE
+        if patch.rollback:
+            release = next(item for item in self.releases[app.id] if item.id == patch.rollback.release_id)
+        elif new := edits.edited_release(app, current, self.resource_env, patch):
+            release = await self.create_release(dataclasses.replace(request, body=new))
+            yield ChangeLine(f"Created release v{release.number}")
+        else:
+            if not patch.redeploy:
+                yield ChangeLine("nothing to change")
+            return
+        request = dataclasses.replace(request, body=ReleaseRef(release_id=release.id))
+        if not release.artifact_ids:
+            await self.set_current_release(request)
+            return
+        deployment = await self.create_deployment(request)
+        for event in _events_of(deployment):
+            for text in deployment_lines(event):
+                yield ChangeLine(text, timestamp=event.timestamp)
+        yield ChangeLine(deployment_result(deployment, release.number))
+
+    async def watch_change(self, request: server.RequestContext) -> Any:
+        lines, outcome = self.change_progress[request.path["change"]]
+        events = [ChangeEvent(number=number, lines=(line,)) for number, line in enumerate(lines, 1)]
+        events.append(ChangeEvent(number=len(lines) + 1, outcome=outcome))
+        return await server.send_events(request, self._with_faults(events[request.query_int("after", 0) :]))
 
     async def log(self, request: server.RequestContext) -> Any:
         async def lines() -> AsyncIterator[LogLine]:
@@ -512,6 +548,8 @@ class FakeControllerApi:
             ("GET", "/apps/{app}/releases/{release}", self.get_release, None),
             ("GET", "/apps/{app}/release", self.current_release, None),
             ("PUT", "/apps/{app}/release", self.set_current_release, ReleaseRef),
+            ("PATCH", "/apps/{app}/config", self.patch_config, ConfigPatch),
+            ("GET", "/changes/{change}/events", self.watch_change, None),
             ("GET", "/apps/{app}/formations", self.formations, None),
             ("PUT", "/apps/{app}/scale", self.scale, Scale),
             ("GET", "/apps/{app}/deployments", self.list_deployments, None),
@@ -548,6 +586,16 @@ class FakeControllerApi:
             for method, path, handler, body in table
         ]
         return server.application("fake", "1", endpoints, self.authorize)
+
+
+def _events_of(deployment: Deployment) -> list[DeploymentEvent]:
+    event = DeploymentEvent(deployment_id=deployment.id, status="running", timestamp=1700000000.0)
+    replace = msgspec.structs.replace
+    return [
+        *(replace(event, job_type="web", job_id="job0099", job_state=state) for state in ("starting", "up")),
+        *([replace(event, error=deployment.error)] if deployment.error else []),
+        replace(event, status=deployment.status, error=deployment.error),
+    ]
 
 
 @contextmanager

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from controller.cli.apply import apply_plan, plan_config
 from controller.cli.config_file import parse_config
-from controller.cli.session import Session
 from controller.daemon import ControllerDaemon
+from controller.model.endpoints.app_config import APPLY_CONFIG
 from tests.controller.cli import test_integration
 from tests.controller.cli.test_integration import AsyncFlynnRunner
 from tests.controller.client import FullControllerClient
 from tests.controller.conftest import KEY, running_app
 from tests.controller.fake_host import FakeHost
+from tests.controller.server.changes.helpers import apply_request, set_env
+from tests.support.waiting import async_wait_until
 
 flynn, real_controller = test_integration.flynn, test_integration.real_controller
 CONFIG = b"""
@@ -82,34 +81,23 @@ async def test_file_is_applied_once_and_exported(
     assert "spool" in (await flynn("volume")).out
 
 
-@pytest.mark.usefixtures("flynn")
-@pytest.mark.real_time
-async def test_interrupted_apply_still_restarts_the_jobs_for_a_new_link(
-    client: FullControllerClient, host: FakeHost, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = parse_config(b"{name: example, links: [{hostname: api, port: 80, service: api-web}]}", "f")
-    (old_job,) = host.up_jobs()
-
-    def interrupt(*_: Any, **__: Any) -> None:
-        raise InterruptedError
-
-    def apply() -> list[str]:
-        plan = plan_config(Session(), config)
-        apply_plan(Session(), plan)
-        return [change.path for change in plan.changes]
-
-    with monkeypatch.context() as patch:
-        patch.setattr("controller.cli.apply.apply_release", interrupt)
-        with pytest.raises(InterruptedError):
-            await asyncio.to_thread(apply)
-    assert (await client.app("example")).links == config.links
-    assert await asyncio.to_thread(apply) == ["jobs"]
-    assert old_job.spec.id not in [job.spec.id for job in host.up_jobs()]
-    assert await asyncio.to_thread(apply) == []
-
-
 async def test_rollback_restores_mounted_files(flynn: AsyncFlynnRunner, client: FullControllerClient) -> None:
     for content in (b"first", b"second"):
         await flynn("apply", "-", "-y", stdin=b"processes: {web: {files: [{path: /etc/a, content: %s}]}}" % content)
     await flynn("release", "rollback", "-y")
     assert "content: first" in (await flynn("export", "--secrets")).out
+
+
+async def test_change_is_listed_cancelled_and_followed(
+    flynn: AsyncFlynnRunner, client: FullControllerClient, host: FakeHost
+) -> None:
+    done = await set_env(client, A="1")
+    stuck = await client.send(APPLY_CONFIG(body=apply_request(processes={"web": {"entrypoint": ["never-up"]}})))
+    await async_wait_until("its job starts", lambda: any("never-up" in job.spec.args for job in host.jobs.values()))
+    states = dict(line.split()[:2] for line in (await flynn("change")).out.splitlines()[1:])
+    assert states == {stuck.id: "running", done.id: "succeeded"}
+    report = "Begun, and may have taken effect:\n  example: release the variables and process types\n"
+    assert (await flynn("change", "cancel", stuck.id)).out == f"Cancelled change {stuck.id}\n{report}"
+    assert report in (await flynn("change", "follow", stuck.id, code=1)).err
+    assert "Deployed v2" in (await flynn("change", "follow", done.id)).out
+    assert "has already succeeded" in (await flynn("change", "cancel", done.id, code=1)).err

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from controller.cli import deployment
+from controller.cli import change
 from controller.model.envfile import parse_env_file, quote_value
 from tests.controller.cli.conftest import FlynnRunner
 from tests.controller.cli.fake_controller import FakeControllerApi
@@ -37,6 +37,7 @@ def test_set_creates_and_deploys_a_release(flynn: FlynnRunner, controller: FakeC
     lines = flynn.ok("env", "set", "COLOUR=red=ish", "EMPTY=", "B=x y").splitlines()
     assert latest_env(controller) == {"A": "1", "COLOUR": "red=ish", "EMPTY": "", "B": "x y"}
     assert lines[0] == "Created release v2"
+    assert [line.split("/")[:2] for line in controller.requests] == [["PATCH ", "apps"], ["GET ", "changes"]]
     assert [line.split(" ==> ")[1] for line in lines[1:-1]] == ["web job0099 starting", "web job0099 up"]
     assert lines[-1].startswith("Deployed v2 in ")
     release = controller.releases[controller.find_app("example").id][-1]
@@ -91,8 +92,8 @@ def test_failed_deployment_is_reported_with_status_1(
 def test_deployment_is_followed_after_the_controller_freezes(
     flynn: FlynnRunner, controller: FakeControllerApi, app: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(deployment, "STREAM_READ_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(deployment, "RECONNECT_TIMEOUT_S", 0.2)  # This limit must exclude the read timeout.
+    monkeypatch.setattr(change, "STREAM_READ_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(change, "RECONNECT_TIMEOUT_S", 0.2)  # This limit must exclude the read timeout.
     controller.faults.add("stream_hangs")
     assert flynn.ok("env", "set", "X=1").splitlines()[-1].startswith("Deployed v2")
 

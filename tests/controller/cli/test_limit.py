@@ -158,16 +158,3 @@ def test_limit_that_no_host_accepts_creates_no_release(
 ) -> None:
     assert message in flynn("limit", "set", "web", assignment).err
     assert latest_release(controller) == initial_release
-
-
-@pytest.mark.parametrize(
-    "command", ["volume add x:/x", "env set A=1", "limit set web memory=2G", "scale web=1,ssd=true"]
-)
-def test_change_during_a_deployment_creates_no_release(
-    flynn: FlynnRunner, controller: FakeControllerApi, initial_release: Release, command: str
-) -> None:
-    flynn.ok("env", "set", "B=1")
-    deploying_release = latest_release(controller)
-    controller.deployments[0] = msgspec.structs.replace(controller.deployments[0], status="running", finished_at=0)
-    assert "a deployment of this app is in progress" in flynn(*command.split()).err
-    assert latest_release(controller) == deploying_release

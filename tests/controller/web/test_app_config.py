@@ -231,7 +231,7 @@ async def test_added_database_restarts_the_app_once(
     await asyncio.sleep(2)
     assert len(await client.releases("example")) == 2
     assert "example-postgres" in (await web.get("/apps/example/settings/delete")).text
-    assert "set by a database" in (await web.post("/apps/example/variables", {"file": "DATABASE_URL=a"})).text
+    assert "set by a resource" in (await web.post("/apps/example/variables", {"file": "DATABASE_URL=a"})).text
     assert "Restart app" not in (await web.get(DATABASES)).text
     await web.post(f"{DATABASES}/example-postgres/backups")
     assert any(server.backup_request for server in (await InventoryStore(store.raw).read()).appliances.values())

@@ -1,27 +1,28 @@
 """Edit an app's variables together, and apply them as one release.
 
-The form holds only the user's changes. Every other variable is sent to the controller as `HIDDEN_VALUE`, so applying
-reads no secret and cannot alter an untouched value.
+The form holds only the user's changes, so applying reads no secret and cannot alter an untouched value.
 """
 
 from __future__ import annotations
 
-from msgspec.structs import replace
+import asyncio
+from contextlib import aclosing, suppress
+
 from starlette.responses import JSONResponse, Response
 
-from controller.model.deployments import NewDeployment
-from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_RELEASE, SET_CURRENT_RELEASE
+from controller.model.config_patch import ConfigPatch, EnvEdit
+from controller.model.endpoints.changes import PATCH_CONFIG, WATCH_CHANGE
+from controller.model.endpoints.releases import GET_RELEASE
 from controller.model.endpoints.resources import GET_RESOURCE_ENV
 from controller.model.envfile import check_value, parse_env_file
-from controller.model.errors import DeploymentInProgress
 from controller.model.permissions import Permission
-from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease, ReleaseRef
+from controller.model.releases import APP_ENV_MAX_BYTES, NewRelease
 from controller.web.history import REDACTED, AppHistory
 from controller.web.pages import PageGroup, PageRequest, fill_path
-from discovery.wire.errors import Conflict, Invalid, NotFound
+from discovery.wire.errors import Invalid, NotFound, ServiceError
 
 _EDIT_PREFIX = "value:"
+_START_TIMEOUT_S = 10.0
 _NO_RELEASE = NewRelease(artifact_ids=())
 
 pages = PageGroup()
@@ -49,39 +50,32 @@ async def reveal_variables(request: PageRequest) -> Response:
 @pages.add("POST", "/apps/{app}/variables", Permission.RELEASE_CREATE, form_max_bytes=4 * APP_ENV_MAX_BYTES)
 async def apply_variables(request: PageRequest) -> Response:
     assignments, removals, type = _assignments(request), request.form.getlist("remove"), request.text("type")
-    if managed_names := sorted((await _resource_env(request, REDACTED)).keys() & assignments):
-        raise Conflict(f"{managed_names[0]} is set by a database", hint="use another name, or detach the database")
     history = await AppHistory.load(request)
     current = history.current or _NO_RELEASE
-    env = {name: value for name, value in _env(current, type).items() if name not in removals} | assignments
-    if env == _env(current, type):
+    unset = tuple(name for name in removals if name in _env(current, type))
+    if not assignments and not unset:
         raise Invalid("there is nothing to change", hint="edit, add or remove a variable first")
-    if history.rollout:
-        raise DeploymentInProgress("a deployment of this app is in progress", hint="apply again when it has finished")
     # The report of a conflict adds a second `base_id` to the form, so that the next attempt succeeds.
     if current.id not in (base_ids := request.form.getlist("base_id")):
         seen = max((item.number for item in history.releases.values() if item.id in base_ids), default=0)
         missed = [item for item in history.releases.values() if item.number > seen and item.outcome != "failed"]
         return request.render("app/variables_conflict.html", status_code=409, missed=missed)
-    new = NewRelease(
-        artifact_ids=current.artifact_ids,
-        env=current.env if type else env,
-        processes=current.processes | ({type: replace(current.processes[type], env=env)} if type else {}),
-        meta=current.meta,
-    )
-    return await _apply(request, new, current.id)
+    patch = ConfigPatch(env=EnvEdit(process_type=type, values=assignments, unset=unset))
+    change = await request.api.send(PATCH_CONFIG(request.app.id, body=patch))
+    page = fill_path("/apps/{}/releases" if current.artifact_ids else "/apps/{}/variables", request.app.name)
+    return request.redirect(page, await _first_progress(request, change.id))
 
 
-async def _apply(request: PageRequest, new: NewRelease, base_id: str) -> Response:
-    api, app = request.api, request.app
-    release = await api.send(CREATE_RELEASE(app.id, body=new, query=REDACTED))
-    if release.artifact_ids:
-        deployment = NewDeployment(release_id=release.id, base_id=base_id)
-        await api.send(CREATE_DEPLOYMENT(app.id, body=deployment))
-        return request.redirect(fill_path("/apps/{}/releases", app.name), f"Created v{release.number}.")
-    reference = ReleaseRef(release_id=release.id, base_id=base_id)
-    await api.send(SET_CURRENT_RELEASE(app.id, body=reference, query=REDACTED))
-    return request.redirect(fill_path("/apps/{}/variables", app.name), "Saved for the first deploy.")
+async def _first_progress(request: PageRequest, change_id: str) -> str:
+    """Return a sentence that names the change's new release, or what it waits for. Raises its error."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_START_TIMEOUT_S), aclosing(request.api.stream(WATCH_CHANGE(change_id))) as events:
+            async for event in events:
+                if event.outcome and event.outcome.error:
+                    raise ServiceError.from_body(event.outcome.error)
+                for line in event.lines:
+                    return f"{line.text[:1].upper()}{line.text[1:]}."
+    return "The change has been accepted."
 
 
 def _assignments(request: PageRequest) -> dict[str, str]:

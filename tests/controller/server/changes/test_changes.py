@@ -19,6 +19,7 @@ from controller.model.deployments import NewDeployment
 from controller.model.endpoints.app_config import APPLY_CONFIG, EXPORT_CONFIG, PLAN_CONFIG
 from controller.model.endpoints.audit import LIST_AUDIT_ENTRIES
 from controller.model.endpoints.changes import CANCEL_CHANGE, GET_CHANGE, LIST_CHANGES, PATCH_CONFIG, WATCH_CHANGE
+from controller.model.endpoints.resources import DETACH_RESOURCE, LIST_APP_RESOURCES
 from controller.model.errors import AppExists, BudgetExceeded, ChangeNotFound, LimitExceeded
 from controller.model.quotas import Quota
 from controller.model.resources import NewResource
@@ -181,13 +182,15 @@ async def test_cancelled_apply_still_restarts_the_jobs_for_a_new_link(
     await asyncio.sleep(0.5)
     await client.send(CANCEL_CHANGE(change.id))
     assert (await outcome_of(client, change)).interrupted == "example: create the resource for DATABASE_URL"
+    with pytest.raises(Conflict, match="DATABASE_URL is set by a resource"):
+        await set_env(client, DATABASE_URL="x")
+    (resource,) = await client.send(LIST_APP_RESOURCES("example"))
+    await client.send(DETACH_RESOURCE("example", resource.name))
     assert (await client.app("example")).links == request.config.links
     assert [item.path for item in (await client.send(PLAN_CONFIG(body=request))).changes] == ["jobs"]
     assert await error_code_of(client, await client.send(APPLY_CONFIG(body=request))) is None
     assert old_job.spec.id not in [job.spec.id for job in host.up_jobs()]
     assert (await client.send(PLAN_CONFIG(body=request))).changes == ()
-    with pytest.raises(Conflict, match="DATABASE_URL is set by a resource"):
-        await set_env(client, DATABASE_URL="x")
 
 
 async def test_apply_removes_nothing_that_the_user_has_not_seen(client: FullControllerClient) -> None:
@@ -202,7 +205,7 @@ async def test_export_fails_instead_of_omitting_an_unreadable_record(
     controller: ControllerDaemon, client: FullControllerClient, raw_store: Store, app: App, table: Table[Any]
 ) -> None:
     await controller.backend.resources.add(app, NewResource(provider="postgres"))
-    (name,) = (await table.list(raw_store)).names()
+    (name,) = (name for name, record in (await table.list(raw_store)).complete().items() if app.id in repr(record))
     await client.create_app(NewApp(name="bystander"))
     await raw_store.put(table.key(name), b"{")
     with pytest.raises(RecordUnreadable):
@@ -210,6 +213,7 @@ async def test_export_fails_instead_of_omitting_an_unreadable_record(
     assert (await client.send(EXPORT_CONFIG("bystander"))).routes
 
 
+@pytest.mark.slow
 async def test_changes_have_a_budget_and_old_ones_are_removed(
     client: FullControllerClient, alice: FullControllerClient, raw_store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
