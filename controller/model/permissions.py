@@ -57,7 +57,7 @@ class Permission(StrEnum):
     BACKUP_KEY_READ = auto()
     """Read the passphrases that decrypt the backups of all apps."""
     CHANGE_MANAGE = auto()
-    """Submit or cancel a change. Each of its steps needs its own permission."""
+    """Submit, follow or cancel a change. Each of its steps needs its own permission."""
     CLUSTER_DRAIN_MANAGE = auto()
     """List, add or remove the drains that receive the logs of all apps."""
     PROVIDER_READ = auto()
@@ -178,6 +178,7 @@ _SYSTEM_APP_PERMISSIONS = frozenset(
     {
         Permission.ACCESS_LOG_READ,
         Permission.APP_READ,
+        Permission.CHANGE_MANAGE,
         Permission.DEPLOYMENT_READ,
         Permission.DEPLOYMENT_WATCH,
         Permission.DRAIN_READ,

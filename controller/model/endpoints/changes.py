@@ -8,20 +8,20 @@ from controller.model.endpoints.base import JsonEndpoint, StreamEndpoint, UrlPat
 from controller.model.permissions import Permission
 
 PATCH_CONFIG = JsonEndpoint(
-    "PATCH", UrlPath[str]("/apps/{app}/config"), Permission.RELEASE_CREATE, body=ConfigPatch, response=Change
+    "PATCH", UrlPath[str]("/apps/{app}/config"), Permission.APP_UPDATE, body=ConfigPatch, response=Change
 )
 LIST_CHANGES = JsonEndpoint(
     "GET",
     UrlPath[()]("/recent-changes"),
-    Permission.APP_LIST,
+    Permission.CHANGE_MANAGE,
     response=list[Change],
     query={"app": "list only the changes of this app"},
 )
-GET_CHANGE = JsonEndpoint("GET", UrlPath[str]("/changes/{change}"), Permission.APP_LIST, response=Change)
+GET_CHANGE = JsonEndpoint("GET", UrlPath[str]("/changes/{change}"), Permission.CHANGE_MANAGE, response=Change)
 WATCH_CHANGE = StreamEndpoint(
     "GET",
     UrlPath[str]("/changes/{change}/events"),
-    Permission.APP_LIST,
+    Permission.CHANGE_MANAGE,
     event=ChangeEvent,
     query={"after": "the number of the last event that the client has"},
 )

@@ -104,10 +104,16 @@ class ChangeExecutor:
     async def prepare(self, task: StoredTask) -> PreparedAttempt:
         id, attempt = task.inputs["change"], _LocalAttempt(new_id())
 
+        def end(task: asyncio.Task[None]) -> None:
+            if not task.cancelled():  # Otherwise the term is over, and the next leader resumes the change.
+                bug = Internal("internal error", hint="see the controller's log for the cause")
+                attempt.outcome = attempt.outcome or _failure(bug)
+                self._tasks.wake(records.task_name(id))
+
         async def start() -> None:
             self._attempts[id] = attempt
             execute = partial(self._execute, id, attempt, is_resumed=task.failure_count > 0)
-            self._supervisor.once("change", execute, key=id)
+            self._supervisor.once("change", execute, key=id).add_done_callback(end)
 
         return PreparedAttempt(Attempt(attempt.id), start)
 
@@ -136,11 +142,6 @@ class ChangeExecutor:
             attempt.outcome = AttemptEnded()
         except ServiceError as error:
             attempt.outcome = _failure(error)
-        except Exception:
-            attempt.outcome = _failure(Internal("internal error", hint="see the controller's log for the cause"))
-            raise
-        finally:
-            self._tasks.wake(records.task_name(id))
 
     async def _load(self, id: str, *, is_resumed: bool) -> ChangeRun:
         record = await records.read_change(self._store, id)

@@ -6,6 +6,8 @@ import asyncio
 import math
 from collections.abc import Callable
 
+import msgspec
+
 from controller import tables
 from controller.model import progress
 from controller.model.apps import COMPOSE_PROJECT_META_KEY
@@ -29,6 +31,7 @@ from controller.server.changes.caller import CallerApi
 from controller.server.changes.run import ChangeRun
 from discovery import clock
 from discovery.wire.errors import ServiceError
+from discovery.wire.fields import refuse_unknown_fields
 
 WITHOUT_SECRETS = {"redact": ""}
 WARM_UP_S = 15.0
@@ -47,10 +50,23 @@ async def wait_for_deployments(run: ChangeRun, app_id: str) -> None:
         await run.api.wait_until(app_id, is_idle, None)
 
 
+async def create_release(api: CallerApi, app_id: str, base_id: str, new: NewRelease) -> Release:
+    """Create a changed copy of a release, unless it would lose a setting that a newer controller has added."""
+    name = f"{app_id}/{base_id}"
+    if stored := await api.store.raw.get(tables.RELEASES.key(name)):
+        base = tables.RELEASES.decode(name, stored.value)
+        try:
+            refuse_unknown_fields(msgspec.json.decode(stored.value).get("processes"), base.processes)
+        except msgspec.ValidationError as error:
+            message = f"v{base.number} has a process setting that this version of the controller would remove: {error}"
+            raise ChangeFailed(message, hint="finish the update of the cluster with `hostd update`") from None
+    return await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS))
+
+
 async def deploy_release(run: ChangeRun, app_id: str, current: Release, new: NewRelease) -> None:
     """Create a release and deploy it in place of `current`. One without code only becomes the current release."""
     api, deployment = run.api, None
-    release = await api.send(CREATE_RELEASE(app_id, body=new, query=WITHOUT_SECRETS))
+    release = await create_release(api, app_id, current.id, new)
     if release.artifact_ids:
         body = NewDeployment(release_id=release.id, base_id=current.id, processes=initial_counts(release, current))
         deployment = await api.send(CREATE_DEPLOYMENT(app_id, body=body))

@@ -60,6 +60,8 @@ async def test_file_is_applied_once_and_exported(
     preview = (await flynn("apply", str(file), "--dry-run")).out
     assert "~ processes.web.count: 1 -> 2" in preview
     assert "Pass -y" in (await flynn("apply", str(file), code=64)).err
+    (other := tmp_path / "other.yaml").write_text("source: {directory: missing}")
+    assert "not a directory" in (await flynn("apply", str(other), code=64)).err
     assert await client.app("example") == before
 
     applied = (await flynn("apply", str(file), "-y")).out
@@ -101,3 +103,10 @@ async def test_change_is_listed_cancelled_and_followed(
     assert report in (await flynn("change", "follow", stuck.id, code=1)).err
     assert "Deployed v2" in (await flynn("change", "follow", done.id)).out
     assert "has already succeeded" in (await flynn("change", "cancel", done.id, code=1)).err
+
+
+async def test_failed_apply_says_what_remains(flynn: AsyncFlynnRunner, client: FullControllerClient) -> None:
+    Path("flynn.yaml").write_text("{deploy_timeout_s: 50, processes: {web: {entrypoint: [crash, 1]}}}")
+    message = (await flynn("apply", "-y", code=1)).err
+    assert "not applied completely" in message
+    assert "Changed:\n  example: set the deploy timeout\nNot changed:\n" in message

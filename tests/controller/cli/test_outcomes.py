@@ -26,7 +26,6 @@ from controller.model.apps import REVIEW_COPY_META_KEY, REVIEW_TEMPLATE_META_KEY
 from controller.model.auth import CallerInfo, Principal, PrincipalKind, UserInfo
 from controller.model.builds import ImageRegistry
 from controller.model.deployments import Deployment, RenamePlan
-from controller.model.errors import ReleaseOutdated
 from controller.model.formations import AutoscaleChange, AutoscaleRule, AutoscaleStatus, SleepStatus
 from controller.model.jobs import AppJob
 from controller.model.logs import AccessLogSetting
@@ -597,61 +596,6 @@ def apply_text(flynn: FlynnRunner, controller: ScriptedController) -> Callable[.
     return run
 
 
-def test_apply_creates_attaches_awaits_and_resizes_resources(
-    apply_text: Callable[..., CommandResult], controller: ScriptedController
-) -> None:
-    text = "resources: {DATABASE_URL: {provider: postgres, name: shop-db, is_dedicated: true%s}}"
-    controller.resources["shop-db"] = DATABASE
-    for existing, request in (
-        ([], f"POST {APP}/resources"),
-        ([replace(DATABASE, attachments={"blog": "A_URL"})], f"PUT {APP}/resources/shop-db"),
-    ):
-        controller.script("GET /resources", existing)
-        controller.script(request, DATABASE)
-        apply_text(text % "")
-        assert dict(sent(controller))[request]["variable"] == "DATABASE_URL"
-    assert len(controller.deployments) == 2
-    controller.script("GET /resources", [DATABASE])
-    controller.script("GET /resources/shop-db/jobs", [])
-    controller.script("POST /resources/shop-db/limits", DATABASE)
-    for field in ("memory_bytes", "volume_bytes"):
-        apply_text(text % f", {field}: 4G")
-        assert [body[field] for _, body in sent(controller)] == [2**32]
-    controller.script("GET /resources", [replace(DATABASE, state="failed")])
-    assert "not applied completely" in apply_text(text % "" + "\nenv: {A: b}", 1).err
-    assert len(controller.deployments) == 2
-
-
-def test_apply_stops_a_type_before_the_deployment_and_sets_policies(
-    apply_text: Callable[..., CommandResult], controller: ScriptedController
-) -> None:
-    controller.process_counts["shop"] = {"worker": 1}
-    controller.script(f"PUT {APP}/sleep")
-    controller.script(f"PUT {APP}/volumes/data/backup-policy")
-    controller.script(f"GET {APP}/sleep", SleepStatus(after_s=60))
-    apply_text(
-        "{env: {A: b}, processes: {worker: {count: 0}}, sleep_after_s: 0, volume_backups: {data: {interval_s: 900}}}"
-    )
-    assert [line for line in controller.requests if not line.startswith("GET")] == [
-        f"PUT {APP}/scale",
-        f"POST {APP}/releases",
-        f"POST {APP}/deployments",
-    ]
-    (_, policy), (_, sleep) = sent(controller)
-    assert (policy["interval_s"], sleep) == (900, {"after_s": 0})
-
-
-def test_apply_fails_for_an_app_that_is_down_or_was_changed_meanwhile(
-    apply_text: Callable[..., CommandResult], controller: ScriptedController
-) -> None:
-    controller.script(f"GET {APP}/probe", AppProbe(error="no job is up"))
-    assert "not serving" in apply_text("source: {image: 'app:1'}", 1).err
-    assert "not a directory" in apply_text("source: {directory: missing}", 64).err
-    controller.script(f"GET {APP}", replace(controller.apps["shop"], release_id="newer"))
-    assert "was modified" in apply_text("env: {A: b}", ReleaseOutdated.exit_code).err
-    assert not controller.deployments
-
-
 @pytest.mark.usefixtures("apply_text")
 def test_compose_project_is_deployed_only_if_its_jobs_stay_up_and_answer(controller: ScriptedController) -> None:
     controller.apps["shop"] = replace(controller.apps["shop"], meta={"compose.project": "p", "compose.service": "web"})
@@ -697,13 +641,8 @@ def test_only_an_idempotent_request_is_repeated_and_never_after_a_timeout(
         assert (flynn("node", command, "a").code == 0) == succeeds
 
 
-def test_release_with_a_newer_setting_is_shown_but_not_copied(
-    flynn: FlynnRunner, controller: ScriptedController
-) -> None:
+def test_release_with_a_newer_setting_is_shown(flynn: FlynnRunner, controller: ScriptedController) -> None:
     release = {"id": "r", "app_id": "shop", "number": 1, "created_at": 0, "artifact_ids": [], "env": {"A": "1"}}
     controller.script("GET /apps/shop", App(id="shop", name="shop", release_id="r"))
     controller.script("GET /apps/shop/releases/r", release | {"processes": {"web": {"args": ["a"], "newer": 1}}})
-    controller.script("POST /apps/shop/releases")
     assert flynn.ok("-a", "shop", "env", "get", "A") == "1\n"
-    assert "update flynn" in flynn("-a", "shop", "env", "set", "A=2").err
-    assert controller.changes() == []

@@ -121,9 +121,10 @@ async def test_restart_is_offered_after_the_background_task_has_failed(
 ) -> None:
     await running_app(client, host, 1)
     with task_faults() as faults:
-        faults.set("detached request")
+        faults.set("change")
         await asyncio.gather(act_as_server(store), web.post(DATABASES, {"provider": "postgres"}))
         await wait_for_text(web, DATABASES, "Restart app")
+        faults.set()
         await web.post(f"{DATABASES}/restart", {})
         await wait_for_variable(host)
     assert "Restart app" not in (await web.get(DATABASES)).text
@@ -231,7 +232,8 @@ async def test_added_database_restarts_the_app_once(
     await asyncio.sleep(2)
     assert len(await client.releases("example")) == 2
     assert "example-postgres" in (await web.get("/apps/example/settings/delete")).text
-    assert "set by a resource" in (await web.post("/apps/example/variables", {"file": "DATABASE_URL=a"})).text
+    form = {"file": "DATABASE_URL=a", "base_id": (await client.app("example")).release_id}
+    assert "set by a resource" in (await web.post("/apps/example/variables", form)).text
     assert "Restart app" not in (await web.get(DATABASES)).text
     await web.post(f"{DATABASES}/example-postgres/backups")
     assert any(server.backup_request for server in (await InventoryStore(store.raw).read()).appliances.values())
@@ -309,7 +311,8 @@ async def test_restart_for_a_database_needs_code_and_keeps_the_variables(
     app = await client.create_app(NewApp(name="example"))
     await client.set_release(app.id, (await new_release(client, app, "never-up", env={"A": "1"})).id)
     await client.scale(app.id, Scale(processes={"web": 1}))
-    assert [(await web.post(f"{DATABASES}/restart")).status for _ in range(2)] == [303, 412]
+    assert [(await web.post(f"{DATABASES}/restart")).status for _ in range(2)] == [303, 303]
+    await asyncio.sleep(5)  # The second restart waits for the first.
     assert [release.env["A"] for release in await client.releases(app.id)] == ["1", "1"]
 
 

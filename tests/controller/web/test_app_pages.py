@@ -136,7 +136,8 @@ async def test_rollout_is_shown_and_stale_forms_do_not_undo_it(
     await web.post(f"{APP}/restart", {"target": "web"})
     for tab in ("", "/releases"):
         assert "0 of 1 new jobs up" in (await web.get(APP + tab)).text
-    assert "in progress" in (await apply(web, client, name="B", value="1")).text
+    assert (await apply(web, client, name="B", value="1")).status == 303
+    assert "Waiting for the deployment in progress" in (await web.get(f"{APP}/releases")).text
     assert len(await client.releases("example")) == 2
 
 

@@ -23,7 +23,7 @@ from controller.model.endpoints.base import EndpointCall, JsonCall
 from controller.model.endpoints.builds import CREATE_BUILD
 from controller.model.endpoints.deployments import CREATE_DEPLOYMENT
 from controller.model.endpoints.formations import SCALE_APP
-from controller.model.endpoints.releases import CREATE_RELEASE, GET_CURRENT_RELEASE
+from controller.model.endpoints.releases import GET_CURRENT_RELEASE
 from controller.model.endpoints.resources import ADD_RESOURCE, ATTACH_RESOURCE, LIST_APP_RESOURCES, RESIZE_RESOURCE
 from controller.model.endpoints.routes import ADD_ROUTE, REMOVE_ROUTE, UPDATE_ROUTE
 from controller.model.endpoints.schedules import ADD_SCHEDULE, REMOVE_SCHEDULE
@@ -183,7 +183,7 @@ async def deploy_staged(
 ) -> None:
     """Deploy settings together with new code, because the old code may not run with them."""
     settings = replace(new, artifact_ids=(), meta={STAGED_ON_META_KEY: app.release_id})
-    staged = await run.api.send(CREATE_RELEASE(app.id, body=settings, query=WITHOUT_SECRETS))
+    staged = await operations.create_release(run.api, app.id, app.release_id, settings)
     await operations.deploy_build(run, app.id, replace(build, staged_release_id=staged.id), on_line)
 
 

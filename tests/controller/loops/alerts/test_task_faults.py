@@ -49,6 +49,8 @@ SHARD_COUNT = 4
 NEEDED_FOR_SCALING = {"host events", "job start", "leader election", "scheduler", "watch /controller/desired/"}
 ON_DEMAND_TASKS = ("job stop", "rollout", "volume move")
 """Tasks that exist only while they have work."""
+CHANGE_TASKS = ("change", "change output")
+"""These end with their change, whose submitter gets the failure. The tests of changes inject their faults."""
 ALERT_TIMEOUT_S = 300
 
 
@@ -164,7 +166,7 @@ def task_names_in_source() -> set[str]:
 @pytest.mark.parametrize("shard", range(SHARD_COUNT))
 async def test_each_task_fails_alone_and_is_reported_until_it_recovers(scenario: FaultScenario, shard: int) -> None:
     tasks = sorted(scenario.controller.health.pass_counts.keys() - ON_DEMAND_TASKS)
-    assert NEEDED_FOR_SCALING | task_names_in_source() <= {*tasks, *ON_DEMAND_TASKS}
+    assert NEEDED_FOR_SCALING | task_names_in_source() <= {*tasks, *ON_DEMAND_TASKS, *CHANGE_TASKS}
     for task in tasks[shard::SHARD_COUNT]:
         await scenario.run(task)
 

@@ -33,6 +33,7 @@ from tests.controller.client import FullControllerClient
 from tests.controller.conftest import new_release, running_app
 from tests.controller.fake_host import FakeHost
 from tests.controller.server.changes.helpers import SECRET, SETTINGS, apply_request, error_code_of, outcome_of, set_env
+from tests.support.task_faults import task_faults
 from tests.support.users import sign_in
 
 
@@ -237,3 +238,20 @@ async def test_endless_output_keeps_only_its_latest_lines(raw_store: Store) -> N
     assert sum((await records.event_sizes(raw_store, "id")).values()) <= output.RETAINED_MAX_BYTES
     *_, last = (await tables.CHANGE_EVENTS.list(raw_store)).complete().values()
     assert (last.lines[0].text.endswith("lines omitted)"), int(last.lines[-1].text)) == (True, 1000)
+
+
+@pytest.mark.parametrize(("task", "code"), [("change", "internal"), ("change output", None)])
+async def test_bug_in_a_task_does_not_block_the_queue(
+    client: FullControllerClient, task: str, code: str | None
+) -> None:
+    with task_faults() as faults:
+        faults.set(task)
+        assert await error_code_of(client, await set_env(client, A="1")) == code
+    assert await error_code_of(client, await set_env(client, B="1")) is None
+
+
+async def test_release_with_a_newer_setting_is_not_copied(client: FullControllerClient, raw_store: Store) -> None:
+    (item,) = (await raw_store.range(tables.RELEASES.prefix)).items
+    await raw_store.put(item.key, item.value.replace(b'"web":{', b'"web":{"newer":1,'))
+    assert "would remove" in repr(await outcome_of(client, await set_env(client, A="1")))
+    assert len(await client.releases("example")) == 1

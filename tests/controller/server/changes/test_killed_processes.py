@@ -69,7 +69,7 @@ class RealProcesses:
                 return bool(await self.client.send(PING()))
             return False
 
-        self.leader = await self.start("controller.server.daemon", stdout=None)
+        self.leader = await self.start("controller.daemon", stdout=None)
         await async_wait_until("the controller responds", responds, timeout_s=60)
 
 
